@@ -59,7 +59,9 @@ package struct Reputation: Equatable, Sendable {
             }
         }
         func time(_ reason: JSONValue) -> String { reason["at"]?.string ?? "" }
-        reasons.sort { (time($0), "\($0)") > (time($1), "\($1)") }
+        reasons.sort {
+            time($0) == time($1) ? $1.encoded().lexicographicallyPrecedes($0.encoded()) : time($0) > time($1)
+        }
     }
 
     /// What speaks for the agent, less what speaks against it.

@@ -77,7 +77,7 @@ extension Agents {
         let known = engine.keys(of: .capability).map { String(decoding: $0, as: UTF8.self) }
         let before = Set(
             known.filter { engine.documents.value(of: field, in: DocumentKind.capability.name($0)) != nil })
-        guard known.count + wanted.count { !known.contains($0) } <= Self.maximumCapabilities else {
+        guard known.count + wanted.count(where: { !known.contains($0) }) <= Self.maximumCapabilities else {
             throw NodeError(
                 status: 507,
                 message: "\(known.count) capabilities have relations, and there may be \(Self.maximumCapabilities)")
