@@ -18,6 +18,7 @@ public struct ByteMap<Value: Sendable>: Sendable {
 
     /// The index of a key; nil if it is not in the map.
     public func index(of key: RawSpan) -> Int? {
+        guard !keys.isEmpty else { return nil }
         let hash = XXH64.hash(key)
         var slot = Int(truncatingIfNeeded: hash) & (slots.count - 1)
         while slots[slot] >= 0 {

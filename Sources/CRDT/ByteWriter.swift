@@ -19,15 +19,7 @@ extension [UInt8] {
 
     /// Appends a LEB128 integer.
     @inlinable public mutating func append(varint value: UInt64) {
-        append(exactly: (70 - (value | 1).leadingZeroBitCount) / 7) { room in
-            var (rest, at) = (value, 0)
-            while rest >= 0x80 {
-                room.storeBytes(of: UInt8(truncatingIfNeeded: rest) | 0x80, toByteOffset: at, as: UInt8.self)
-                rest >>= 7
-                at += 1
-            }
-            room.storeBytes(of: UInt8(truncatingIfNeeded: rest), toByteOffset: at, as: UInt8.self)
-        }
+        append(atMost: (70 - (value | 1).leadingZeroBitCount) / 7) { $0.append(varint: value) }
     }
 
     /// Appends a replica id: eight bytes.

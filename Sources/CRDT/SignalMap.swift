@@ -143,6 +143,9 @@ public struct SignalMap: Sendable {
         return signal.rates
     }
 
+    /// Whether a scope may have signals; some of them may have faded.
+    public func has(scope: RawSpan) -> Bool { scopes.index(of: scope) != nil }
+
     /// The signals that exist at a time, by scope and then by pattern. The time must not be before `oldestReadableMs`.
     public func entries(scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64) -> [Entry] {
         var found: [Entry] = []

@@ -17,19 +17,19 @@ public enum XXH64 {
     /// The hash of `bytes`.
     public static func hash(_ bytes: UnsafeRawBufferPointer, seed: UInt64) -> UInt64 {
         func word(_ at: Int) -> UInt64 {
-            UInt64(littleEndian: bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self))
+            UInt64(littleEndian: (bytes.baseAddress.unsafelyUnwrapped + at).loadUnaligned(as: UInt64.self))
         }
         let count = bytes.count
         var at = 0
         var h: UInt64
         if count >= 32 {
             var (a, b, c, d) = (seed &+ p1 &+ p2, seed &+ p2, seed, seed &- p1)
-            while at <= count - 32 {
+            while at <= count &- 32 {
                 a = round(a, word(at))
-                b = round(b, word(at + 8))
-                c = round(c, word(at + 16))
-                d = round(d, word(at + 24))
-                at += 32
+                b = round(b, word(at &+ 8))
+                c = round(c, word(at &+ 16))
+                d = round(d, word(at &+ 24))
+                at &+= 32
             }
             h = rotate(a, 1) &+ rotate(b, 7) &+ rotate(c, 12) &+ rotate(d, 18)
             h = (h ^ round(0, a)) &* p1 &+ p4
@@ -39,19 +39,19 @@ public enum XXH64 {
         } else {
             h = seed &+ p5
         }
-        h = h &+ UInt64(count)
-        while at <= count - 8 {
+        h = h &+ UInt64(truncatingIfNeeded: count)
+        while at <= count &- 8 {
             h = rotate(h ^ round(0, word(at)), 27) &* p1 &+ p4
-            at += 8
+            at &+= 8
         }
-        if at <= count - 4 {
+        if at <= count &- 4 {
             let half = UInt32(littleEndian: bytes.loadUnaligned(fromByteOffset: at, as: UInt32.self))
             h = rotate(h ^ UInt64(half) &* p1, 23) &* p2 &+ p3
-            at += 4
+            at &+= 4
         }
         while at < count {
             h = rotate(h ^ UInt64(bytes[at]) &* p5, 11) &* p1
-            at += 1
+            at &+= 1
         }
         return avalanche(h)
     }

@@ -5,7 +5,9 @@
 public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     @usableFromInline static var shift: Int { 12 }
     @usableFromInline static var mask: Int { 1 << shift - 1 }
+    /// The full chunks, and the one that is being filled. That one stands apart because most reads and all appends go there.
     @usableFromInline var chunks: ContiguousArray<ContiguousArray<Element>> = []
+    @usableFromInline var tail: ContiguousArray<Element> = []
     /// The number of the first chunk's first element.
     @usableFromInline var base: Int
     @usableFromInline var first: Int
@@ -29,25 +31,29 @@ public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
     @inlinable public subscript(index: Int) -> Element {
         get {
             precondition(index >= first && index < next, "no such element in the queue")
-            return chunks[(index - base) >> Self.shift][(index - base) & Self.mask]
+            let (chunk, at) = ((index &- base) >> Self.shift, (index &- base) & Self.mask)
+            return chunk == chunks.count ? tail[at] : chunks[chunk][at]
         }
         _modify {
             precondition(index >= first && index < next, "no such element in the queue")
-            yield &chunks[(index - base) >> Self.shift][(index - base) & Self.mask]
+            let (chunk, at) = ((index &- base) >> Self.shift, (index &- base) & Self.mask)
+            if chunk == chunks.count { yield &tail[at] } else { yield &chunks[chunk][at] }
         }
     }
 
     /// Adds an element and returns its number.
     @discardableResult @inlinable public mutating func append(_ element: Element) -> Int {
-        if (next - base) >> Self.shift == chunks.count {
-            var chunk = ContiguousArray<Element>()
-            // The first chunk grows as needed: every log has a queue, and most logs are short.
-            if !chunks.isEmpty { chunk.reserveCapacity(1 << Self.shift) }
-            chunks.append(chunk)
-        }
-        chunks[chunks.count - 1].append(element)
-        next += 1
-        return next - 1
+        tail.append(element)
+        if tail.count > Self.mask { beginChunk() }
+        next &+= 1
+        return next &- 1
+    }
+
+    /// Only the first chunk grows as needed: every log has a queue, and most logs are short.
+    @usableFromInline mutating func beginChunk() {
+        chunks.append(tail)
+        tail = []
+        tail.reserveCapacity(1 << Self.shift)
     }
 
     /// Drops all elements before `index`.

@@ -74,6 +74,8 @@ public struct ReplicatedLog: Sendable {
         /// Packed times of the first and of the youngest entry.
         var opened: UInt64 = 0
         var youngest: UInt64 = 0
+        /// Where the last request begins.
+        var requestStart = 0
     }
 
     private static let slabBytes = 1 << 20
@@ -115,7 +117,7 @@ public struct ReplicatedLog: Sendable {
     public private(set) var digest: UInt64 = 0
     /// When the newest slab was opened, in milliseconds; nil after `makeRoom`.
     private var roomDue: UInt64?
-    /// The dependencies of the entry being written. Empty between calls, and kept for its memory.
+    /// The dependencies of the entry being written. Kept for its memory.
     private var dependencies: [VersionVector.Entry] = []
     /// Whether this node has lost entries that others may have. Its running hashes are wrong then.
     var isLossy = false
@@ -266,7 +268,7 @@ public struct ReplicatedLog: Sendable {
             atMost: body.byteCount + by.utf8.count + 32 + changed.count * 18, time: time, joinsPrevious: joinsPrevious)
         if changed.count > 1 { changed.sort() }
         // Retired logs need no dependency: this entry depends on their retirements.
-        dependencies.removeAll(keepingCapacity: true)
+        if !dependencies.isEmpty { dependencies.removeAll(keepingCapacity: true) }
         for slot in changed where logs[slot].isNamed {
             dependencies.append(VersionVector.Entry(replica: logs[slot].replica, sequence: logs[slot].head))
         }
@@ -298,6 +300,7 @@ public struct ReplicatedLog: Sendable {
     }
 
     private mutating func forgetChanges() {
+        guard !changed.isEmpty else { return }
         for slot in changed { isChanged[slot] = false }
         changed.removeAll(keepingCapacity: true)
     }
@@ -343,10 +346,15 @@ public struct ReplicatedLog: Sendable {
     /// request, and every floor lies between two requests. For that, a slab may outgrow its size by
     /// `Cluster.maximumRequestBytes`.
     private mutating func beginEntry(atMost bytes: Int, time: UInt64, joinsPrevious: Bool) -> Int {
-        if let last = slabs.last {
-            let hasRoom = last.bytes.capacity - last.bytes.count >= bytes && !isFull(last, time)
-            let mayGrow = joinsPrevious && last.bytes.count < Self.slabBytes + Cluster.maximumRequestBytes
-            if hasRoom || mayGrow { return last.bytes.count }
+        if let last = slabs.indices.last {
+            let used = slabs[last].bytes.count
+            if joinsPrevious, used < Self.slabBytes + Cluster.maximumRequestBytes { return used }
+            // A slab that outgrows its size is copied. So a request begins only where one like the last would fit.
+            let expected = max(bytes, min(used - slabs[last].requestStart, used / 4))
+            if slabs[last].bytes.capacity - used >= expected, !isFull(slabs[last], time) {
+                slabs[last].requestStart = used
+                return used
+            }
         }
         var slab = Slab()
         slab.bytes.reserveCapacity(max(min(Self.slabBytes, retention.bytes / 16), bytes))

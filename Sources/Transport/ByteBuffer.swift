@@ -25,8 +25,9 @@ struct ByteBuffer: ~Copyable {
     }
 
     /// Makes room for `extra` more bytes.
-    mutating func reserve(_ extra: Int) {
-        if capacity - end >= extra { return }
+    @inline(__always) mutating func reserve(_ extra: Int) { if capacity &- end < extra { grow(by: extra) } }
+
+    private mutating func grow(by extra: Int) {
         if start > 0, capacity - count >= extra, start >= count {
             memmove(base!, base! + start, count)
         } else {
@@ -42,7 +43,7 @@ struct ByteBuffer: ~Copyable {
         start = 0
     }
 
-    mutating func append(_ bytes: UnsafeRawBufferPointer) {
+    @inline(__always) mutating func append(_ bytes: UnsafeRawBufferPointer) {
         guard let source = bytes.baseAddress, bytes.count > 0 else { return }
         reserve(bytes.count)
         memcpy(base! + end, source, bytes.count)
@@ -51,7 +52,7 @@ struct ByteBuffer: ~Copyable {
 
     mutating func append(_ bytes: borrowing RawSpan) { bytes.withUnsafeBytes { append($0) } }
 
-    mutating func append(_ text: StaticString) {
+    @inline(__always) mutating func append(_ text: StaticString) {
         append(UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
     }
 

@@ -25,7 +25,7 @@ extension ClientServer {
             let fresh = UnsafeMutableRawBufferPointer(rebasing: room[..<count])
             if connection.input.isEmpty {
                 let (used, drop) = process(connection, fresh)
-                if connection.isDoomed { return }
+                if connection.isDoomed { return handler.inputEnded() }
                 connection.input.append(UnsafeRawBufferPointer(rebasing: fresh[used..<drop.lowerBound]))
                 reserveBody(connection)
                 connection.input.append(UnsafeRawBufferPointer(rebasing: fresh[drop.upperBound...]))
@@ -33,6 +33,7 @@ extension ClientServer {
                 connection.input.append(UnsafeRawBufferPointer(fresh))
                 processInput(connection)
             }
+            handler.inputEnded()
         }
         settle(connection)
     }
@@ -57,6 +58,7 @@ extension ClientServer {
     func processWaiting(_ connection: ClientConnection) {
         guard !connection.isDoomed else { return }
         if !connection.input.isEmpty { processInput(connection) }
+        handler.inputEnded()
         if connection.hasEnded { ended(connection) }
         settle(connection)
     }

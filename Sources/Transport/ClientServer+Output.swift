@@ -17,7 +17,10 @@ extension ClientServer {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
         onAnswer?(connection.route, status, connection.requestedAt)
-        connection.output.reserve(384 + headers.byteCount + body.byteCount)
+        // The answers to the requests behind this one are likely to be as long.
+        let size = 384 + headers.byteCount + body.byteCount
+        connection.output.reserve(
+            size + (connection.output.isEmpty ? min(size * Int(connection.waiting), 64 << 10) : 0))
         head.append(
             to: &connection.output, status: status, contentType: contentType, headers: headers,
             length: .bytes(body.byteCount), keeping: keeping(connection), second: seconds,

@@ -74,9 +74,15 @@ public final class ClientServer: EventHandler, LoopPart {
 
     /// The handler will answer the current request, and all that have the same head, in the order in which they come. So it may
     /// get the next one of a connection before it has answered.
-    public func answersInOrder(_ id: ConnectionID, _ head: HTTPHead) {
+    ///
+    /// Gives the request its number for `onAnswer`, too. Does nothing and returns false for a connection that is spare or has TLS:
+    /// there, the head alone does not say what becomes of a request.
+    public func answersInOrder(_ id: ConnectionID, _ head: HTTPHead, label: UInt8) -> Bool {
+        guard let connection = connection(id), !connection.isSpare, !connection.isSecured else { return false }
         // What is wrong with a body in chunks shows too late.
-        connection(id)?.orderedHead = head.flags.contains(.chunked) ? 0 : head.serial
+        connection.orderedHead = head.flags.contains(.chunked) ? 0 : head.serial
+        connection.route = label
+        return true
     }
 
     /// Accepts clients at `address`. Returns it with the port that the system chose for port 0.

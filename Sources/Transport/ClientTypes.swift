@@ -53,6 +53,8 @@ public protocol ClientHandler: AnyObject {
     func overran(_ connection: ConnectionID, mark: UInt64?)
     /// The answer to `notify`: the socket has taken everything that was sent and broadcast to the connection before.
     func emptied(_ connection: ConnectionID)
+    /// All that one read of a socket has brought was passed on. Answers that were held back until then may be given now.
+    func inputEnded()
     /// After `drain`: the last connection is gone.
     func drained()
     /// All connections are taken (`ClientSettings.connections`), and another client came. Must not call the server.
@@ -64,6 +66,8 @@ public protocol ClientHandler: AnyObject {
 extension ClientHandler {
     /// Waits for the rest.
     public func closing(_ connection: ConnectionID) {}
+    /// Holds nothing back.
+    public func inputEnded() {}
     /// Says nothing.
     public func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
     /// Ignores it.

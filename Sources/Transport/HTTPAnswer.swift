@@ -17,28 +17,21 @@ public struct HTTPHeaderLines: Sendable {
 
     /// Adds a line. Control bytes in `value` become spaces, so that no value can begin another line.
     public mutating func add(_ name: StaticString, _ value: RawSpan) {
-        let (start, named) = (bytes.count, name.utf8CodeUnitCount)
+        let named = name.utf8CodeUnitCount
         bytes.append(addingCapacity: named + value.byteCount + 4) { out in
             out.withUnsafeMutableBufferPointer { room, used in
-                let line = UnsafeMutableRawPointer(room.baseAddress.unsafelyUnwrapped + used)
-                line.copyMemory(from: name.utf8Start, byteCount: named)
-                line.storeBytes(of: 0x3a, toByteOffset: named, as: UInt8.self)
-                line.storeBytes(of: 0x20, toByteOffset: named + 1, as: UInt8.self)
-                value.withUnsafeBytes { value in
-                    if let text = value.baseAddress {
-                        (line + named + 2).copyMemory(from: text, byteCount: value.count)
-                    }
+                let line = room.baseAddress.unsafelyUnwrapped + used
+                line.update(from: name.utf8Start, count: named)
+                (line[named], line[named + 1]) = (0x3a, 0x20)
+                let text = line + named + 2
+                for at in 0..<value.byteCount {
+                    let byte = value.unsafeLoad(fromUncheckedByteOffset: at, as: UInt8.self)
+                    text[at] = byte == 127 ? 32 : max(byte, 32)
                 }
-                line.storeBytes(of: 13, toByteOffset: named + value.byteCount + 2, as: UInt8.self)
-                line.storeBytes(of: 10, toByteOffset: named + value.byteCount + 3, as: UInt8.self)
+                (text[value.byteCount], text[value.byteCount + 1]) = (13, 10)
                 used += named + value.byteCount + 4
             }
         }
-        let text = start + named + 2..<bytes.count - 2
-        guard bytes.withUnsafeBufferPointer({ text.isEmpty || ByteScan.hasControl($0.baseAddress!, text) }) else {
-            return
-        }
-        for i in text where bytes[i] < 32 || bytes[i] == 127 { bytes[i] = 32 }
     }
 
     private mutating func begin(_ name: StaticString) {

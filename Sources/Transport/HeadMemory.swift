@@ -16,8 +16,8 @@ struct HeadMemory {
 
     /// The head with which the bytes begin, if it is one of these.
     func head(of bytes: RawSpan) -> HTTPHead? {
-        for entry in entries {
-            let (text, digits) = (entry.text, entry.head.lengthDigits.range)
+        for at in entries.indices {
+            let (text, digits) = (entries[at].text, entries[at].head.lengthDigits.range)
             guard bytes.byteCount >= text.count else { continue }
             let length = bytes.withUnsafeBytes { bytes -> UInt32? in
                 let start = bytes.baseAddress.unsafelyUnwrapped
@@ -37,7 +37,7 @@ struct HeadMemory {
                 return length
             }
             guard let length else { continue }
-            var head = entry.head
+            var head = entries[at].head
             head.contentLength = length
             return head
         }

@@ -344,7 +344,7 @@ public final class Links: EventHandler, LoopPart {
             dirty += resting.slots
             resting = ([], .max)
         }
-        for _ in 0..<8 {
+        for _ in 0..<8 where !dirty.isEmpty || !doomed.isEmpty || !failedDials.isEmpty {
             let slots = dirty
             dirty.removeAll(keepingCapacity: true)
             for slot in slots {
@@ -367,7 +367,6 @@ public final class Links: EventHandler, LoopPart {
                 tallies.dialsFailed += 1
                 handler.dialFailed(address, realm: realm, isRefused: false)
             }
-            if dirty.isEmpty, doomed.isEmpty, failedDials.isEmpty { break }
         }
     }
 
@@ -445,7 +444,8 @@ public final class Links: EventHandler, LoopPart {
     private func decrypt(_ link: Link, _ stream: LinkStream, _ bytes: UnsafeRawBufferPointer) {
         guard stream.tls.receive(bytes) else { return doom(link) }
         if link.phase == .handshake { shakeHands(link) }
-        while link.phase != .handshake, !link.isDoomed {
+        // A whole record fits into the room, so OpenSSL keeps nothing back that it has decrypted.
+        while link.phase != .handshake, !link.isDoomed, stream.tls.waitingBytes > 0 {
             switch stream.tls.read(into: plainRoom) {
             case .bytes(let count): take(link, fresh: UnsafeRawBufferPointer(rebasing: plainRoom[..<count]))
             case .nothing: return

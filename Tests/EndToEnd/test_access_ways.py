@@ -180,6 +180,16 @@ def test_a_consumer_with_a_weaker_token_is_sent_away(cluster):
         assert closed.value.rcvd.code == 1012
 
 
+def test_a_list_with_a_forbidden_event_writes_nothing(cluster):
+    cluster.operate("role", "set", "porter", "--can", "write topic open.>,act agent lisa")
+    lisa = cluster.token("lisa", "--role", "porter")
+    events = [{"topic": topic, "type": "t", "source": "lisa"} for topic in ("open.door", "closed.door")]
+    status, text = ask(cluster[0], "POST", "/api/events", lisa, None, events)
+    assert status == 403 and "closed.door" in text
+    assert cluster[0].request("GET", "/api/events/topic/open.door").json() == []
+    assert ask(cluster[0], "POST", "/api/events", lisa, None, events[:1])[0] == 200
+
+
 def test_a_dropped_key_ends_its_operators_token(cluster):
     node, event = cluster[1], {"topic": "a", "type": "t", "source": "ada"}
     with requests.Session() as session:

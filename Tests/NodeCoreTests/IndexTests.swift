@@ -22,11 +22,11 @@ struct StampOrderTests {
         var model: [StampOrder.Key] = []
         var floor = 0
         for position in 0..<6_000 {
-            // Mostly rising, now and then late by a little or by much.
-            let base = UInt64(position) * 10
-            let late = [0, 0, 0, dice.below(50), dice.below(60_000)][Int(dice.below(5))]
-            let stamp = HybridTimestamp(time: base > late ? base - late : 0, replica: ReplicaID(UInt64(position)))
-            order.insert(.init(stamp: stamp, position: position))
+            // The stamps of each log rise, some of them much later than those of others.
+            let slot = Int(dice.below(5))
+            let time = UInt64(position) * 10 + [0, 0, 35, 4_000, 60_000][slot]
+            let stamp = HybridTimestamp(time: time, replica: ReplicaID(UInt64(slot)))
+            order.append(position, slot: slot)
             model.append(.init(stamp: stamp, position: position))
             if position % 500 == 499, dice.below(2) == 0 {
                 floor += Int(dice.below(UInt64(position - floor)))
@@ -35,8 +35,9 @@ struct StampOrderTests {
             guard position % 250 == 0 else { continue }
             let before = dice.below(3) == 0 ? nil : model[Int(dice.below(UInt64(model.count)))].stamp
             var found: [Int] = []
-            order.descending(before: before) { position in
-                if position >= floor { found.append(position) }
+            func stampAt(_ position: Int) -> HybridTimestamp { model[position].stamp }
+            order.descending(before: before, stamp: stampAt) { position in
+                found.append(position)
                 return found.count < 700
             }
             let expected = model.filter { key in key.position >= floor && before.map { key.stamp < $0 } ?? true }
@@ -48,28 +49,31 @@ struct StampOrderTests {
 
 @Suite("A chain index")
 struct ChainIndexTests {
-    @Test("walks a bucket back to its first position, and rejoins with more")
-    func chains() {
+    @Test(
+        "finds every position of a hash in each chain, also where positions outgrow 32 bits",
+        arguments: [0, 1 << 32 - 700])
+    func chains(start: Int) {
         var dice = Dice(seed: 1)
-        let hashes = (0..<5_000).map { _ in UInt32(truncatingIfNeeded: dice.next() % 700) &* 0x9e37_79b9 }
-        for buckets in [1_024, 4_096] {
-            var index = ChainIndex(buckets: buckets)
-            #expect(index.bucketCount == buckets)
-            var back: [UInt32] = []
-            for (position, hash) in hashes.enumerated() { back.append(index.append(hash, position)) }
-            for hash in Set(hashes) {
-                var (position, found) = (index.last(hash, end: hashes.count), [Int]())
-                while position >= 0 {
-                    found.append(position)
-                    guard back[position] > 0 else { break }
-                    position -= Int(back[position])
+        func hash() -> UInt32 { UInt32(dice.below(200)) &* 0x9e37_79b9 }
+        let hashes = (0..<1_500).map {
+            $0 % 7 == 3 ? nil : ChainIndex.Triple(id: hash(), address: hash(), trace: hash())
+        }
+        var index = ChainIndex(capacity: 1_024, start: start)
+        while !index.clear(atMost: 100) {}
+        for end in stride(from: 0, through: hashes.count, by: 30) {
+            index.link(upTo: start + end) { hashes[$0 - start] }
+        }
+        for chain in [ChainIndex.Chain.id, .address, .trace] {
+            for (hash, expected) in Dictionary(grouping: hashes.indices, by: { hashes[$0]?[chain] }) {
+                guard let hash else { continue }
+                var (position, found) = (index.last(chain, hash), [Int]())
+                while position >= start {
+                    if hashes[position - start]?[chain] == hash { found.append(position - start) }
+                    position = index.previous(chain, position)
                 }
-                let bucket = Int(hash) & (buckets - 1)
-                #expect(found == hashes.indices.filter { Int(hashes[$0]) & (buckets - 1) == bucket }.reversed())
+                #expect(found == expected.reversed())
             }
         }
-        #expect(ChainIndex(buckets: 8).last(7, end: 0) == -1)
-        #expect(ChainIndex(buckets: 8).last(7, end: 5) < 0)
     }
 }
 
@@ -107,8 +111,8 @@ struct EventIndexTests {
         var model: [Copy] = []
         let entry = Array(repeating: UInt8(0), count: 4_000)
         for step in 0..<2_600 {
-            let ms = 1_740_000_000_000 + UInt64(step) * 1_000 + dice.below(900_000)
             let slot = slots[Int(dice.below(3))]
+            let ms = 1_740_000_000_000 + UInt64(step) * 1_000 + UInt64(slot - slots[0]) * 450_000
             log.makeRoom()
             let position = log.append(slot: slot, time: ms << 16 | UInt64(step), entry: entry.span.bytes)
             // As the core does before anything is looked up: what the log dropped is not listed any more.
@@ -149,7 +153,7 @@ struct EventIndexTests {
         let events = model.filter { $0.isEvent && $0.position >= log.start }.sorted { $0.stamp > $1.stamp }
         #expect(index.eventCount == events.count)
         var listed: [Int] = []
-        index.descending(before: nil) { position in
+        index.descending(before: nil, log: log) { position in
             listed.append(position)
             return true
         }
@@ -201,7 +205,7 @@ struct EventIndexTests {
                 _ = index.insert(view, json.span.bytes, jsonOffset: 10, stamp: log.stamp(at: position), log: log)
             }
             var events: [UInt64] = []
-            index.descending(before: nil) { position in
+            index.descending(before: nil, log: log) { position in
                 events.append(log.stamp(at: position).replica.rawValue)
                 return true
             }

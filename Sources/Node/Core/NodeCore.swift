@@ -235,12 +235,12 @@ package struct NodeCore: ~Copyable, Sendable {
         if traits.kind == .write { engine.beginRequest() }
         defer { engine.caller = Caller() }
         do throws(NodeError) {
-            let caller = try services.admit(caller, request, bodyBytes: bytes.byteCount, &engine, reaction)
+            try services.admit(caller, request, bodyBytes: bytes.byteCount, &engine, reaction)
             goal = try engine.goal(of: ack)
             if traits.needsState, engine.isCatchingUp { throw .catchingUp }
             engine.isAnswering = !traits.frees
             defer { engine.isAnswering = false }
-            try services.answer(request, Call(id: id, caller: caller), bytes, &engine, &reaction)
+            try services.answer(request, Call(id: id, caller: engine.caller), bytes, &engine, &reaction)
         } catch {
             services.noteRefusal(error, engine, reaction)
             if traits.kind == .stream, error.status == 503, !traits.isSoorma {

@@ -28,7 +28,8 @@ import Votes
 import Workflows
 
 /// What a client can ask of a node, by the service that answers. A body, where there is one, is passed as bytes beside it.
-package enum AnyRequest: Sendable {
+/// Indirect, so that handing a request on copies one pointer.
+package indirect enum AnyRequest: Sendable {
     case status(StatusRequest)
     case access(AccessRequest)
     case events(EventsRequest)
@@ -206,15 +207,12 @@ package struct Services: Sendable {
     /// Finds out what a caller may do, for whom the engine works from now on. Refuses the request if that is not enough for it.
     mutating func admit(
         _ caller: Caller, _ request: AnyRequest, bodyBytes: Int, _ engine: inout Engine, _ reaction: borrowing Reaction
-    ) throws(NodeError) -> Caller {
-        guard !request.isPassedOn else { return Caller() }
+    ) throws(NodeError) {
+        guard !request.isPassedOn else { return engine.caller = Caller() }
         engine.caller = try access.identify(caller, engine, reaction)
-        guard engine.caller.rights != nil || engine.cluster.secrets != nil, !request.isForEverybody else {
-            return engine.caller
-        }
+        guard engine.caller.rights != nil || engine.cluster.secrets != nil, !request.isForEverybody else { return }
         try charge(bytes: bodyBytes, engine, reaction)
         try engine.check(request.needs)
-        return engine.caller
     }
 
     /// The same for a client that connects.

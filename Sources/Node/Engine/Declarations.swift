@@ -33,12 +33,17 @@ package struct Declarations: Sendable {
     }
 
     /// Whether clients may not publish on a topic, given as canonical text.
-    func isReserved(_ topic: [UInt8]) -> Bool {
-        reports.contains { $0.topics.matches(topic.span.bytes) }
-    }
+    func isReserved(_ topic: RawSpan) -> Bool { report(on: topic) != nil }
 
     /// What the events on a topic report, given as canonical text; nil if clients publish there.
-    func report(on topic: RawSpan) -> Report? { reports.first { $0.topics.matches(topic) } }
+    func report(on topic: RawSpan) -> Report? {
+        guard !topic.isEmpty else { return nil }
+        let initial = topic.unsafeLoad(as: UInt8.self)
+        for at in reports.indices where reports[at].initial == initial && reports[at].topics.matches(topic) {
+            return reports[at]
+        }
+        return nil
+    }
 
     func isReported(_ kind: DocumentKind, _ field: String) -> Bool { reportedFields[kind]?.includes(field) ?? false }
 }
@@ -47,6 +52,8 @@ package struct Declarations: Sendable {
 package struct Report: Equatable, Sendable {
     package let kind: Grant.Kind
     let topics: AddressPattern
+    /// The first byte of these topics, which tells most others from them.
+    let initial: UInt8?
     /// The thing; nil if the topic names it, or is about all things of the kind.
     let name: [UInt8]?
     /// Where the name of the thing begins in the topic, if it stands there.
@@ -61,7 +68,7 @@ package struct Report: Equatable, Sendable {
         guard let topics = AddressPattern(Array((topic + (hasName ? ">" : "")).utf8)) else {
             preconditionFailure("\(topic) is no topic")
         }
-        (self.topics, self.isSegment) = (topics, isSegment)
+        (self.topics, initial, self.isSegment) = (topics, topic.utf8.first, isSegment)
     }
 }
 

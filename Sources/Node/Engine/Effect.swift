@@ -68,13 +68,13 @@ package enum Effect: Sendable {
     case wake(at: Instant)
     /// Use these keys for links from now on, keep them for the next start, and let whoever has one act as operator. Links under
     /// dropped keys end after what was written to them.
-    case keys(Cluster.Secrets)
+    indirect case keys(Cluster.Secrets)
     /// These are the cluster's tenants now. Each has a core of its own at every node.
     case tenants([String])
     /// One line for the log.
     case log(LogLevel, String)
     /// Do this to the data directory; durable nodes only.
-    case disk(DiskJob)
+    indirect case disk(DiskJob)
     /// The node begins to leave: take no more clients, and let those go that get their answers.
     case leaving
     /// The node has left the cluster; the shell may end the process.

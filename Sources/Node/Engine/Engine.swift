@@ -405,7 +405,7 @@ package struct Engine: ~Copyable, Sendable {
         noteEntries()
         // Making room for it may have dropped the oldest entries, which the index must forget before anything reads.
         index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
-        flushCluster(RawSpan(), &reaction)
+        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         return position
     }
 

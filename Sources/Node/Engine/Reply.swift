@@ -1,24 +1,52 @@
 import CRDT
 
 /// The head of an answer; its body lies in the effects' bytes.
-package struct Reply: Sendable {
+@dynamicMemberLookup package struct Reply: Sendable {
     /// HTTP status.
     package var status: UInt16
-    /// Milliseconds since the Unix epoch at which signals were read, for the header `Hypha-Tick`.
-    package var tick: UInt64?
     /// What the body is.
     package var content: Content
-    /// The list was cut to a bearable size: the stamp to give as `before` for what follows, for the header `Hypha-More`.
-    package var more: HybridTimestamp?
-    /// The stamp of the write to a document that the answer tells of, for the header `Hypha-Stamp`: the request's own, or
-    /// an earlier one that had done the same.
-    package var stamp: HybridTimestamp?
-    /// The write that made what the answer shows, for the header `ETag`: conditions of later requests may name it.
-    package var tag: HybridTimestamp?
     /// What the answer says about causal tokens.
     package var tokens = Tokens()
-    /// What a write has reached that asked for more than this node, for the header `Hypha-Ack`.
-    package var ack: AckLevel?
+    private var box = Box.none
+
+    /// Keeps the headers out of line, because every effect is as large as a reply.
+    private enum Box: Sendable {
+        case none
+        indirect case some(Headers)
+    }
+
+    /// What only some answers say.
+    package struct Headers: Sendable {
+        /// Milliseconds since the Unix epoch at which signals were read, for the header `Hypha-Tick`.
+        package var tick: UInt64?
+        /// The list was cut to a bearable size: the stamp to give as `before` for what follows, for the header `Hypha-More`.
+        package var more: HybridTimestamp?
+        /// The stamp of the write to a document that the answer tells of, for the header `Hypha-Stamp`: the request's own, or
+        /// an earlier one that had done the same.
+        package var stamp: HybridTimestamp?
+        /// The write that made what the answer shows, for the header `ETag`: conditions of later requests may name it.
+        package var tag: HybridTimestamp?
+        /// What a write has reached that asked for more than this node, for the header `Hypha-Ack`.
+        package var ack: AckLevel?
+        /// When a request that came too soon may come again, for the header `Retry-After`.
+        package var retrySeconds: Int?
+        /// With a list: how much of the cluster this node sees, for the header `Hypha-Reachable`.
+        package var reach: Reach?
+    }
+
+    /// Nil if the answer has none of them.
+    package var headers: Headers? { if case .some(let headers) = box { headers } else { nil } }
+
+    /// One of the headers.
+    package subscript<Value>(dynamicMember header: WritableKeyPath<Headers, Value?>) -> Value? {
+        get { headers?[keyPath: header] }
+        set {
+            var changed = headers ?? Headers()
+            changed[keyPath: header] = newValue
+            box = .some(changed)
+        }
+    }
 
     /// Three texts that lie one after the other in the effects' bytes; an empty one is not said.
     package struct Tokens: Sendable {
@@ -44,11 +72,6 @@ package struct Reply: Sendable {
         mutating func move(to start: Int) { range = start..<start + range.count }
     }
 
-    /// When a request that came too soon may come again, for the header `Retry-After`.
-    package var retrySeconds: Int?
-    /// With a list: how much of the cluster this node sees, for the header `Hypha-Reachable`.
-    package var reach: Reach?
-
     /// How many members a node sees alive, of those that should be here; itself is one of them.
     package struct Reach: Sendable, CustomStringConvertible {
         /// Members that are alive.
@@ -73,12 +96,9 @@ package struct Reply: Sendable {
         status: UInt16, tick: UInt64? = nil, content: Content = .json, more: HybridTimestamp? = nil,
         stamp: HybridTimestamp? = nil, tag: HybridTimestamp? = nil, retrySeconds: Int? = nil
     ) {
-        self.retrySeconds = retrySeconds
         self.status = status
-        self.tick = tick
         self.content = content
-        self.more = more
-        self.stamp = stamp
-        self.tag = tag
+        guard tick != nil || more != nil || stamp != nil || tag != nil || retrySeconds != nil else { return }
+        box = .some(Headers(tick: tick, more: more, stamp: stamp, tag: tag, retrySeconds: retrySeconds))
     }
 }

@@ -32,6 +32,19 @@ package struct AddressPattern: Hashable, Sendable {
         return text
     }
 
+    /// Whether a text is an address: segments between dots, none of them empty or a wildcard.
+    package static func isAddress(_ text: RawSpan) -> Bool {
+        var at = 0
+        while at <= text.byteCount {
+            let end = segmentEnd(text, from: at)
+            guard end > at else { return false }
+            let first = text.unsafeLoad(fromByteOffset: at, as: UInt8.self)
+            if end == at + 1, first == UInt8(ascii: "*") || first == UInt8(ascii: ">") { return false }
+            at = end + 1
+        }
+        return true
+    }
+
     /// As it was written.
     package var text: [UInt8] {
         var text: [UInt8] = []

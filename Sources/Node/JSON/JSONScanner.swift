@@ -50,7 +50,7 @@ public struct JSONScanner {
         }
 
         /// All of it, quotes and brackets included.
-        @inlinable public var range: Range<Int> { Int(start)..<Int(end) }
+        @inlinable public var range: Range<Int> { Range(uncheckedBounds: (Int(start), Int(end))) }
         /// For a string: what is between the quotes.
         @inlinable public var inner: Range<Int> { Int(start) + 1..<Int(end) - 1 }
     }
@@ -87,7 +87,15 @@ public struct JSONScanner {
     }
 
     /// Scans the next value whole.
-    public mutating func value(_ bytes: RawSpan) throws(JSONError) -> Value {
+    @inlinable @inline(__always) public mutating func value(_ bytes: RawSpan) throws(JSONError) -> Value {
+        if let string = plainString(at: at, bytes) {
+            at = string.range.upperBound
+            return string
+        }
+        return try anyValue(bytes)
+    }
+
+    @usableFromInline mutating func anyValue(_ bytes: RawSpan) throws(JSONError) -> Value {
         skipSpace(bytes)
         let start = at
         guard at < end else { throw JSONError(offset: at, reason: "the text ends where a value should be") }
@@ -187,7 +195,21 @@ public struct JSONScanner {
     }
 
     /// Passes the next member's key and colon; nil at the object's end.
-    @inlinable public mutating func nextKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
+    @inlinable @inline(__always) public mutating func nextKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
+        // Most keys are plain, and stand right between a comma and a colon.
+        if at < end, isFirst || byte(bytes) == UInt8(ascii: ","),
+            let key = plainString(at: isFirst ? at : at &+ 1, bytes),
+            key.range.upperBound < end,
+            bytes.unsafeLoad(fromUncheckedByteOffset: key.range.upperBound, as: UInt8.self) == UInt8(ascii: ":")
+        {
+            at = key.range.upperBound &+ 1
+            isFirst = false
+            return key
+        }
+        return try anyKey(bytes)
+    }
+
+    @usableFromInline mutating func anyKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
         guard try step(UInt8(ascii: "}"), "expected ',' or '}' after a member", bytes) else { return nil }
         guard at < end, byte(bytes) == UInt8(ascii: "\"") else {
             throw JSONError(offset: at, reason: "expected a key in double quotes")
@@ -197,7 +219,7 @@ public struct JSONScanner {
         guard at < end, byte(bytes) == UInt8(ascii: ":") else {
             throw JSONError(offset: at, reason: "expected ':' after a key")
         }
-        at += 1
+        at &+= 1
         return key
     }
 
@@ -214,23 +236,23 @@ public struct JSONScanner {
             throw JSONError(offset: at, reason: "more than 128 levels of arrays and objects")
         }
         depth += 1
-        at += 1
+        at &+= 1
     }
 
-    @inlinable mutating func step(
+    @inlinable @inline(__always) mutating func step(
         _ close: UInt8, _ expected: StaticString, _ bytes: RawSpan
     ) throws(JSONError) -> Bool {
         skipSpace(bytes)
         guard at < end else { throw JSONError(offset: at, reason: "the text ends inside an object or array") }
         if byte(bytes) == close {
-            at += 1
+            at &+= 1
             depth -= 1
             isFirst = false
             return false
         }
         if !isFirst {
             guard byte(bytes) == UInt8(ascii: ",") else { throw JSONError(offset: at, reason: expected) }
-            at += 1
+            at &+= 1
             skipSpace(bytes)
             if at < end, byte(bytes) == close { throw JSONError(offset: at, reason: "a comma with nothing after it") }
         }
@@ -240,57 +262,76 @@ public struct JSONScanner {
 
     // MARK: - Strings
 
-    /// Scans a string, eight bytes at a time while they are plain.
-    @inlinable public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
+    /// The string that begins at an offset, if it is ASCII without escapes; nil for everything else.
+    @inlinable @inline(__always) func plainString(at start: Int, _ bytes: RawSpan) -> Value? {
+        guard start < end, bytes.unsafeLoad(fromUncheckedByteOffset: start, as: UInt8.self) == UInt8(ascii: "\"") else {
+            return nil
+        }
+        let last = plainEnd(from: start &+ 1, bytes)
+        guard last < end, bytes.unsafeLoad(fromUncheckedByteOffset: last, as: UInt8.self) == UInt8(ascii: "\"") else {
+            return nil
+        }
+        return Value(kind: .string, range: Range(uncheckedBounds: (start, last &+ 1)), isLoose: false)
+    }
+
+    /// The offset of the next quote, backslash, control character or byte beyond ASCII; `end` if there is none.
+    @inlinable @inline(__always) func plainEnd(from start: Int, _ bytes: RawSpan) -> Int {
+        var at = start
+        while at &+ 16 <= end {
+            // With a sign, the bytes beyond ASCII are below the space, too.
+            let block = bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: at, as: SIMD16<Int8>.self)
+            let marks =
+                (block .== Self.block(of: 0x22)) .| (block .== Self.block(of: 0x5c))
+                .| (block .< Self.block(of: 0x20))
+            let found = unsafeBitCast(marks, to: (x: UInt64, y: UInt64).self)
+            if found.x != 0 { return at &+ found.x.littleEndian.trailingZeroBitCount &>> 3 }
+            if found.y != 0 { return at &+ 8 &+ found.y.littleEndian.trailingZeroBitCount &>> 3 }
+            at &+= 16
+        }
+        while at < end {
+            let byte = bytes.unsafeLoad(fromUncheckedByteOffset: at, as: Int8.self)
+            if byte < 0x20 || byte == 0x22 || byte == 0x5c { break }
+            at &+= 1
+        }
+        return at
+    }
+
+    /// Sixteen equal bytes. With `SIMD16(repeating:)` the compiler chooses comparisons that look at one byte after the other.
+    @inlinable @inline(__always) static func block(of byte: UInt64) -> SIMD16<Int8> {
+        let eight = byte &* 0x0101_0101_0101_0101
+        return unsafeBitCast((eight, eight), to: SIMD16<Int8>.self)
+    }
+
+    /// Scans a string.
+    public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
         let start = at
-        at += 1
+        at &+= 1
         var hasEscapes = false
         while true {
-            while at + 8 <= end {
-                let word = UInt64(littleEndian: bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: at, as: UInt64.self))
-                let special = Self.special(word)
-                if special == 0 {
-                    at += 8
-                } else {
-                    at += special.trailingZeroBitCount / 8
-                    break
-                }
-            }
+            at = plainEnd(from: at, bytes)
             guard at < end else { throw JSONError(offset: at, reason: "the text ends inside a string") }
             let next = byte(bytes)
             switch next {
             case UInt8(ascii: "\""):
-                at += 1
+                at &+= 1
                 return Value(kind: .string, range: start..<at, isLoose: hasEscapes)
             case UInt8(ascii: "\\"):
                 hasEscapes = true
                 try escape(bytes)
             case 0..<0x20: throw JSONError(offset: at, reason: "a control character in a string; write it as \\u00XX")
-            case 0x20..<0x80: at += 1
             default: at += try Self.sequence(bytes, at: at, end: end)
             }
         }
     }
 
-    /// A word with the high bit set in each byte that ends a run of plain string bytes. A byte above the lowest marked
-    /// one may be marked wrongly, which does no harm: only the lowest is used.
-    @inlinable @inline(__always) static func special(_ word: UInt64) -> UInt64 {
-        let ones: UInt64 = 0x0101_0101_0101_0101
-        let highs: UInt64 = 0x8080_8080_8080_8080
-        let quote = word ^ (ones &* 0x22)
-        let slash = word ^ (ones &* 0x5c)
-        let below = (word &- (ones &* 0x20)) & ~word
-        return (((quote &- ones) & ~quote) | ((slash &- ones) & ~slash) | below | word) & highs
-    }
-
-    @usableFromInline mutating func escape(_ bytes: RawSpan) throws(JSONError) {
+    private mutating func escape(_ bytes: RawSpan) throws(JSONError) {
         let start = at
         guard at + 1 < end else { throw JSONError(offset: at, reason: "the text ends inside a string") }
-        at += 1
+        at &+= 1
         switch byte(bytes) {
         case UInt8(ascii: "\""), UInt8(ascii: "\\"), UInt8(ascii: "/"), UInt8(ascii: "b"), UInt8(ascii: "f"),
             UInt8(ascii: "n"), UInt8(ascii: "r"), UInt8(ascii: "t"):
-            at += 1
+            at &+= 1
         case UInt8(ascii: "u"):
             let unit = try hexadecimal(bytes)
             if unit & 0xfc00 == 0xdc00 { throw JSONError(offset: start, reason: "a lone low surrogate") }
@@ -298,7 +339,7 @@ public struct JSONScanner {
             guard at + 1 < end, byte(bytes) == UInt8(ascii: "\\"),
                 bytes.unsafeLoad(fromUncheckedByteOffset: at + 1, as: UInt8.self) == UInt8(ascii: "u")
             else { throw JSONError(offset: start, reason: "a lone high surrogate") }
-            at += 1
+            at &+= 1
             guard try hexadecimal(bytes) & 0xfc00 == 0xdc00 else {
                 throw JSONError(offset: start, reason: "a lone high surrogate")
             }
@@ -308,14 +349,14 @@ public struct JSONScanner {
 
     /// The four digits behind `u`.
     private mutating func hexadecimal(_ bytes: RawSpan) throws(JSONError) -> UInt32 {
-        at += 1
+        at &+= 1
         var unit: UInt32 = 0
         for _ in 0..<4 {
             guard at < end, let digit = Self.digit(byte(bytes)) else {
                 throw JSONError(offset: min(at, end), reason: "expected four hexadecimal digits after \\u")
             }
             unit = unit << 4 | digit
-            at += 1
+            at &+= 1
         }
         return unit
     }
@@ -331,7 +372,7 @@ public struct JSONScanner {
     }
 
     /// The length of the UTF-8 sequence at an offset (Unicode 15, table 3-7).
-    @usableFromInline static func sequence(_ bytes: RawSpan, at: Int, end: Int) throws(JSONError) -> Int {
+    private static func sequence(_ bytes: RawSpan, at: Int, end: Int) throws(JSONError) -> Int {
         func byte(_ i: Int) -> UInt8 { i < end ? bytes.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self) : 0 }
         let lead = byte(at)
         let second = byte(at + 1)
@@ -357,22 +398,22 @@ public struct JSONScanner {
 
     private mutating func number(_ bytes: RawSpan) throws(JSONError) -> Value {
         let start = at
-        if byte(bytes) == UInt8(ascii: "-") { at += 1 }
+        if byte(bytes) == UInt8(ascii: "-") { at &+= 1 }
         let integer = at
         if at < end, byte(bytes) == UInt8(ascii: "0") {
-            at += 1
+            at &+= 1
             if at < end, isDigit(bytes) { throw JSONError(offset: start, reason: "a number with a leading zero") }
         } else {
             try digits(bytes)
         }
         var mayOverflow = at - integer > 300
         if at < end, byte(bytes) == UInt8(ascii: ".") {
-            at += 1
+            at &+= 1
             try digits(bytes)
         }
         if at < end, byte(bytes) | 0x20 == UInt8(ascii: "e") {
-            at += 1
-            if at < end, byte(bytes) == UInt8(ascii: "+") || byte(bytes) == UInt8(ascii: "-") { at += 1 }
+            at &+= 1
+            if at < end, byte(bytes) == UInt8(ascii: "+") || byte(bytes) == UInt8(ascii: "-") { at &+= 1 }
             let exponent = at
             try digits(bytes)
             if at - exponent > 2 || at - integer > 200 { mayOverflow = true }
@@ -385,7 +426,7 @@ public struct JSONScanner {
 
     private mutating func digits(_ bytes: RawSpan) throws(JSONError) {
         let start = at
-        while at < end, isDigit(bytes) { at += 1 }
+        while at < end, isDigit(bytes) { at &+= 1 }
         guard at > start else { throw JSONError(offset: at, reason: "expected a digit") }
     }
 
@@ -397,7 +438,7 @@ public struct JSONScanner {
             guard at < end, byte(bytes) == word.utf8Start[i] else {
                 throw JSONError(offset: start, reason: "expected a value")
             }
-            at += 1
+            at &+= 1
         }
         return Value(kind: kind, range: start..<at, isLoose: false)
     }
@@ -409,11 +450,11 @@ public struct JSONScanner {
     }
 
     @inlinable @inline(__always) mutating func skipSpace(_ bytes: RawSpan) {
-        while at < end {
+        while at < end, byte(bytes) <= 0x20 {
             switch byte(bytes) {
             case 0x20, 0x0a, 0x0d, 0x09:
-                at += 1
-                skipped += 1
+                at &+= 1
+                skipped &+= 1
             default: return
             }
         }

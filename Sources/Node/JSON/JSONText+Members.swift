@@ -38,25 +38,31 @@ extension JSONText {
     }
 
     package static func isSame(_ a: JSONScanner.Value, _ b: JSONScanner.Value, _ bytes: RawSpan) -> Bool {
-        canonical(a, bytes) == canonical(b, bytes)
+        (a.isLoose || b.isLoose || a.range.count == b.range.count) && canonical(a, bytes) == canonical(b, bytes)
     }
 
     // MARK: - Values
 
     /// A member that has to be a non-empty string of at most 1,024 bytes.
-    package static func nonEmpty(_ value: JSONScanner.Value?, _ field: StaticString) throws(NodeError)
-        -> JSONScanner.Value
+    @inlinable @inline(__always) public static func nonEmpty(_ value: JSONScanner.Value?, _ field: StaticString)
+        throws(NodeError) -> JSONScanner.Value
     {
-        guard let value else { throw .invalid(field: field, "required, a non-empty string") }
-        guard value.kind == .string else {
-            throw .invalid(field: field, "expected a non-empty string, found \(value.kind.phrase)")
-        }
-        guard !value.inner.isEmpty else { throw .invalid(field: field, "must not be empty") }
-        guard value.inner.count <= RequestBody.maximumTextBytes else {
-            throw .invalid(
-                field: field, "longer than \(RequestBody.maximumTextBytes) bytes; put long texts into the payload")
+        guard let value, value.kind == .string, (1...maximumNameBytes).contains(value.inner.count) else {
+            throw refusal(ofName: value, field)
         }
         return value
+    }
+
+    /// The most bytes of a name in a request.
+    @inlinable public static var maximumNameBytes: Int { 1_024 }
+
+    @usableFromInline static func refusal(ofName value: JSONScanner.Value?, _ field: StaticString) -> NodeError {
+        guard let value else { return .invalid(field: field, "required, a non-empty string") }
+        guard value.kind == .string else {
+            return .invalid(field: field, "expected a non-empty string, found \(value.kind.phrase)")
+        }
+        guard !value.inner.isEmpty else { return .invalid(field: field, "must not be empty") }
+        return .invalid(field: field, "longer than \(maximumNameBytes) bytes; put long texts into the payload")
     }
 
     /// A member that is an id if it is there.

@@ -12,14 +12,14 @@ public enum JSONText {
     }
 
     /// The canonical bytes of a scanned string, on their own.
-    package static func canonical(_ string: JSONScanner.Value, _ bytes: RawSpan) -> [UInt8] {
+    @usableFromInline package static func canonical(_ string: JSONScanner.Value, _ bytes: RawSpan) -> [UInt8] {
         var out: [UInt8] = []
         canonical(string, bytes, into: &out)
         return out
     }
 
     /// Lends the canonical bytes of a scanned string: without escapes, they are those that were scanned.
-    package static func withCanonical<R>(
+    @inlinable public static func withCanonical<R>(
         _ string: JSONScanner.Value, _ bytes: RawSpan, _ body: (RawSpan) -> R
     ) -> R {
         string.isLoose ? body(canonical(string, bytes).span.bytes) : body(bytes.extracting(string.inner))
@@ -114,7 +114,10 @@ public enum JSONText {
 
     /// Appends a scanned value without the white space between its parts.
     package static func compact(_ value: JSONScanner.Value, _ bytes: RawSpan, into out: inout [UInt8]) {
-        guard value.isLoose, value.kind != .string else { return out.append(copying: bytes.extracting(value.range)) }
+        out.append(atMost: value.range.count) { $0.append(compact: value, bytes) }
+    }
+
+    @usableFromInline static func removeSpace(_ value: JSONScanner.Value, _ bytes: RawSpan, into out: inout ByteRoom) {
         var scanner = JSONScanner(value.range)
         var start = scanner.at
         while scanner.at < value.range.upperBound {
@@ -146,9 +149,9 @@ public enum JSONText {
             if byte == UInt8(ascii: ".") {
                 isFraction = true
             } else if byte &- UInt8(ascii: "0") < 10, digits < 16 {
-                mantissa = mantissa * 10 + UInt64(byte - UInt8(ascii: "0"))
-                digits += mantissa == 0 ? 0 : 1
-                scale += isFraction ? 1 : 0
+                mantissa = mantissa &* 10 &+ UInt64(byte &- UInt8(ascii: "0"))
+                digits &+= mantissa == 0 ? 0 : 1
+                scale &+= isFraction ? 1 : 0
             } else {
                 break
             }
@@ -174,6 +177,16 @@ public enum JSONText {
         x = (x << 4 | x) & 0x0f0f_0f0f_0f0f_0f0f
         let isLetter = (x &+ 0x0606_0606_0606_0606) >> 4 & 0x0101_0101_0101_0101
         return (x &+ 0x3030_3030_3030_3030 &+ isLetter &* 39).byteSwapped
+    }
+
+    /// Reads what `hexText` writes, in either case; nil if a byte is no digit.
+    static func number(hexText text: UInt64) -> UInt32? {
+        let isLetter = text >> 6 & 0x0101_0101_0101_0101
+        var x = ((text &+ isLetter &* 9) & 0x0f0f_0f0f_0f0f_0f0f).byteSwapped
+        x = (x >> 4 | x) & 0x00ff_00ff_00ff_00ff
+        x = (x >> 8 | x) & 0x0000_ffff_0000_ffff
+        let number = UInt32(truncatingIfNeeded: x >> 16 | x)
+        return hexText(number) == text | isLetter << 5 ? number : nil
     }
 
     /// Writes the lower-case hexadecimal digits of the lowest `digits` halves of bytes: 4, 8, 12 or 16.
@@ -205,21 +218,7 @@ extension [UInt8] {
     }
 
     /// Appends a whole number.
-    package mutating func append(json number: UInt64) {
-        var (digits, bound) = (1, UInt64(10))
-        while digits < 20, number >= bound {
-            digits += 1
-            bound = digits == 20 ? .max : bound * 10
-        }
-        append(exactly: digits) { room in
-            var (rest, at) = (number, digits)
-            while at > 0 {
-                at -= 1
-                room.storeBytes(of: UInt8(ascii: "0") + UInt8(rest % 10), toByteOffset: at, as: UInt8.self)
-                rest /= 10
-            }
-        }
-    }
+    package mutating func append(json number: UInt64) { append(atMost: 20) { $0.append(json: number) } }
 
     /// Appends a whole number.
     package mutating func append(json number: Int) {
@@ -233,5 +232,39 @@ extension [UInt8] {
     /// Appends the lower-case hexadecimal digits of the lowest `digits` halves of bytes: 4, 8, 12 or 16.
     package mutating func append(hex value: UInt64, digits: Int) {
         append(exactly: digits) { JSONText.write(hex: value, digits: digits, to: $0) }
+    }
+}
+
+extension ByteRoom {
+    /// Appends a whole number: at most 20 bytes.
+    @inlinable public mutating func append(json number: UInt64) {
+        var (digits, bound) = (1, UInt64(10))
+        while digits < 20, number >= bound { (digits, bound) = (digits &+ 1, bound &* 10) }
+        append(exactly: digits) { room in
+            var (rest, at) = (number, digits)
+            while at > 0 {
+                at &-= 1
+                room.storeBytes(of: UInt8(truncatingIfNeeded: 48 &+ rest % 10), toByteOffset: at, as: UInt8.self)
+                rest /= 10
+            }
+        }
+    }
+
+    /// Appends the canonical text of a scanned string, which is never longer than the string. Returns where it lies.
+    @discardableResult @inlinable @inline(__always)
+    public mutating func append(canonical text: JSONScanner.Value, _ bytes: RawSpan) -> Range<Int> {
+        let start = count
+        if text.isLoose {
+            append(copying: JSONText.canonical(text, bytes).span.bytes)
+        } else {
+            append(copying: bytes.extracting(text.inner))
+        }
+        return start..<count
+    }
+
+    /// Appends a scanned value without the white space between its parts.
+    @inlinable @inline(__always) public mutating func append(compact value: JSONScanner.Value, _ bytes: RawSpan) {
+        guard value.isLoose, value.kind != .string else { return append(copying: bytes.extracting(value.range)) }
+        JSONText.removeSpace(value, bytes, into: &self)
     }
 }

@@ -1,7 +1,7 @@
 import CRDT
 
 /// The members of one kind of event that this node knows by name.
-package protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawValue == Int, AllCases == [Self] {
+public protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawValue == Int, AllCases == [Self] {
     /// What an object with these members is, for messages.
     static var subject: StaticString { get }
     /// The first of those that are ours: what a client sends under these names is replaced.
@@ -13,22 +13,23 @@ package protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawVa
 }
 
 /// Where the fields of one event lie in its JSON: the one scan that accepting and reading it share.
-package struct NamedFields<Name: FieldName> {
-    private var known: InlineArray<16, JSONScanner.Value?> = .init(repeating: nil)
+public struct NamedFields<Name: FieldName> {
+    @usableFromInline var known: InlineArray<16, JSONScanner.Value?> = .init(repeating: nil)
     /// Where the key `timestamp` starts: the end of what the client said, in an event that a node wrote.
     package private(set) var timestampKey = 0
     /// Members that are kept though nobody here knows them.
     package private(set) var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
 
-    package subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
+    /// Where a member lies; nil if the event has none of this name.
+    @inlinable public subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
 
     /// Scans the one object that `bytes` must be.
     package init(_ bytes: RawSpan) throws(NodeError) {
-        try self.init(bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue)
+        try read(bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue)
     }
 
     /// Knows nothing of the type: generic code that is called from another module is several times as slow.
-    private init(
+    private mutating func read(
         _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int
     ) throws(NodeError) {
         try JSONScanner.oneObject(bytes, subject) { (scanner, key) throws(JSONError) in
@@ -49,7 +50,7 @@ package struct NamedFields<Name: FieldName> {
     }
 
     /// A member that may be left out and else is a non-empty string; null says as much as nothing.
-    package func optionalText(_ name: Name) throws(NodeError) -> JSONScanner.Value? {
+    @inlinable public func optionalText(_ name: Name) throws(NodeError) -> JSONScanner.Value? {
         guard let value = self[name], value.kind != .null else { return nil }
         return try JSONText.nonEmpty(value, name.word)
     }
@@ -104,8 +105,10 @@ extension [UInt8] {
 
     /// Appends the key of a member behind others.
     package mutating func append(key name: StaticString) {
-        append(constant: ",\"")
-        append(constant: name)
-        append(constant: "\":")
+        append(atMost: name.utf8CodeUnitCount + 4) { out in
+            out.append(constant: ",\"")
+            out.append(constant: name)
+            out.append(constant: "\":")
+        }
     }
 }

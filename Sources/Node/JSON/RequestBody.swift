@@ -135,7 +135,7 @@ package struct RequestBody: Sendable {
     }
 
     /// The most bytes of a short text: an id, a name, a status.
-    package static let maximumTextBytes = 1_024
+    package static let maximumTextBytes = JSONText.maximumNameBytes
 }
 
 extension JSONValue {

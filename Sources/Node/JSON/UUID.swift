@@ -25,18 +25,16 @@ package struct UUID: Hashable, Comparable {
     /// Reads 8-4-4-4-12 hexadecimal digits in either case; nil for anything else.
     package init?(_ text: RawSpan) {
         guard text.byteCount == 36 else { return nil }
-        var (high, low, digits) = (UInt64(0), UInt64(0), 0)
-        for i in 0..<36 {
-            let byte = text.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self)
-            if i == 8 || i == 13 || i == 18 || i == 23 {
-                guard byte == UInt8(ascii: "-") else { return nil }
-            } else {
-                guard let digit = JSONScanner.digit(byte) else { return nil }
-                if digits < 16 { high = high << 4 | UInt64(digit) } else { low = low << 4 | UInt64(digit) }
-                digits += 1
-            }
+        func isDash(_ at: Int) -> Bool { text.unsafeLoad(fromByteOffset: at, as: UInt8.self) == UInt8(ascii: "-") }
+        func number(_ first: Int, _ second: Int) -> UInt64? {
+            let a = text.unsafeLoadUnaligned(fromByteOffset: first, as: UInt32.self).littleEndian
+            let b = text.unsafeLoadUnaligned(fromByteOffset: second, as: UInt32.self).littleEndian
+            return JSONText.number(hexText: UInt64(b) << 32 | UInt64(a)).map { UInt64($0) }
         }
-        self.init(high: high, low: low)
+        guard isDash(8), isDash(13), isDash(18), isDash(23), let a = number(0, 4), let b = number(9, 14),
+            let c = number(19, 24), let d = number(28, 32)
+        else { return nil }
+        self.init(high: a << 32 | b, low: c << 32 | d)
     }
 
     package init?(_ text: String) { self.init(Array(text.utf8).span.bytes) }
@@ -44,13 +42,17 @@ package struct UUID: Hashable, Comparable {
     package static func < (a: Self, b: Self) -> Bool { (a.high, a.low) < (b.high, b.low) }
 
     /// Appends the 36 characters, in lower case.
-    package func write(into out: inout [UInt8]) {
+    package func write(into out: inout [UInt8]) { out.append(atMost: 36) { write(into: &$0) } }
+
+    package func write(into out: inout ByteRoom) {
         out.append(exactly: 36) { room in
             JSONText.write(hex: high >> 32, digits: 8, to: room)
-            JSONText.write(hex: high >> 16, digits: 4, to: room + 9)
-            JSONText.write(hex: high, digits: 4, to: room + 14)
-            JSONText.write(hex: low >> 48, digits: 4, to: room + 19)
-            JSONText.write(hex: low, digits: 12, to: room + 24)
+            let middle = (JSONText.hexText(UInt32(truncatingIfNeeded: high)), JSONText.hexText(UInt32(low >> 32)))
+            room.storeBytes(of: UInt32(truncatingIfNeeded: middle.0), toByteOffset: 9, as: UInt32.self)
+            room.storeBytes(of: UInt32(middle.0 >> 32), toByteOffset: 14, as: UInt32.self)
+            room.storeBytes(of: UInt32(truncatingIfNeeded: middle.1), toByteOffset: 19, as: UInt32.self)
+            room.storeBytes(of: UInt32(middle.1 >> 32), toByteOffset: 24, as: UInt32.self)
+            JSONText.write(hex: low, digits: 8, to: room + 28)
             let dash = UInt8(ascii: "-")
             room.storeBytes(of: dash, toByteOffset: 8, as: UInt8.self)
             room.storeBytes(of: dash, toByteOffset: 13, as: UInt8.self)

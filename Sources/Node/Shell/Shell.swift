@@ -369,10 +369,8 @@ final class Shell {
         } else {
             clients = sides[0]
             sides[0].onDrained = { [unowned self] in drained() }
-            sides[0].feed = { [unowned self] input, bytes in
-                take(input, bytes)
-                carryOut(own)
-            }
+            sides[0].take = { [unowned self] in take($0, $1) }
+            sides[0].carryOut = { [unowned self] in carryOut(own) }
         }
     }
 
@@ -547,6 +545,7 @@ final class Shell {
     // MARK: - Out
 
     private func carryOut(_ instance: Instance) {
+        guard !instance.effects.list.isEmpty || !instance.effects.bytes.isEmpty else { return }
         // Moved out, since carrying out an effect may feed an input, and moved back to keep the memory.
         var work = Effects()
         swap(&work, &instance.effects)
@@ -566,13 +565,8 @@ final class Shell {
     }
 
     func perform(_ list: [Effect], _ bytes: RawSpan) {
-        for at in list.indices {
-            // These come by the hundred, and to copy an effect takes longer than to send one.
-            if case .message = list[at] {
-                clients.perform(list[at], bytes)
-                continue
-            }
-            let effect = list[at]
+        let clients = clients!
+        for effect in list {
             switch effect {
             case .datagram(let to, let range) where to.isGroup:
                 datagrams.join(SocketAddress(to))

@@ -50,10 +50,12 @@ final class TLSStream {
     /// OpenSSL goes on, it has to send what the protocol asks for.
     private static let mostWaiting = 1 << 20
 
+    /// Bytes of the other end that OpenSSL has not looked at yet (`BIO_pending`).
+    var waitingBytes: Int { library.BIO_ctrl(received, 10, 0, nil) }
+
     /// Takes bytes of the other end; false if too many wait already.
     func receive(_ bytes: UnsafeRawBufferPointer) -> Bool {
-        // BIO_pending
-        guard library.BIO_ctrl(received, 10, 0, nil) + bytes.count <= Self.mostWaiting else { return false }
+        guard waitingBytes + bytes.count <= Self.mostWaiting else { return false }
         return library.BIO_write(received, bytes.baseAddress, Int32(bytes.count)) == bytes.count
     }
 

@@ -91,7 +91,7 @@ extension Engine {
 
     /// Refuses a topic on which the caller may not publish.
     package func checkMayPublish(on topic: String) throws(NodeError) {
-        guard !declarations.isReserved(JSONText.canonical(topic)) else {
+        guard !declarations.isReserved(JSONText.canonical(topic).span.bytes) else {
             throw .invalid("topic \(topic.shown): only nodes publish there; choose another one")
         }
         try check(.write, .topic, topic)

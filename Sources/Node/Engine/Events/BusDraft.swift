@@ -69,8 +69,10 @@ package struct BusDraft: EventDraft {
     package let correlation: JSONScanner.Value?
 
     /// Reads and checks a request's body.
-    package init(_ bytes: RawSpan) throws(NodeError) {
-        fields = try BusFields(bytes)
+    package init(_ bytes: RawSpan) throws(NodeError) { try self.init(BusFields(bytes), bytes) }
+
+    init(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) {
+        self.fields = fields
         topic = try JSONText.nonEmpty(fields[.topic], "topic")
         try Self.checkTopic(topic, "topic", bytes)
         type = try JSONText.nonEmpty(fields[.type], "type")
@@ -87,8 +89,7 @@ package struct BusDraft: EventDraft {
     private static func checkTopic(
         _ topic: JSONScanner.Value, _ field: StaticString, _ bytes: RawSpan
     ) throws(NodeError) {
-        let pattern = AddressPattern(JSONText.canonical(topic, bytes))
-        guard pattern?.address != nil else {
+        guard JSONText.withCanonical(topic, bytes, AddressPattern.isAddress) else {
             throw .invalid(
                 field: field, "expected segments between dots, as in tasks.build.done; * and > are for filters")
         }
@@ -101,24 +102,31 @@ package struct BusDraft: EventDraft {
     /// Writes the event as this node accepts it into an empty buffer, and says where its parts lie, just as reading it
     /// would. What the client said stands together and first, so that two copies of an event can be compared as bytes.
     package func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
-        out.append(constant: "{\"id\":\"")
-        id.write(into: &out)
-        let contentStart = out.count + 1
-        out.append(UInt8(ascii: "\""))
-        let topicRange = out.append(member: "topic", text: topic, bytes)
-        let typeRange = out.append(member: "type", text: type, bytes)
-        let sourceRange = out.append(member: "source", text: source, bytes)
-        let correlationRange = correlation.map { out.append(member: "correlation_id", text: $0, bytes) } ?? 0..<0
-        for name in [BusField.responseEvent, .responseTopic, .data] {
-            guard let value = fields[name], name == .data || value.kind != .null else { continue }
-            out.append(member: name.word, value, bytes)
+        var view = EventView(id: id, kind: .bus)
+        // Each member takes no more than it did in the request.
+        out.append(atMost: bytes.byteCount + 64) { out in
+            out.append(constant: "{\"id\":\"")
+            id.write(into: &out)
+            out.append(constant: "\",\"topic\":\"")
+            view.address = out.append(canonical: topic, bytes)
+            out.append(constant: "\",\"type\":\"")
+            view.typeText = out.append(canonical: type, bytes)
+            out.append(constant: "\",\"source\":\"")
+            view.agent = out.append(canonical: source, bytes)
+            out.append(UInt8(ascii: "\""))
         }
+        if let correlation { view.correlation = out.append(member: "correlation_id", text: correlation, bytes) }
+        if let value = fields[.responseEvent], value.kind != .null {
+            out.append(member: "response_event", value, bytes)
+        }
+        if let value = fields[.responseTopic], value.kind != .null {
+            out.append(member: "response_topic", value, bytes)
+        }
+        if let value = fields[.data] { out.append(member: "data", value, bytes) }
         out.append(extras: fields.extras, bytes)
-        let contentEnd = out.count + 1
+        view.content = EventView.contentStart..<out.count + 1
         accepted.render(into: &out)
         out.append(UInt8(ascii: "}"))
-        return EventView(
-            id: id, kind: .bus, typeText: typeRange, address: topicRange, agent: sourceRange,
-            correlation: correlationRange, content: contentStart..<contentEnd)
+        return view
     }
 }

@@ -1,45 +1,94 @@
-/// A hash index whose chains run through the records themselves: each record holds the distance back to the previous
-/// one in its bucket. Adding allocates nothing, and records dropped at the front need no unlinking: a link to below the
-/// floor is the end of the chain.
+import Gossip
+
+/// Three hash tables over the positions of the log: by id, by address and by trace. Each position holds the distance back to
+/// the previous one in its bucket. So positions dropped at the front need no unlinking: a link to below the floor ends the chain.
 ///
-/// A bucket holds the low half of its last position. Whoever follows it compares what he finds, so a bucket untouched
-/// for four billion positions, which then seems to point at a recent one, costs a look and nothing else.
-package struct ChainIndex: Sendable {
-    /// Each look at a bucket also reads the head of its chunk, so there are few of them: all heads stay in the processor's cache.
-    private static let chunkBits = 15
+/// A bucket holds the low half of its last position. After four billion positions an untouched bucket seems to point at a recent
+/// one. That costs a look and nothing else, because callers compare what they find.
+struct ChainIndex: Sendable {
+    enum Chain { case id, address, trace }
 
-    /// Buckets in chunks that are made when they are first needed, so that a large index costs nothing to begin with.
-    private var chunks: ContiguousArray<ContiguousArray<UInt32>>
-    /// How many buckets there are; the owner rebuilds with more when its records outnumber them.
-    package let bucketCount: Int
+    /// One number for each chain: hashes, or distances.
+    struct Triple: BitwiseCopyable, Sendable {
+        var id: UInt32 = 0
+        var address: UInt32 = 0
+        var trace: UInt32 = 0
 
-    /// An index with a power of two of buckets.
-    package init(buckets: Int) {
-        bucketCount = buckets
-        chunks = ContiguousArray(repeating: [], count: max(1, buckets >> Self.chunkBits))
-    }
-
-    /// The last position in the bucket of `hash`, where `end` is one past the last position of all; below the floor for
-    /// none.
-    @inline(__always) package func last(_ hash: UInt32, end: Int) -> Int {
-        let bucket = Int(hash) & (bucketCount - 1)
-        let chunk = chunks[bucket >> Self.chunkBits]
-        guard !chunk.isEmpty else { return -1 }
-        let head = chunk[bucket & (1 << Self.chunkBits - 1)]
-        return end - 1 - Int(UInt32(truncatingIfNeeded: end - 1) &- head)
-    }
-
-    /// Puts a position, which must be the highest so far, at the end of its chain and returns the distance back to the
-    /// one before; zero for none.
-    @inline(__always) package mutating func append(_ hash: UInt32, _ position: Int) -> UInt32 {
-        let bucket = Int(hash) & (bucketCount - 1)
-        let chunk = bucket >> Self.chunkBits
-        if chunks[chunk].isEmpty {
-            chunks[chunk] = ContiguousArray(repeating: .max, count: min(bucketCount, 1 << Self.chunkBits))
+        subscript(chain: Chain) -> UInt32 {
+            switch chain {
+            case .id: id
+            case .address: address
+            case .trace: trace
+            }
         }
-        let at = bucket & (1 << Self.chunkBits - 1)
-        let distance = UInt32(truncatingIfNeeded: position) &- chunks[chunk][at]
-        chunks[chunk][at] = UInt32(truncatingIfNeeded: position)
-        return Int(distance) > position ? 0 : distance
+    }
+
+    /// The number of positions that it is made for, a power of two. Chains get longer beyond it.
+    let capacity: Int
+    /// The buckets of all three tables. Ids have the most: each event of a peer is looked up there, and no two share one.
+    private var buckets: ContiguousArray<UInt32> = []
+    private var links: ChunkedQueue<Triple>
+
+    /// An index whose first position is `start`. It is used once `clear` has returned true.
+    init(capacity: Int, start: Int) {
+        self.capacity = capacity
+        links = ChunkedQueue(start: start)
+        buckets.reserveCapacity(bucketCount)
+    }
+
+    /// One past the last position linked.
+    var end: Int { links.end }
+
+    private var bucketCount: Int { capacity + capacity / 8 + capacity / 4 }
+
+    @inline(__always) private static func bucket(_ chain: Chain, _ hash: UInt32, _ capacity: Int) -> Int {
+        switch chain {
+        case .id: Int(hash) & (capacity &- 1)
+        case .address: capacity &+ Int(hash) & (capacity >> 3 &- 1)
+        case .trace: capacity &+ capacity >> 3 &+ Int(hash) & (capacity >> 2 &- 1)
+        }
+    }
+
+    /// Sets up so many more buckets, and returns whether all are there. Millions at once would hold up the node.
+    @discardableResult mutating func clear(atMost count: Int = .max) -> Bool {
+        let missing = bucketCount - buckets.count
+        if missing > 0 { buckets.append(contentsOf: repeatElement(.max, count: min(missing, count))) }
+        return missing <= count
+    }
+
+    /// Links the next positions, up to `end`. `hashes` is nil for a position that belongs in no chain.
+    @inline(__always) mutating func link(upTo end: Int, _ hashes: (Int) -> Triple?) {
+        let (start, capacity) = (links.end, capacity)
+        withUnsafeTemporaryAllocation(of: Triple?.self, capacity: end - start) { batch in
+            for at in 0..<end - start { batch.initializeElement(at: at, to: hashes(start &+ at)) }
+            // Buckets are seldom in the cache. In a loop that does nothing else, the processor waits for many of them at once.
+            buckets.withUnsafeMutableBufferPointer { buckets in
+                for at in 0..<end - start {
+                    guard let hashes = batch[at] else { continue }
+                    let position = UInt32(truncatingIfNeeded: start &+ at)
+                    func push(_ chain: Chain) -> UInt32 {
+                        position &- exchange(&buckets[Self.bucket(chain, hashes[chain], capacity)], with: position)
+                    }
+                    batch[at] = Triple(id: push(.id), address: push(.address), trace: push(.trace))
+                }
+            }
+            for at in 0..<end - start { links.append(batch[at] ?? Triple()) }
+        }
+    }
+
+    /// Forgets the positions before `floor`, linked or not.
+    mutating func drop(before floor: Int) {
+        if floor > links.end { links = ChunkedQueue(start: floor) } else { links.drop(before: floor) }
+    }
+
+    /// The last position in the bucket of a hash; below the floor for none.
+    func last(_ chain: Chain, _ hash: UInt32) -> Int {
+        end - 1 - Int(UInt32(truncatingIfNeeded: end - 1) &- buckets[Self.bucket(chain, hash, capacity)])
+    }
+
+    /// The position before this one in its bucket; below the floor for none.
+    func previous(_ chain: Chain, _ position: Int) -> Int {
+        let distance = links[position][chain]
+        return distance == 0 ? -1 : position - Int(distance)
     }
 }

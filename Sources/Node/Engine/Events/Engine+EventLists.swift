@@ -7,43 +7,41 @@ extension Engine {
     /// The most events of one list.
     package static let maximumListedEvents = 1_000
 
-    /// An event as a client sent it, and what it was read from.
-    private enum Draft {
-        case semp(SEMPDraft, Range<Int>)
-        case bus(BusDraft, Range<Int>)
-
-        /// Whether it may still be refused although it was understood: an id may be known with another content, and how many
-        /// signals a reward touches is only known when it is written.
-        var isSure: Bool {
-            switch self {
-            case .semp(let draft, _): draft.id == nil && (draft.pattern != nil || !draft.type.isJudgement)
-            case .bus(let draft, _): draft.id == nil
-            }
-        }
-
-        var touchesSignals: Bool { if case .semp = self { true } else { false } }
+    /// Events as a client sent them. Each kind has an array of its own, because copying an enum of drafts costs as much as reading one.
+    private struct Drafts {
+        var semp: [SEMPDraft] = []
+        var bus: [BusDraft] = []
+        /// For each event in order: its array, its index there, and its range in the request.
+        var order: [(isBus: Bool, index: Int, range: Range<Int>)] = []
+        /// Some event has an id, which may be known with another content.
+        var hasIDs = false
+        /// Some reward or penalty takes the signals of its parents or its scope, which may make it too large.
+        var takesSignals = false
+        /// There may be signals to take.
+        var findsSignals = false
     }
 
     /// Accepts a JSON array of events, all of them or none, and appends what became of each.
     package mutating func postList(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) {
         try checkWritable()
         let drafts = try readList(bytes)
-        if !drafts.allSatisfy(\.isSure) {
+        // What may still be refused is tried first.
+        if caller.grants != nil || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
             beginRehearsal()
             defer { endRehearsal() }
             var tried: [UInt8] = []
-            for (i, draft) in drafts.enumerated() {
+            for i in drafts.order.indices {
                 do throws(NodeError) {
-                    try accept(draft, bytes, into: &tried, &reaction)
+                    try accept(i, of: drafts, bytes, into: &tried, &reaction)
                 } catch {
                     throw error.located(at: "[\(i)]")
                 }
             }
         }
-        if drafts.contains(where: \.touchesSignals) { try checkRoom() }
+        if !drafts.semp.isEmpty { try checkRoom() }
         var out: [UInt8] = []
-        out.reserveCapacity(drafts.count * 64)
-        for draft in drafts { try accept(draft, bytes, into: &out, &reaction) }
+        out.reserveCapacity(drafts.order.count * 64)
+        for i in drafts.order.indices { try accept(i, of: drafts, bytes, into: &out, &reaction) }
         reaction.bytes.append(UInt8(ascii: "["))
         reaction.bytes.append(copying: out.span.bytes)
         reaction.bytes.append(UInt8(ascii: "]"))
@@ -53,6 +51,7 @@ extension Engine {
     package mutating func postLines(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) {
         try checkWritable()
         var out: [UInt8] = []
+        var drafts = Drafts()
         var (start, count) = (0, 0)
         while start < bytes.byteCount {
             var end = start
@@ -68,14 +67,14 @@ extension Engine {
                         status: 413,
                         message: "one request takes \(Self.maximumListedEvents) events; send this in another")
                 }
-                let draft = try draft(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end)
-                if draft.touchesSignals { try checkRoom() }
-                try accept(draft, bytes, into: &out, &reaction)
+                try add(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end, to: &drafts)
+                if drafts.order.last?.isBus == false { try checkRoom() }
+                try accept(drafts.order.count - 1, of: drafts, bytes, into: &out, &reaction)
             } catch {
-                Self.append(status: error.status, to: &out) { out in
-                    out.append(constant: ",\"message\":")
-                    out.append(json: error.message)
-                }
+                out.append(atMost: 32) { Self.beginResult(error.status, &$0) }
+                out.append(constant: ",\"message\":")
+                out.append(json: error.message)
+                out.append(UInt8(ascii: "}"))
             }
         }
         reaction.bytes.append(UInt8(ascii: "["))
@@ -84,18 +83,18 @@ extension Engine {
     }
 
     /// Reads the events of an array that the bytes must be.
-    private func readList(_ bytes: RawSpan) throws(NodeError) -> [Draft] {
+    private func readList(_ bytes: RawSpan) throws(NodeError) -> Drafts {
         func scan<R>(_ step: () throws(JSONError) -> R) throws(NodeError) -> R {
             do throws(JSONError) { return try step() } catch { throw .invalid(error, in: bytes) }
         }
-        var drafts: [Draft] = []
+        var drafts = Drafts()
         var scanner = JSONScanner(bytes)
         try scan { () throws(JSONError) in
             _ = try scanner.peek(bytes)
             try scanner.enterArray(bytes)
         }
         while try scan({ () throws(JSONError) in try scanner.nextElement(bytes) }) {
-            guard drafts.count < Self.maximumListedEvents else {
+            guard drafts.order.count < Self.maximumListedEvents else {
                 throw NodeError(
                     status: 413,
                     message: "a list has at most \(Self.maximumListedEvents) events; split it into several requests")
@@ -104,55 +103,73 @@ extension Engine {
             // Where the fields lie is counted from the event's own start.
             let rest = bytes.extracting(start..<bytes.byteCount)
             var inner = JSONScanner(rest)
-            let fields = try scan { () throws(JSONError) in
-                do throws(JSONError) {
-                    return try inner.peek(rest) == .object ? try SEMPFields(next: &inner, rest) : nil
-                } catch {
-                    throw JSONError(offset: start + error.offset, reason: error.reason)
-                }
+            var fields = SEMPFields()
+            let isObject: Bool
+            do throws(JSONError) {
+                isObject = try inner.peek(rest) == .object
+                if isObject { try fields.read(&inner, rest) }
+            } catch {
+                throw .invalid(JSONError(offset: start + error.offset, reason: error.reason), in: bytes)
             }
             scanner.at += inner.at
             do throws(NodeError) {
-                guard let fields else { throw .invalid("expected an event, which is an object") }
-                drafts.append(try draft(fields, bytes, start..<scanner.at))
+                guard isObject else { throw .invalid("expected an event, which is an object") }
+                try add(fields, bytes, start..<scanner.at, to: &drafts)
             } catch {
-                throw error.located(at: "[\(drafts.count)]")
+                throw error.located(at: "[\(drafts.order.count)]")
             }
         }
         try scan { () throws(JSONError) in try scanner.finish(bytes) }
-        guard !drafts.isEmpty else { throw .invalid("expected at least one event in the list") }
+        guard !drafts.order.isEmpty else { throw .invalid("expected at least one event in the list") }
         return drafts
     }
 
     /// Checks an event whose fields lie in a range of the bytes.
-    private func draft(
-        _ fields: consuming SEMPFields, _ bytes: RawSpan, _ range: Range<Int>
-    ) throws(NodeError) -> Draft {
+    private func add(_ fields: borrowing SEMPFields, _ bytes: RawSpan, _ range: Range<Int>, to drafts: inout Drafts)
+        throws(NodeError)
+    {
         let event = bytes.extracting(range)
-        return isBus(fields, event) ? .bus(try busDraft(event), range) : .semp(try SEMPDraft(fields, event), range)
+        if fields[.id] != nil { drafts.hasIDs = true }
+        guard !isBus(fields, event) else {
+            drafts.bus.append(try busDraft(BusFields(event), event))
+            return drafts.order.append((true, drafts.bus.count - 1, range))
+        }
+        let draft = try SEMPDraft(fields, event)
+        if draft.pattern != nil {
+            drafts.findsSignals = true
+        } else if draft.type.isJudgement {
+            drafts.takesSignals = true
+            if !draft.parents.isEmpty || JSONText.withCanonical(draft.scope, event, { signals.has(scope: $0) }) {
+                drafts.findsSignals = true
+            }
+        }
+        if drafts.semp.isEmpty {
+            drafts.semp.reserveCapacity(min(bytes.byteCount / range.count + 1, Self.maximumListedEvents))
+        }
+        drafts.order.append((false, drafts.semp.count, range))
+        drafts.semp.append(draft)
     }
 
-    /// Writes an event, and appends its result.
+    /// Writes the event with this number, and appends its result.
     private mutating func accept(
-        _ draft: Draft, _ bytes: RawSpan, into out: inout [UInt8], _ reaction: inout Reaction
+        _ number: Int, of drafts: Drafts, _ bytes: RawSpan, into out: inout [UInt8], _ reaction: inout Reaction
     ) throws(NodeError) {
-        let result: (status: UInt16, id: UUID?)
-        switch draft {
-        case .semp(let draft, let range): result = try accept(draft, bytes.extracting(range), &reaction)
-        case .bus(let draft, let range): result = try accept(draft, bytes.extracting(range), &reaction)
-        }
+        let (isBus, index, range) = drafts.order[number]
+        let event = bytes.extracting(range)
+        let result =
+            isBus ? try accept(drafts.bus[index], event, &reaction) : try accept(drafts.semp[index], event, &reaction)
         guard let id = result.id else { return }
-        Self.append(status: result.status, to: &out) { out in
+        out.append(atMost: 64) { out in
+            Self.beginResult(result.status, &out)
             out.append(constant: ",\"id\":\"")
             id.write(into: &out)
-            out.append(UInt8(ascii: "\""))
+            out.append(constant: "\"}")
         }
     }
 
-    private static func append(status: UInt16, to out: inout [UInt8], _ more: (inout [UInt8]) -> Void) {
-        out.append(constant: out.isEmpty ? "{\"status\":" : ",{\"status\":")
+    private static func beginResult(_ status: UInt16, _ out: inout ByteRoom) {
+        if out.count > 0 { out.append(UInt8(ascii: ",")) }
+        out.append(constant: "{\"status\":")
         out.append(json: UInt64(status))
-        more(&out)
-        out.append(UInt8(ascii: "}"))
     }
 }

@@ -12,45 +12,44 @@ extension Engine {
         _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
         try checkWritable()
-        // Most bus events show at a glance that they name no scope.
-        if Self.surelyIsBus(bytes) {
-            return try post(try busDraft(bytes), bytes, &reaction)
+        if Self.namesTopicFirst(bytes) {
+            let fields = try BusFields(bytes)
+            if !fields.extras.contains(where: { JSONText.matches($0.key, "scope", bytes) }) {
+                return try post(try busDraft(fields, bytes), bytes, &reaction)
+            }
         }
-        let fields = try SEMPFields(bytes)
-        guard !isBus(fields, bytes) else { return try post(try busDraft(bytes), bytes, &reaction) }
-        let draft = try SEMPDraft(fields, bytes)
+        let draft = try SEMPDraft(SEMPFields(bytes), bytes)
         if let known = try repeated(draft, bytes, &reaction) { return (200, known) }
         try checkRoom()
         return (201, try write(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction))
     }
 
-    /// Whether `"topic"` stands somewhere in a text and `"scope"` nowhere, in whatever way one can write it.
-    private static func surelyIsBus(_ bytes: RawSpan) -> Bool {
-        bytes.withUnsafeBytes { bytes in
-            var hasTopic = false
-            var at = 0
-            while at + 8 < bytes.count {
-                defer { at += 1 }
-                if bytes[at] == UInt8(ascii: "\\"), bytes[at + 1] == UInt8(ascii: "u") { return false }
-                guard bytes[at] == UInt8(ascii: "\""), bytes[at + 6] == UInt8(ascii: "\"") else { continue }
-                // Five letters, from the lowest byte on.
-                let word = bytes.loadUnaligned(fromByteOffset: at + 1, as: UInt64.self).littleEndian & 0xff_ffff_ffff
-                if word == 0x65_706f_6373 { return false }
-                if word == 0x63_6970_6f74 { hasTopic = true }
+    /// Whether an event has a topic, and no scope before it. Reads only up to the first of the two.
+    private static func namesTopicFirst(_ bytes: RawSpan) -> Bool {
+        var scanner = JSONScanner(bytes)
+        do throws(JSONError) {
+            guard try scanner.peek(bytes) == .object else { return false }
+            try scanner.enterObject(bytes)
+            while let key = try scanner.nextKey(bytes), !JSONText.matches(key, "scope", bytes) {
+                if JSONText.matches(key, "topic", bytes) { return true }
+                _ = try scanner.value(bytes)
             }
-            return hasTopic
+            return false
+        } catch {
+            return false
         }
     }
 
     /// An event that names a topic and no scope is a bus event.
     func isBus(_ fields: borrowing SEMPFields, _ bytes: RawSpan) -> Bool {
-        fields[.scope] == nil && fields.extras.contains { JSONText.matches($0.key, "topic", bytes) }
+        guard fields[.scope] == nil else { return false }
+        return fields.extras.contains { JSONText.matches($0.key, "topic", bytes) }
     }
 
-    /// Reads a bus event of a client.
-    func busDraft(_ bytes: RawSpan) throws(NodeError) -> BusDraft {
-        let draft = try BusDraft(bytes)
-        guard !declarations.isReserved(JSONText.canonical(draft.topic, bytes)) else {
+    /// Checks a bus event of a client.
+    func busDraft(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) -> BusDraft {
+        let draft = try BusDraft(fields, bytes)
+        guard !JSONText.withCanonical(draft.topic, bytes, { declarations.isReserved($0) }) else {
             throw .invalid(
                 field: "topic",
                 "only nodes publish here, what has happened to agents, chats, tasks and context; change those, or choose "
@@ -148,7 +147,10 @@ extension Engine {
         let position = write(view.kind.entryKind, time: stamp.time, &reaction)
         // The body ends the entry.
         let end = Int(cluster.log.record(at: position).length)
-        apply(event: position, end - scratch.count..<end, at: stamp, view: view, isNew: isNew, &reaction)
+        let json = scratch
+        let outcome = index.insert(
+            view, json.span.bytes, jsonOffset: end - scratch.count, isNew: isNew, stamp: stamp, log: cluster.log)
+        apply(view, at: position, outcome, &reaction)
         return position
     }
 
@@ -219,8 +221,8 @@ extension Engine {
     }
 
     private func otherPatterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
-        guard draft.fields.parents.isEmpty else {
-            let inherited = patterns(ofAncestors: draft.parents(bytes))
+        guard draft.parents.isEmpty else {
+            let inherited = patterns(ofAncestors: draft.parentIDs(bytes))
             // Earlier events of the request may be the ancestors that are missing.
             return rehearsal != nil && inherited.isEmpty ? Self.mostPatterns : inherited
         }
@@ -275,17 +277,21 @@ extension Engine {
 
     // MARK: - Applying
 
-    /// Applies an event of the log to the index and the signals, shows it to subscribers, and lists it for services. Own events and
-    /// those of peers come the same way; only `view` need not be read again from an event that was just written.
-    mutating func apply(
-        event position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, view known: EventView? = nil,
-        isNew: Bool = false, _ reaction: inout Reaction
+    /// Indexes and applies an event of a peer.
+    mutating func apply(event position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ reaction: inout Reaction)
+    {
+        guard let (view, outcome) = insert(position, body, at: stamp) else { return }
+        apply(view, at: position, outcome, &reaction)
+    }
+
+    /// Applies an indexed event to the signals, shows it to subscribers, and lists it for services.
+    private mutating func apply(
+        _ view: EventView, at position: Int, _ outcome: EventIndex.Outcome?, _ reaction: inout Reaction
     ) {
-        guard let (view, outcome) = insert(position, body, at: stamp, known, isNew: isNew) else { return }
         if let outcome {
             settle(outcome, with: position)
             if let sibling = outcome.sibling { compare(position, sibling, view.id, &reaction) }
-        } else {
+        } else if view.signals.count > 2 {
             fold(position, view)
         }
         let event = AppliedEvent(position: position, view: view, isLive: outcome?.sibling == nil)
@@ -315,25 +321,25 @@ extension Engine {
 
     /// Enters an event of the log into the index; nil if the entry holds no event.
     private mutating func insert(
-        _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ known: EventView? = nil, isNew: Bool = false
+        _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
-        let found = Self.insert(position, body, at: stamp, known, isNew: isNew, into: &index, of: cluster.log)
+        let found = Self.insert(position, body, at: stamp, into: &index, of: cluster.log)
         if found == nil { counters.malformedEvents += 1 }
         return found
     }
 
     /// Apart from the engine, so that the log is lent and not copied.
     private static func insert(
-        _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ known: EventView?, isNew: Bool,
-        into index: inout EventIndex, of log: ReplicatedLog
+        _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, into index: inout EventIndex,
+        of log: ReplicatedLog
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
         log.read(position) { entry in
             let json = entry.extracting(body)
-            guard let view = known ?? EventView(json) else {
+            guard let view = EventView(json) else {
                 index.skip()
                 return nil
             }
-            return (view, index.insert(view, json, jsonOffset: body.lowerBound, isNew: isNew, stamp: stamp, log: log))
+            return (view, index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log))
         }
     }
 

@@ -57,22 +57,23 @@ package struct Acceptance {
 
     /// Appends the members that events of every kind get, behind others.
     package func render(into out: inout [UInt8]) {
-        out.append(copying: opening.text.span.bytes)
-        out.append(json: sequence)
-        out.append(constant: ",\"stamp\":\"")
-        out.append(exactly: 34) { room in
-            JSONText.write(hex: stamp.time, digits: 16, to: room)
-            room.storeBytes(of: UInt8(ascii: "-"), toByteOffset: 16, as: UInt8.self)
-            JSONText.write(hex: stamp.replica.rawValue, digits: 16, to: room + 17)
-            room.storeBytes(of: UInt8(ascii: "\""), toByteOffset: 33, as: UInt8.self)
+        out.append(atMost: opening.text.count + 64) { out in
+            out.append(copying: opening.text.span.bytes)
+            out.append(json: sequence)
+            out.append(constant: ",\"stamp\":\"")
+            out.append(exactly: 34) { room in
+                JSONText.write(hex: stamp.time, digits: 16, to: room)
+                room.storeBytes(of: UInt8(ascii: "-"), toByteOffset: 16, as: UInt8.self)
+                JSONText.write(hex: stamp.replica.rawValue, digits: 16, to: room + 17)
+                room.storeBytes(of: UInt8(ascii: "\""), toByteOffset: 33, as: UInt8.self)
+            }
         }
     }
 
     /// Appends the signals that a SEMP event touches; returns where the array lies.
     func renderSignals(into out: inout [UInt8]) -> Range<Int> {
-        out.append(constant: ",\"signals\":")
-        let start = out.count
-        out.append(UInt8(ascii: "["))
+        out.append(constant: ",\"signals\":[")
+        let start = out.count - 1
         for (i, pattern) in signals.enumerated() {
             out.append(constant: i == 0 ? "\"" : ",\"")
             out.append(contentsOf: pattern)

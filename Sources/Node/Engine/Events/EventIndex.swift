@@ -15,9 +15,6 @@ package struct EventIndex: Sendable {
         var idLow: UInt64 = 0
         var scopeHash: UInt32 = 0
         var traceHash: UInt32 = 0
-        /// The chains of the tables in use, and those of the tables that are being filled to take their place.
-        var even = Links()
-        var odd = Links()
         /// Where the JSON starts in the entry; zero for what is not an event.
         var json: UInt32 = 0
         /// Whether this copy is the event.
@@ -27,47 +24,19 @@ package struct EventIndex: Sendable {
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
 
-        func links(_ isOdd: Bool) -> Links { isOdd ? odd : even }
+        /// Whether it stands for an event whose JSON was read here.
+        var isEvent: Bool { json != 0 && json != EventIndex.notHeld }
 
-        mutating func set(_ links: Links, _ isOdd: Bool) {
-            if isOdd { odd = links } else { even = links }
-        }
-    }
-
-    /// Distances back to the previous record of each bucket.
-    private struct Links: BitwiseCopyable, Sendable {
-        var id: UInt32 = 0
-        var scope: UInt32 = 0
-        var trace: UInt32 = 0
-    }
-
-    /// The three hash tables.
-    private struct Tables: Sendable {
-        /// Twice the buckets of the others: it is asked for every event, and an empty bucket answers without a look at
-        /// a record, which is the dearest thing here.
-        var byID: ChainIndex
-        var byScope: ChainIndex
-        var byTrace: ChainIndex
-
-        init(buckets: Int) {
-            byID = ChainIndex(buckets: buckets * 2)
-            byScope = ChainIndex(buckets: buckets)
-            byTrace = ChainIndex(buckets: buckets)
-        }
-
-        mutating func append(_ record: Record, _ position: Int) -> Links {
-            Links(
-                id: byID.append(EventIndex.hash(record.id), position),
-                scope: byScope.append(record.scopeHash, position), trace: byTrace.append(record.traceHash, position))
+        var hashes: ChainIndex.Triple? {
+            json == 0 ? nil : ChainIndex.Triple(id: EventIndex.hash(id), address: scopeHash, trace: traceHash)
         }
     }
 
     private var records: ChunkedQueue<Record>
-    private var tables = Tables(buckets: 1 << 10)
-    /// Which of a record's links belong to `tables`.
-    private var isOdd = false
-    /// Larger tables on their way to take over, and the position up to which they are filled.
-    private var growing: (tables: Tables, through: Int)?
+    /// Covers all records but the last few, which wait for their batch.
+    private var chains: ChainIndex
+    /// A larger index that is being filled to take over.
+    private var larger: ChainIndex?
     private var order = StampOrder()
     /// Which scopes and topics there are.
     private var addresses = Addresses()
@@ -79,6 +48,8 @@ package struct EventIndex: Sendable {
     /// An index whose first position is `start`.
     package init(start: Int = 0) {
         records = ChunkedQueue(start: start)
+        chains = ChainIndex(capacity: 1 << 10, start: start)
+        chains.clear()
         heldStart = start
     }
 
@@ -103,7 +74,6 @@ package struct EventIndex: Sendable {
         let position = records.end
         let others = positions(of: id)
         var record = Record(idHigh: id.high, idLow: id.low, json: Self.notHeld)
-        record.set(tables.append(record, position), isOdd)
         record.isCanonical = others.isEmpty
         add(record)
         if !others.isEmpty { _ = settle(others + [position], new: position, log: log) }
@@ -131,11 +101,10 @@ package struct EventIndex: Sendable {
             json: UInt32(jsonOffset))
         record.kind = event.kind
         if !event.kind.isForMembers { addresses.note(hash, event.kind, address) }
-        record.set(tables.append(record, position), isOdd)
         record.isCanonical = others.isEmpty
         add(record)
         // The lists by stamp of other kinds are their own.
-        if event.kind == .semp { order.insert(StampOrder.Key(stamp: stamp, position: position)) }
+        if event.kind == .semp { order.append(position, slot: Int(log.record(at: position).slot)) }
         guard !others.isEmpty else {
             eventCount += 1
             return nil
@@ -146,6 +115,7 @@ package struct EventIndex: Sendable {
     /// The other copies of an id. One with the same stamp is the entry itself, of which a peer's state told: now that it
     /// is here, what was remembered of it is forgotten.
     private mutating func copies(of id: UUID, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog) -> [Int] {
+        link()
         var others: [Int] = []
         for position in positions(of: id) {
             if log.stamp(at: position) == stamp {
@@ -203,10 +173,13 @@ package struct EventIndex: Sendable {
             heldStart = held
             order.drop(before: held)
             if addresses.isSweepDue {
-                addresses.keep(addresses.all.filter { newest(address: UInt32(truncatingIfNeeded: $0.hash)) >= held })
+                addresses.keep(addresses.all.filter { holdsEvents(on: UInt32(truncatingIfNeeded: $0.hash)) })
             }
         }
-        records.drop(before: min(remembered, records.end))
+        guard remembered > records.start else { return }
+        records.drop(before: remembered)
+        chains.drop(before: records.start)
+        larger?.drop(before: records.start)
     }
 
     // MARK: - Finding
@@ -227,35 +200,30 @@ package struct EventIndex: Sendable {
         guard records.end - start > max(Self.fewRecords, addresses.count) else {
             return (start..<records.end).filter { position in
                 let record = records[position]
-                return record.json != 0 && record.json != Self.notHeld
+                return record.isEvent
                     && filters.contains { $0.kind == record.kind }
             }
         }
         var found: [Int] = []
         for address in addresses.matching(filters) {
             let hash = UInt32(truncatingIfNeeded: address.hash)
-            var position = tables.byScope.last(hash, end: records.end)
-            while position >= start {
-                let record = records[position]
-                if record.scopeHash == hash, record.json != 0, record.json != Self.notHeld { found.append(position) }
-                let back = record.links(isOdd).scope
-                guard back > 0 else { break }
-                position -= Int(back)
+            walk(.address, hash, from: start) { position, record in
+                if record.isEvent { found.append(position) }
+                return true
             }
         }
         found.sort()
         return found
     }
 
-    /// The position of the newest event on an address with this hash; below the oldest record for none.
-    private func newest(address hash: UInt32) -> Int {
-        var position = tables.byScope.last(hash, end: records.end)
-        while position >= records.start, records[position].scopeHash != hash {
-            let back = records[position].links(isOdd).scope
-            guard back > 0 else { return -1 }
-            position -= Int(back)
+    /// Whether an event is held on an address with this hash.
+    private func holdsEvents(on hash: UInt32) -> Bool {
+        var isFound = false
+        walk(.address, hash, from: heldStart) { _, _ in
+            isFound = true
+            return false
         }
-        return position
+        return isFound
     }
 
     /// Held events of a kind from `start` on, copies included, on an address or on one with the same hash; the newest
@@ -264,15 +232,9 @@ package struct EventIndex: Sendable {
         let start = max(start, heldStart, records.start)
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
         var found: [Int] = []
-        var position = tables.byScope.last(hash, end: records.end)
-        while position >= start {
-            let record = records[position]
-            if record.scopeHash == hash, record.kind == kind, record.json != 0, record.json != Self.notHeld {
-                found.append(position)
-            }
-            let back = record.links(isOdd).scope
-            guard back > 0 else { break }
-            position -= Int(back)
+        walk(.address, hash, from: start) { position, record in
+            if record.kind == kind, record.isEvent { found.append(position) }
+            return true
         }
         return found
     }
@@ -280,11 +242,7 @@ package struct EventIndex: Sendable {
     /// Visits the events of a kind on an address, the newest in the log first, until `body` returns false.
     package func descending(_ kind: EventKind, address: RawSpan, _ body: (Int) -> Bool) {
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
-        _ = walk(tables.byScope.last(hash, end: records.end), most: 1) { record in
-            (record.scopeHash == hash && record.kind == kind, record.links(isOdd).scope)
-        } isLast: {
-            !body($0)
-        }
+        walk(.address, hash, from: heldStart) { $1.kind != kind || !$1.isCanonical || body($0) }
     }
 
     /// So many records are looked at one by one rather than by address.
@@ -294,7 +252,7 @@ package struct EventIndex: Sendable {
     package func positions(of kind: EventKind) -> [Int] {
         (max(heldStart, records.start)..<records.end).filter { position in
             let record = records[position]
-            return record.json != 0 && record.json != Self.notHeld && record.kind == kind
+            return record.isEvent && record.kind == kind
         }
     }
 
@@ -309,13 +267,9 @@ package struct EventIndex: Sendable {
     /// Every copy of an id, the newest in the log first.
     package func positions(of id: UUID) -> [Int] {
         var found: [Int] = []
-        var position = tables.byID.last(Self.hash(id), end: records.end)
-        while position >= records.start {
-            let record = records[position]
-            if record.idHigh == id.high, record.idLow == id.low, record.json != 0 { found.append(position) }
-            let back = record.links(isOdd).id
-            guard back > 0 else { break }
-            position -= Int(back)
+        walk(.id, Self.hash(id), from: records.start) { position, record in
+            if record.idHigh == id.high, record.idLow == id.low { found.append(position) }
+            return true
         }
         return found
     }
@@ -330,42 +284,45 @@ package struct EventIndex: Sendable {
     }
 
     /// Events before `stamp`, the newest first, until `body` returns false.
-    package func descending(before stamp: HybridTimestamp?, _ body: (Int) -> Bool) {
-        order.descending(before: stamp) { position in
-            position < heldStart || !records[position].isCanonical || records[position].kind != .semp
-                ? true : body(position)
-        }
+    package func descending(before stamp: HybridTimestamp?, log: ReplicatedLog, _ body: (Int) -> Bool) {
+        order.descending(before: stamp, stamp: { log.stamp(at: $0) }, { !records[$0].isCanonical || body($0) })
     }
 
     /// Events on an address or on one with the same hash, the newest in the log first; the caller compares the text.
     package func candidates(_ kind: EventKind, address: RawSpan) -> [Int] {
         let hash = UInt32(truncatingIfNeeded: Self.hash(kind, address))
-        return walk(tables.byScope.last(hash, end: records.end)) { ($0.scopeHash == hash, $0.links(isOdd).scope) }
+        return events(in: .address, hash, most: .max)
     }
 
     /// Positions whose trace has this hash, the newest in the log first and at most so many; of bus events and messages,
     /// whose correlation id.
     package func candidates(trace: RawSpan, most: Int = .max) -> [Int] {
-        let hash = Self.hash(trace)
-        return walk(tables.byTrace.last(hash, end: records.end), most: most) {
-            ($0.traceHash == hash, $0.links(isOdd).trace)
-        }
+        events(in: .trace, Self.hash(trace), most: most)
     }
 
-    private func walk(
-        _ last: Int, most: Int = .max, _ look: (Record) -> (matches: Bool, back: UInt32),
-        isLast: (Int) -> Bool = { _ in true }
-    ) -> [Int] {
+    private func events(in chain: ChainIndex.Chain, _ hash: UInt32, most: Int) -> [Int] {
         var found: [Int] = []
-        var position = last
-        while position >= records.start, found.count < most {
-            let record = records[position]
-            let (matches, back) = look(record)
-            if matches, record.isCanonical, position >= heldStart, isLast(position) { found.append(position) }
-            guard back > 0 else { break }
-            position -= Int(back)
+        walk(chain, hash, from: heldStart) { position, record in
+            if record.isCanonical, found.count < most { found.append(position) }
+            return found.count < most
         }
         return found
+    }
+
+    /// Visits the records with a hash from `start` on, the newest first, until `body` returns false.
+    @inline(__always) private func walk(
+        _ chain: ChainIndex.Chain, _ hash: UInt32, from start: Int, _ body: (Int, Record) -> Bool
+    ) {
+        let start = max(start, records.start)
+        var position = records.end
+        while true {
+            position =
+                position > chains.end
+                ? position - 1 : position == chains.end ? chains.last(chain, hash) : chains.previous(chain, position)
+            guard position >= start else { return }
+            let record = records[position]
+            if record.hashes?[chain] == hash, !body(position, record) { return }
+        }
     }
 
     // MARK: - Hashes
@@ -378,34 +335,32 @@ package struct EventIndex: Sendable {
         UInt32(truncatingIfNeeded: XXH64.avalanche(id.high ^ XXH64.avalanche(id.low)))
     }
 
-    // MARK: - Growing
+    // MARK: - Linking
 
-    /// How many records move to larger tables for each one that is added: enough to arrive long before they are full.
-    private static let movesPerRecord = 8
+    /// So many records are linked together.
+    private static let batch = 32
+    /// How many batches move to a larger index for each one that is added: enough to arrive long before it is full.
+    private static let movesPerBatch = 8
 
-    /// Adds a record. When the tables are full, larger ones are filled beside them, a few records at a time, so that no
-    /// single event pays for the growth.
     private mutating func add(_ record: Record) {
         records.append(record)
-        if growing == nil {
-            guard records.count > tables.byScope.bucketCount else { return }
-            growing = (Tables(buckets: tables.byScope.bucketCount * 4), records.start)
-        }
-        for _ in 0..<Self.movesPerRecord {
-            let position = max(growing?.through ?? 0, records.start)
-            guard position < records.end else { return takeOver() }
-            if records[position].json != 0, let links = growing?.tables.append(records[position], position) {
-                records[position].set(links, !isOdd)
-            }
-            growing?.through = position + 1
-        }
+        guard records.end % Self.batch == 0 else { return }
+        link()
+        if larger != nil || records.count > chains.capacity { grow() }
     }
 
-    private mutating func takeOver() {
-        guard let grown = growing?.tables else { return }
-        tables = grown
-        growing = nil
-        isOdd.toggle()
+    private mutating func link() {
+        chains.link(upTo: records.end) { records[$0].hashes }
+    }
+
+    /// Fills a larger index beside the full one, a little at a time, so that no single event pays for the growth.
+    private mutating func grow() {
+        var next = larger.take() ?? ChainIndex(capacity: chains.capacity * 4, start: records.start)
+        if next.clear(atMost: 16 << 10) {
+            next.link(upTo: min(records.end, next.end + Self.batch * Self.movesPerBatch)) { records[$0].hashes }
+            if next.end == records.end { return chains = next }
+        }
+        larger = next
     }
 }
 

@@ -57,9 +57,8 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
             ? .bus : Self.begins(json, "\"sender\"") ? .message : Self.begins(json, "\"chat_id\"") ? .chat : .semp
     }
 
-    private static func begins(_ json: RawSpan, _ key: StaticString) -> Bool {
-        // {"id":"0190b5e2-7c1a-4d3e-9f00-1234567890ab",
-        let start = 45
+    @inline(__always) private static func begins(_ json: RawSpan, _ key: StaticString) -> Bool {
+        let start = EventView.contentStart + 1
         guard json.byteCount >= start + key.utf8CodeUnitCount else { return false }
         for i in 0..<key.utf8CodeUnitCount
         where json.unsafeLoad(fromByteOffset: start + i, as: UInt8.self) != key.utf8Start[i] { return false }

@@ -9,32 +9,50 @@ package struct EventView: Equatable {
     /// What kind of SEMP event it is; nil for an event of another kind.
     package let type: SEMPType?
     /// The type's canonical text.
-    package let typeText: Range<Int>
+    @Narrow package var typeText: Range<Int>
     /// The canonical text of its scope or topic; of a direct message, of its receiver, of a message in a chat of its chat.
-    package let address: Range<Int>
+    @Narrow package var address: Range<Int>
     /// The trace id's canonical text, of a SEMP event.
-    package let trace: Range<Int>
+    @Narrow package var trace: Range<Int>
     /// The agent id's canonical text: of a bus event its source, of messages their sender.
-    package let agent: Range<Int>
+    @Narrow package var agent: Range<Int>
     /// The correlation id's canonical text, of a bus event or message that has one.
-    package let correlation: Range<Int>
+    @Narrow package var correlation: Range<Int>
     /// To whom a message in a chat is addressed, as canonical text, if to somebody in particular.
-    package let receiver: Range<Int>
+    @Narrow package var receiver: Range<Int>
     /// Of a message in a chat, whether nobody but its sender and its receiver may see it.
     package let isPrivate: Bool
     /// What the client said: two copies of one event are equal there.
-    package let content: Range<Int>
+    @Narrow package var content: Range<Int>
     /// The array of patterns, of a SEMP event.
-    package let signals: Range<Int>
+    @Narrow package var signals: Range<Int>
     /// What it does to each of them.
     package let operation: SignalOperation
 
+    /// Where `content` begins: behind `{"id":"…"`.
+    static let contentStart = 44
+
+    /// A range in 32 bits each, which halves what is copied with every event.
+    @propertyWrapper package struct Narrow: Equatable, Sendable {
+        private let start: UInt32
+        private let end: UInt32
+
+        package init(wrappedValue range: Range<Int>) {
+            (start, end) = (UInt32(truncatingIfNeeded: range.lowerBound), UInt32(truncatingIfNeeded: range.upperBound))
+        }
+
+        package var wrappedValue: Range<Int> {
+            get { Range(uncheckedBounds: (Int(start), Int(end))) }
+            set { self = Narrow(wrappedValue: newValue) }
+        }
+    }
+
     /// What rendering an event knows without reading it again.
     package init(
-        id: UUID, kind: EventKind, type: SEMPType? = nil, typeText: Range<Int>, address: Range<Int>,
-        trace: Range<Int> = 0..<0, agent: Range<Int>, correlation: Range<Int> = 0..<0,
-        receiver: Range<Int> = 0..<0, isPrivate: Bool = false, content: Range<Int>,
-        signals: Range<Int> = 0..<0, operation: SignalOperation = .touch
+        id: UUID, kind: EventKind, type: SEMPType? = nil, typeText: Range<Int> = 0..<0, address: Range<Int> = 0..<0,
+        trace: Range<Int> = 0..<0, agent: Range<Int> = 0..<0, correlation: Range<Int> = 0..<0,
+        receiver: Range<Int> = 0..<0, isPrivate: Bool = false, content: Range<Int> = 0..<0, signals: Range<Int> = 0..<0,
+        operation: SignalOperation = .touch
     ) {
         self.id = id
         self.kind = kind

@@ -7,7 +7,9 @@ struct SEMPDraft: EventDraft {
     /// The most entries of `parent_ids`.
     static let maximumParents = 1_024
 
-    let fields: SEMPFields
+    let parents: [JSONScanner.Value]
+    let extras: [(key: JSONScanner.Value, value: JSONScanner.Value)]
+    let details: SEMPFields.Payload
     let id: UUID?
     let type: SEMPType
     let scope: JSONScanner.Value
@@ -18,7 +20,7 @@ struct SEMPDraft: EventDraft {
     let pattern: JSONScanner.Value?
 
     /// Checks a request's body.
-    init(_ fields: consuming SEMPFields, _ bytes: RawSpan) throws(NodeError) {
+    init(_ fields: borrowing SEMPFields, _ bytes: RawSpan) throws(NodeError) {
         type = try Self.type(fields[.type], bytes)
         scope = try JSONText.nonEmpty(fields[.scope], "scope")
         trace = try JSONText.nonEmpty(fields[.traceID], "trace_id")
@@ -51,7 +53,7 @@ struct SEMPDraft: EventDraft {
                 field: "payload",
                 "a signal's own alpha is from 0.001 to 1000, and its lambda from 0.001 to \(Signal.maximumLambda)")
         }
-        self.fields = fields
+        (parents, extras, self.details) = (fields.parents, fields.extras, details)
     }
 
     private static func type(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> SEMPType {
@@ -85,7 +87,7 @@ struct SEMPDraft: EventDraft {
     }
 
     /// The parents that can be ids of events.
-    func parents(_ bytes: RawSpan) -> [UUID?] { fields.parents.map { UUID(bytes.extracting($0.inner)) } }
+    func parentIDs(_ bytes: RawSpan) -> [UUID?] { parents.map { UUID(bytes.extracting($0.inner)) } }
 
     /// The signals that the event itself names; nil if it names none and is to take those of others.
     func ownPatterns(_ bytes: RawSpan) -> [[UInt8]]? {
@@ -94,9 +96,10 @@ struct SEMPDraft: EventDraft {
     }
 
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double? {
-        guard type == .reward, fields.payload.alpha == nil, let pattern else { return nil }
-        let (scope, name) = (JSONText.canonical(scope, bytes), JSONText.canonical(pattern, bytes))
-        return signals.rates(scope: scope.span.bytes, pattern: name.span.bytes, atMs: atMs)?.alpha
+        guard type == .reward, details.alpha == nil, let pattern else { return nil }
+        return JSONText.withCanonical(scope, bytes) { scope in
+            JSONText.withCanonical(pattern, bytes) { signals.rates(scope: scope, pattern: $0, atMs: atMs)?.alpha }
+        }
     }
 
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
@@ -108,36 +111,36 @@ struct SEMPDraft: EventDraft {
     func render(
         _ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]
     ) -> EventView {
-        out.append(constant: "{\"id\":\"")
-        id.write(into: &out)
-        let contentStart = out.count + 1
-        out.append(constant: "\",\"type\":\"")
-        let typeStart = out.count
-        out.append(constant: type.word)
-        let typeEnd = out.count
-        out.append(constant: "\",\"scope\":\"")
-        let scopeRange = out.append(canonical: scope, bytes)
-        out.append(constant: "\",\"trace_id\":\"")
-        let traceRange = out.append(canonical: trace, bytes)
-        out.append(constant: "\",\"agent_id\":\"")
-        let agentRange = out.append(canonical: agent, bytes)
-        out.append(constant: "\",\"parent_ids\":[")
-        for (i, parent) in fields.parents.enumerated() {
-            out.append(constant: i == 0 ? "\"" : ",\"")
-            JSONText.canonical(parent, bytes, into: &out)
-            out.append(UInt8(ascii: "\""))
+        var view = EventView(
+            id: id, kind: .semp, type: type, operation: details.operation(of: type, bytes, own: accepted.alpha))
+        // Each member takes no more than it did in the request; the id and the list of parents may be new.
+        out.append(atMost: bytes.byteCount + 64) { out in
+            out.append(constant: "{\"id\":\"")
+            id.write(into: &out)
+            out.append(constant: "\",\"type\":\"")
+            let typeStart = out.count
+            out.append(constant: type.word)
+            view.typeText = typeStart..<out.count
+            out.append(constant: "\",\"scope\":\"")
+            view.address = out.append(canonical: scope, bytes)
+            out.append(constant: "\",\"trace_id\":\"")
+            view.trace = out.append(canonical: trace, bytes)
+            out.append(constant: "\",\"agent_id\":\"")
+            view.agent = out.append(canonical: agent, bytes)
+            out.append(constant: "\",\"parent_ids\":[")
+            for i in parents.indices {
+                out.append(constant: i == 0 ? "\"" : ",\"")
+                out.append(canonical: parents[i], bytes)
+                out.append(UInt8(ascii: "\""))
+            }
+            out.append(constant: "],\"payload\":")
+            out.append(compact: payload, bytes)
         }
-        out.append(constant: "],\"payload\":")
-        JSONText.compact(payload, bytes, into: &out)
-        out.append(extras: fields.extras, bytes)
-        let contentEnd = out.count + 1
+        if !extras.isEmpty { out.append(extras: extras, bytes) }
+        view.content = EventView.contentStart..<out.count + 1
         accepted.render(into: &out)
-        let signals = accepted.renderSignals(into: &out)
+        view.signals = accepted.renderSignals(into: &out)
         out.append(UInt8(ascii: "}"))
-        return EventView(
-            id: id, kind: .semp, type: type, typeText: typeStart..<typeEnd, address: scopeRange,
-            trace: traceRange, agent: agentRange,
-            content: contentStart..<contentEnd, signals: signals,
-            operation: fields.payload.operation(of: type, bytes, own: accepted.alpha))
+        return view
     }
 }

@@ -38,7 +38,7 @@ package enum SEMPType: UInt8, CaseIterable {
 }
 
 /// Where the fields of one event lie in its JSON: the one scan that accepting, replicating and reading an event share.
-package struct SEMPFields {
+package struct SEMPFields: ~Copyable {
     package enum Name: Int, CaseIterable {
         case id, type, scope, traceID, agentID, parentIDs, payload
         // Ours from here on: what a client sends under these names is replaced.
@@ -118,49 +118,66 @@ package struct SEMPFields {
     package subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
 
     /// Scans the one object that `bytes` must be.
-    package init(_ bytes: RawSpan) throws(NodeError) {
+    package init(_ bytes: RawSpan) throws(NodeError) { try read(bytes) }
+
+    /// No fields yet.
+    init() {}
+
+    // Apart from the initialiser, where a closure would work on a copy.
+    private mutating func read(_ bytes: RawSpan) throws(NodeError) {
         try JSONScanner.oneObject(bytes, "an event") { (scanner, key) throws(JSONError) in
             try member(key, &scanner, bytes)
         }
     }
 
     /// Scans the object at which the scanner stands.
-    init(next scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError) {
-        _ = try scanner.object(bytes) { (scanner, key) throws(JSONError) in try member(key, &scanner, bytes) }
+    mutating func read(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError) {
+        try scanner.enterObject(bytes)
+        while let key = try scanner.nextKey(bytes) { try member(key, &scanner, bytes) }
     }
 
-    private mutating func member(
+    @inline(__always) private mutating func member(
         _ key: JSONScanner.Value, _ scanner: inout JSONScanner, _ bytes: RawSpan
     ) throws(JSONError) {
-        guard let name = Self.name(key, bytes) else {
-            guard extras.count < JSONText.maximumExtras else {
-                throw JSONError(offset: key.range.lowerBound, reason: "more than 256 unknown fields")
-            }
-            for (other, _) in extras where JSONText.isSame(other, key, bytes) {
-                throw JSONError.twice(key)
-            }
-            return extras.append((key, try scanner.value(bytes)))
-        }
-        guard known[name.rawValue] == nil else {
-            throw JSONError.twice(key)
-        }
+        guard let name = Self.name(key, bytes) else { return try extra(key, &scanner, bytes) }
+        guard case .none = known[name.rawValue] else { throw JSONError.twice(key) }
         switch name {
-        case .payload where try scanner.peek(bytes) == .object:
-            known[name.rawValue] = try scanner.object(bytes) { (scanner, key) throws(JSONError) in
-                try payloadMember(key, &scanner, bytes)
-            }
-        case .parentIDs where try scanner.peek(bytes) == .array:
-            known[name.rawValue] = try scanner.array(bytes) { (scanner) throws(JSONError) in
-                let parent = try scanner.value(bytes)
-                if parent.kind == .string { parents.append(parent) } else { hasForeignParent = true }
-            }
+        case .payload: known[name.rawValue] = try readPayload(&scanner, bytes)
+        case .parentIDs: known[name.rawValue] = try readParents(&scanner, bytes)
         default:
-            if name == .timestamp { timestampKey = key.range.lowerBound }
+            if case .timestamp = name { timestampKey = key.range.lowerBound }
             known[name.rawValue] = try scanner.value(bytes)
         }
     }
 
-    private mutating func payloadMember(
+    private mutating func extra(_ key: JSONScanner.Value, _ scanner: inout JSONScanner, _ bytes: RawSpan)
+        throws(JSONError)
+    {
+        guard extras.count < JSONText.maximumExtras else {
+            throw JSONError(offset: key.range.lowerBound, reason: "more than 256 unknown fields")
+        }
+        for (other, _) in extras where JSONText.isSame(other, key, bytes) { throw JSONError.twice(key) }
+        extras.append((key, try scanner.value(bytes)))
+    }
+
+    private mutating func readParents(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError)
+        -> JSONScanner.Value
+    {
+        guard try scanner.peek(bytes) == .array else { return try scanner.value(bytes) }
+        return try scanner.array(bytes) { (scanner) throws(JSONError) in
+            let parent = try scanner.value(bytes)
+            if parent.kind == .string { parents.append(parent) } else { hasForeignParent = true }
+        }
+    }
+
+    private mutating func readPayload(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError)
+        -> JSONScanner.Value
+    {
+        guard try scanner.peek(bytes) == .object else { return try scanner.value(bytes) }
+        return try scanner.object(bytes) { (scanner, key) throws(JSONError) in try payloadMember(key, &scanner, bytes) }
+    }
+
+    @inline(__always) private mutating func payloadMember(
         _ key: JSONScanner.Value, _ scanner: inout JSONScanner, _ bytes: RawSpan
     ) throws(JSONError) {
         let value = try scanner.value(bytes)
@@ -187,8 +204,12 @@ package struct SEMPFields {
         }
     }
 
-    private static func name(_ key: JSONScanner.Value, _ bytes: RawSpan) -> Name? {
-        guard !key.isLoose else { return Name.allCases.first { JSONText.matches(key, $0.word, bytes) } }
+    @inline(never) private static func name(escaped key: JSONScanner.Value, _ bytes: RawSpan) -> Name? {
+        Name.allCases.first { JSONText.matches(key, $0.word, bytes) }
+    }
+
+    @inline(__always) private static func name(_ key: JSONScanner.Value, _ bytes: RawSpan) -> Name? {
+        guard !key.isLoose else { return name(escaped: key, bytes) }
         // With each word in its place, the compiler compares numbers.
         switch key.inner.count {
         case 2: return JSONText.matches(key, "id", bytes) ? .id : nil

@@ -1,8 +1,8 @@
 import CRDT
 import Gossip
 
-/// Positions in stamp order. Nearly all come in order, and those are appended; a late one is inserted into a chunk of
-/// at most 1,024, whatever the number of positions.
+/// Positions in stamp order. The stamps of one log rise, so each log has a queue that is only appended to, and reading merges
+/// the queues.
 package struct StampOrder: Sendable {
     /// A position and the stamp it sorts by.
     package struct Key: Comparable, Sendable {
@@ -12,57 +12,38 @@ package struct StampOrder: Sendable {
         package static func < (a: Self, b: Self) -> Bool { a.stamp < b.stamp }
     }
 
-    private static let chunkSize = 1_024
-    private var chunks: ContiguousArray<ContiguousArray<Key>> = []
+    /// By the slot of the log.
+    private var queues: ContiguousArray<ChunkedQueue<Int>> = []
 
-    package mutating func insert(_ key: Key) {
-        guard let last = chunks.last?.last, key < last else {
-            if chunks.last.map({ $0.count >= Self.chunkSize }) ?? true {
-                var chunk = ContiguousArray<Key>()
-                chunk.reserveCapacity(Self.chunkSize)
-                chunks.append(chunk)
-            }
-            return chunks[chunks.count - 1].append(key)
+    /// Adds the next position of the log in a slot.
+    mutating func append(_ position: Int, slot: Int) {
+        while queues.count <= slot { queues.append(ChunkedQueue()) }
+        queues[slot].append(position)
+    }
+
+    /// Forgets the positions below `floor`.
+    mutating func drop(before floor: Int) {
+        for slot in queues.indices { queues[slot].drop(before: firstIndex(in: slot) { $0 >= floor }) }
+    }
+
+    /// Calls `body` with the positions stamped before `limit` (nil: all), the newest first, until it returns false.
+    func descending(before limit: HybridTimestamp?, stamp: (Int) -> HybridTimestamp, _ body: (Int) -> Bool) {
+        // The newest unvisited position of each queue, by rising stamp.
+        var heads: [(stamp: HybridTimestamp, slot: Int, index: Int)] = []
+        for slot in queues.indices {
+            let end = limit.map { limit in firstIndex(in: slot) { stamp($0) >= limit } } ?? queues[slot].end
+            if end > queues[slot].start { heads.append((stamp(queues[slot][end - 1]), slot, end - 1)) }
         }
-        let chunk = max(0, firstIndex(in: 0..<chunks.count) { key < chunks[$0][0] } - 1)
-        let at = firstIndex(in: 0..<chunks[chunk].count) { key < chunks[chunk][$0] }
-        chunks[chunk].insert(key, at: at)
-        if chunks[chunk].count > Self.chunkSize {
-            let half = ContiguousArray(chunks[chunk][(Self.chunkSize / 2)...])
-            chunks[chunk].removeSubrange((Self.chunkSize / 2)...)
-            chunks.insert(half, at: chunk + 1)
+        heads.sort { $0.stamp < $1.stamp }
+        while let (_, slot, index) = heads.popLast(), body(queues[slot][index]) {
+            guard index > queues[slot].start else { continue }
+            let next = stamp(queues[slot][index - 1])
+            heads.insert((next, slot, index - 1), at: (heads.lastIndex { $0.stamp < next } ?? -1) + 1)
         }
     }
 
-    /// Forgets chunks at the front that hold only positions below `floor`.
-    package mutating func drop(before floor: Int) {
-        var whole = 0
-        while whole < chunks.count, chunks[whole].allSatisfy({ $0.position < floor }) { whole += 1 }
-        if whole > 0 { chunks.removeFirst(whole) }
-    }
-
-    /// Calls `body` with the positions stamped before `stamp` (nil: all), the newest first, until it returns false.
-    package func descending(before stamp: HybridTimestamp?, _ body: (Int) -> Bool) {
-        var chunk = chunks.count - 1
-        if let stamp { chunk = firstIndex(in: 0..<chunks.count) { !(chunks[$0][0].stamp < stamp) } - 1 }
-        while chunk >= 0 {
-            var at = chunks[chunk].count
-            if let stamp { at = firstIndex(in: 0..<at) { !(chunks[chunk][$0].stamp < stamp) } }
-            while at > 0 {
-                at -= 1
-                guard body(chunks[chunk][at].position) else { return }
-            }
-            chunk -= 1
-        }
-    }
-
-    /// The first index for which `isPast` holds, if it holds for all that follow it.
-    private func firstIndex(in range: Range<Int>, _ isPast: (Int) -> Bool) -> Int {
-        var (low, high) = (range.lowerBound, range.upperBound)
-        while low < high {
-            let middle = (low + high) / 2
-            if isPast(middle) { high = middle } else { low = middle + 1 }
-        }
-        return low
+    /// The first index of a queue whose position `isPast`, if all that follow it are.
+    private func firstIndex(in slot: Int, _ isPast: (Int) -> Bool) -> Int {
+        (queues[slot].start..<queues[slot].end).partitionPoint { isPast(queues[slot][$0]) }
     }
 }

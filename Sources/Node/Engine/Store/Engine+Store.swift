@@ -188,7 +188,7 @@ extension Engine {
                 message: "this node has just started, and asks its peers how far its log went; send the request to "
                     + "another node, or here again in a moment")
         }
-        guard settings.isDurable, let journal, !journal.takesMore else { return }
+        guard settings.isDurable, journal?.takesMore == false, let journal else { return }
         if !journal.hasRoom {
             throw NodeError(
                 status: 507,
@@ -206,12 +206,8 @@ extension Engine {
 
     /// When `tickStore` is due.
     package var storeWake: Instant? {
-        guard settings.isDurable, let journal else { return nil }
-        var due = journal.wake
-        for moment in [saving?.nextPart, doubtfulUntil] {
-            if let moment { due = min(due ?? moment, moment) }
-        }
-        return due
+        guard isDurable else { return nil }
+        return .earliest(journal?.wake, .earliest(saving?.nextPart, doubtfulUntil))
     }
 
     package mutating func tickStore(_ reaction: inout Reaction) {

@@ -185,31 +185,33 @@ extension Engine {
         _ id: RequestID, _ traits: RequestTraits, _ goal: AckWaits.Goal?, _ unmet: UnmetToken, after before: UInt64,
         _ reaction: inout Reaction
     ) {
-        guard case .reply(id, let given, let body)? = reaction.effects.last else {
+        let last = reaction.effects.count - 1
+        guard last >= 0, case .reply(id, var reply, let body) = reaction.effects[last] else {
             if traits.kind == .read || traits.kind == .write { deferReply(id, goal, unmet, after: before) }
             return
         }
-        if traits.isList, given.status == 200 { noteReach(id, &reaction) }
-        guard traits.kind == .read || traits.kind == .write else { return }
+        if traits.isList, reply.status == 200 { reply.reach = reach }
+        guard traits.kind == .read || traits.kind == .write else {
+            return reaction.effects[last] = .reply(id, reply, body: body)
+        }
         let head = ownHead
         // The entry that was written, or the one that had been written when the same was posted before.
         var written = head > before ? (log: cluster.log.me, sequence: head) : nil
-        if written == nil, traits.kind == .write, given.status == 200 {
+        if written == nil, traits.kind == .write, reply.status == 200 {
             written = EventView(reaction.bytes.span.bytes.extracting(body)).flatMap { entry(of: $0.id) }
         }
         if written == nil { refreshReading() }
-        Self.update(id, &reaction) { reply, bytes in
-            let start = bytes.count
-            // A refused write has seen nothing; that something is not there yet has been seen, too.
-            if reply.status < 300 || (traits.kind == .read && reply.status == 404) {
-                if let written {
-                    CompactVector.encode(written.log, sequence: written.sequence, into: &bytes)
-                } else {
-                    bytes.append(contentsOf: reading.text)
-                }
+        let start = reaction.bytes.count
+        // A refused write has seen nothing; that something is not there yet has been seen, too.
+        if reply.status < 300 || (traits.kind == .read && reply.status == 404) {
+            if let written {
+                CompactVector.encode(written.log, sequence: written.sequence, into: &reaction.bytes)
+            } else {
+                reaction.bytes.append(contentsOf: reading.text)
             }
-            unmet.finish(&reply, from: start, &bytes)
         }
+        unmet.finish(&reply, from: start, &reaction.bytes)
+        reaction.effects[last] = .reply(id, reply, body: body)
         guard let goal else { return }
         var entries = reading.vector
         if let written {
@@ -219,11 +221,10 @@ extension Engine {
         holdReply(goal, entries, &reaction)
     }
 
-    /// Says with a list that was just given how much of the cluster it can cover.
-    private func noteReach(_ id: RequestID, _ reaction: inout Reaction) {
-        let reach = Reply.Reach(
+    /// How much of the cluster a list can cover.
+    private var reach: Reply.Reach {
+        Reply.Reach(
             alive: UInt16(clamping: cluster.membership.aliveCount), known: UInt16(clamping: cluster.expected.count))
-        Self.update(id, &reaction) { reply, _ in reply.reach = reach }
     }
 
     /// Changes the reply that was just given.

@@ -28,7 +28,8 @@ package struct Events: Service {
             reaction.effects.append(.reply(call.id, Reply(status: status), body: event))
         case .newest(let page):
             var found: [Int] = []
-            engine.index.descending(before: try engine.stamp(before: page.before)) { position in
+            engine.index.descending(before: try engine.stamp(before: page.before), log: engine.cluster.log) {
+                position in
                 guard found.count < page.limit else { return false }
                 if engine.mayRead(position) { found.append(position) }
                 return true

@@ -2,7 +2,9 @@ import API
 import Engine
 
 /// What a client can ask about events and signals.
-package enum EventsRequest: ServiceRequest {
+///
+/// Indirect, so that handing on a post copies none of the fields of other requests.
+package indirect enum EventsRequest: ServiceRequest {
     /// `POST /api/events`; the body is one event as JSON, or an array of events.
     case post
     /// The same with an event on each line.
@@ -17,9 +19,8 @@ package enum EventsRequest: ServiceRequest {
     case inTrace(String, PageRequest)
     /// `GET /api/events/topic/{topic}`: bus events.
     case onTopic(String, PageRequest)
-    /// `GET /api/stream`: events as they happen, as Server-Sent Events. Queues answer those with a group. Indirect, so that
-    /// handing on other requests does not copy its many fields.
-    indirect case stream(StreamRequest)
+    /// `GET /api/stream`: events as they happen, as Server-Sent Events. Queues answer those with a group.
+    case stream(StreamRequest)
     /// `GET /api/signals`; `at` is in milliseconds since the Unix epoch, nil for now.
     case signals(scope: String?, pattern: String?, minimumStrength: Double?, at: UInt64?)
     /// `GET /api/signals/{scope}/{pattern}`.

@@ -25,7 +25,9 @@ final class ClientSide: ClientHandler, Clients {
     private(set) var server: ClientServer!
     let loop: EventLoop
     /// Takes the inputs. The bytes are lent for the call.
-    var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
+    var take: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
+    /// Carries out what has followed from the inputs, if the core is on this thread.
+    var carryOut: () -> Void = {}
     /// After `drain`, the last client has gone.
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes, whose pages may use this one.
@@ -69,7 +71,7 @@ final class ClientSide: ClientHandler, Clients {
         nats = NATSClients(self)
         server = ClientServer(loop, handler: self, settings: settings)
         server.onAnswer = { [unowned self] label, status, since in
-            http.answered(Int(label), status: status, since: since, turn: self.loop.now)
+            http.answered(Int(label), status: status, since: since, turn: loop.now)
         }
     }
 
@@ -149,14 +151,21 @@ final class ClientSide: ClientHandler, Clients {
 
     // MARK: - In
 
+    /// Hands the core an input. The bytes are lent for the call.
+    func feed(_ input: NodeCore.Input, _ bytes: RawSpan) {
+        take(input, bytes)
+        carryOut()
+    }
+
+    func inputEnded() { carryOut() }
+
     func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
         let place = Int(head.serial & 3)
-        if head.serial != 0, plainPosts[place] == head.serial, !server.isSpare(connection),
-            !server.isSecured(connection), let post = router.postEvent
+        if head.serial != 0, plainPosts[place] == head.serial, let post = router.postEvent,
+            server.answersInOrder(connection, head, label: post.label)
         {
-            server.setMetricsLabel(connection, post.label)
-            server.answersInOrder(connection, head)
-            return feed(.request(RequestID(connection.rawValue), post.request, by: plainCallers[place]), body)
+            // Posts that came together are answered together, in `inputEnded`.
+            return take(.request(RequestID(connection.rawValue), post.request, by: plainCallers[place]), body)
         }
         do throws(Refusal) {
             let cause = try gate.admit(
@@ -401,14 +410,8 @@ final class ClientSide: ClientHandler, Clients {
         if !reply.tokens.clock.isEmpty { lines.add("Hypha-Clock", bytes.extracting(reply.tokens.clock)) }
         if !reply.tokens.behind.isEmpty { lines.add("Hypha-Clock-Behind", bytes.extracting(reply.tokens.behind)) }
         if !reply.tokens.lost.isEmpty { lines.add("Hypha-Clock-Lost", bytes.extracting(reply.tokens.lost)) }
-        if let ack = reply.ack { lines.add("Hypha-Ack", "\(ack)") }
-        if let tick = reply.tick { lines.add("Hypha-Tick", "\(tick)") }
-        if let stamp = reply.stamp { lines.add("Hypha-Stamp", "\(stamp)") }
-        if let tag = reply.tag { lines.add("ETag", "\"\(tag)\"") }
-        if let more = reply.more { lines.add("Hypha-More", "\(more)") }
-        if let seconds = reply.retrySeconds { lines.add("Retry-After", "\(seconds)") }
+        if let headers = reply.headers { add(headers) }
         if reply.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
-        if let reach = reply.reach { lines.add("Hypha-Reachable", "\(reach)") }
         if reply.status == 307, let location = (try? JSONValue(bytes.extracting(body)))?["location"]?.string {
             lines.add("Location", location)
         }
@@ -417,6 +420,16 @@ final class ClientSide: ClientHandler, Clients {
             ConnectionID(request.rawValue), status: reply.status,
             contentType: body.isEmpty ? nil : reply.content.type,
             headers: headers.span.bytes, body: bytes.extracting(body))
+    }
+
+    private func add(_ headers: Reply.Headers) {
+        if let ack = headers.ack { lines.add("Hypha-Ack", "\(ack)") }
+        if let tick = headers.tick { lines.add("Hypha-Tick", "\(tick)") }
+        if let stamp = headers.stamp { lines.add("Hypha-Stamp", "\(stamp)") }
+        if let tag = headers.tag { lines.add("ETag", "\"\(tag)\"") }
+        if let more = headers.more { lines.add("Hypha-More", "\(more)") }
+        if let seconds = headers.retrySeconds { lines.add("Retry-After", "\(seconds)") }
+        if let reach = headers.reach { lines.add("Hypha-Reachable", "\(reach)") }
     }
 
     /// Accepts no more clients.
