@@ -160,17 +160,33 @@ struct DatagramSealTests {
     @Test("Two starts from copies of one data directory never seal two datagrams alike")
     func copies() throws {
         let ends = try Ends()
-        var seen: Set<[UInt8]> = []
+        // A counter that rises under its salt is never used twice.
+        var last: [Salt: UInt64] = [:]
+        var (bytes, repeated) = ([UInt8](), 0)
+        let (text, address) = ([1] as [UInt8], Ends.address(2))
         for _ in 0..<2 {
             var seal = ends.seal()
-            for number in 0..<20_000 {
-                if number == 10_000 { seal.renew() }
-                var bytes: [UInt8] = []
-                seal.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, into: &bytes)
-                seen.insert(Array(bytes[2..<22]))
+            for number in 0..<500_000 {
+                if number == 250_000 { seal.renew() }
+                bytes.removeAll(keepingCapacity: true)
+                seal.seal(text.span.bytes, to: address, isAway: false, into: &bytes)
+                let (salt, counter) = bytes.withUnsafeBytes {
+                    (
+                        Salt(
+                            high: $0.loadUnaligned(fromByteOffset: 2, as: UInt64.self),
+                            low: $0.loadUnaligned(fromByteOffset: 10, as: UInt32.self)),
+                        $0.loadUnaligned(fromByteOffset: 14, as: UInt64.self)
+                    )
+                }
+                if let before = last.updateValue(counter, forKey: salt), before >= counter { repeated += 1 }
             }
         }
-        #expect(seen.count == 40_000)
+        #expect(last.count == 4 && repeated == 0)
+    }
+
+    private struct Salt: Hashable {
+        let high: UInt64
+        let low: UInt32
     }
 }
 
