@@ -3,6 +3,7 @@ import CRDT
 import Engine
 import Events
 import Graph
+import Gossip
 import NodeCore
 
 /// How one node sees one member of its cluster.
@@ -150,7 +151,9 @@ extension Cluster {
     /// Everybody trusts everybody, and has the same events, within bounds that docs/reference/limits.md allows; more where
     /// the network needs more merely to carry it all twice, or entries are stamped `aheadMs` ahead and wait for the clocks.
     func becomesWhole(trustMs: UInt64, eventsMs: UInt64, aheadMs: UInt64 = 0) throws(Violation) {
-        let moreMs = carryingMs + aheadMs
+        // Among neighbours, surveys follow the last write, and each of them waits for the clocks, too.
+        let hasSurveys = running.contains { $0.core?.engine.cluster.mesh.isFull == false }
+        let moreMs = carryingMs + aheadMs * (hasSurveys ? 8 : 1)
         try eventually("everybody trusts everybody", withinMs: trustMs) { (cluster) throws(Violation) in
             try cluster.distrust()
         }
@@ -171,9 +174,10 @@ extension Cluster {
         }
     }
 
-    /// How long one link needs to carry everything that was posted, twice, in milliseconds.
+    /// How long one link needs to carry everything that was posted, twice, and once more for each node that has rejoined and may
+    /// have submitted it again; in milliseconds.
     private var carryingMs: UInt64 {
-        2 * ledger.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
+        UInt64(2 + resets) * ledger.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
     }
 
     /// Lets the world go on, and looks twice a second whether anybody accuses a living peer.

@@ -36,6 +36,10 @@ extension Cluster {
 
     /// Nil when no node repairs or holds entries that wait; which one does, otherwise.
     func unrest() throws(Violation) -> String? {
+        // On a slow link, frames of the storm may hold up everything behind them for long.
+        if wires.contains(where: { $0.ends.contains { $0.isOpen && $0.freeAt > now + 200_000 } }) {
+            return "a link is still busy"
+        }
         for node in running where !node.isPaused {
             let (_, body) = try ask(node, .status(.health(.init())))
             guard let health = try? JSONReader.parse(body) else {

@@ -227,14 +227,26 @@ enum CostMeasure {
         return row
     }
 
+    /// Up to so many peers join one by one. Each has a directory of its own then, and their memory grows with the square.
+    static let mostJoining = 1_000
+
+    /// One of ten peers that write, and that survive: their trees have formed when the others die, and have to mend.
+    private static func writer(of number: Int, among size: Int) -> Int {
+        number % 10 * (size / 100) * 10 + 3 + number % 10 % 7
+    }
+
     /// 1 % of all packets are lost from the second measurement on.
     static func spread(_ size: Int, seed: UInt64) -> Spread {
         var settings = CostPeer.Settings()
         settings.logBytes = 1 << 20
         let world = CostWorld(size: size, seed: seed, settings: settings, hasBeliefs: false)
-        for index in 0..<size {
-            world.start(index)
-            world.run(milliseconds: 10)
+        if size > mostJoining {
+            world.startAcquainted()
+        } else {
+            for index in 0..<size {
+                world.start(index)
+                world.run(milliseconds: 10)
+            }
         }
         let isSettled = world.run(limitMs: 1_800_000, stepMs: 1_000) { $0.isAcquainted }
         precondition(isSettled, "\(size) peers did not find each other within half an hour")
@@ -250,7 +262,7 @@ enum CostMeasure {
         world.ways = CostWays()
         let before = world.peers.map(\.received)
         for number in 0..<200 {
-            follow(world, writer: number % 10 * (size / 10), number)
+            follow(world, writer: writer(of: number, among: size), number)
             world.run(milliseconds: 100)
         }
         world.run(milliseconds: 30_000)
@@ -277,7 +289,7 @@ enum CostMeasure {
         for index in 0..<size where index % 10 < 3 { world.kill(index) }
         world.ways = CostWays()
         for number in 0..<600 {
-            follow(world, writer: 3 + number % 7 + number % (size / 10) * 10, number)
+            follow(world, writer: writer(of: number, among: size), number)
             world.run(milliseconds: 100)
         }
         world.run(milliseconds: 60_000)

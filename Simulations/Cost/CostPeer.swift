@@ -70,6 +70,14 @@ final class CostPeer {
             wallMs: wallMs, now: Self.instant(now), dice: Dice(seed: dice.next()))
     }
 
+    /// Adds this peer to a directory.
+    func list(in directory: inout MemberDirectory) {
+        directory.add(cluster!.membership.me, cookie: cluster!.membership.cookie)
+    }
+
+    /// Takes all members of a directory for alive.
+    func assume(_ directory: MemberDirectory, now: UInt64) { cluster!.assume(directory, now: Self.instant(now)) }
+
     /// The process is gone, and everything in its memory.
     func kill() {
         life += 1
@@ -81,14 +89,17 @@ final class CostPeer {
         _ input: Gossip.Cluster.Input, _ bytes: [UInt8], now: UInt64, into effects: inout [Gossip.Cluster.Effect],
         _ out: inout [UInt8]
     ) {
-        cluster!.handle(input, bytes.span.bytes, now: Self.instant(now), into: &effects, &out)
-        let end = cluster!.log.end
-        while absorbed < end {
-            let time = cluster!.log.record(at: absorbed).time
-            cluster!.observe(time)
-            absorbed += 1
+        with { cluster in
+            cluster.handle(input, bytes.span.bytes, now: Self.instant(now), into: &effects, &out)
+            while absorbed < cluster.log.end {
+                cluster.observe(cluster.log.record(at: absorbed).time)
+                absorbed += 1
+            }
         }
     }
+
+    /// Lends the gossip layer. Reading it through the optional would copy it.
+    private func with<R>(_ body: (inout Gossip.Cluster) -> R) -> R { body(&cluster!) }
 
     /// Writes one entry of its own.
     func write(_ body: [UInt8], now: UInt64, into effects: inout [Gossip.Cluster.Effect], _ out: inout [UInt8]) {
@@ -99,13 +110,15 @@ final class CostPeer {
     }
 
     /// How many entries are in its log.
-    var entries: Int { isRunning ? cluster!.log.end : 0 }
+    var entries: Int { isRunning ? absorbed : 0 }
     /// The entry at a position: its log and its number.
     func name(_ position: Int) -> VersionVector.Entry {
-        let log = cluster!.log
-        let record = log.record(at: position)
-        return VersionVector.Entry(replica: log.replica(in: Int(record.slot)), sequence: record.sequence)
+        with { cluster in
+            let record = cluster.log.record(at: position)
+            return VersionVector.Entry(replica: cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
+        }
     }
+
     /// How many members it believes to be there, itself included.
     var knownCount: Int { cluster!.membership.presentCount }
     /// Entries that have come, and how many of them came again.

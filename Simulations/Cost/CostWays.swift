@@ -26,9 +26,11 @@ struct CostWays {
     mutating func note(_ receiver: CostPeer, from known: Int, over sender: Int, at now: UInt64) {
         for position in known..<max(known, receiver.entries) {
             let entry = receiver.name(position)
-            guard let way = ways[entry], way.hops[receiver.index] == nil else { continue }
-            ways[entry]!.hops[receiver.index] = (way.hops[sender] ?? 0) + 1
-            ways[entry]!.delays[receiver.index] = now - way.written
+            // Holding the whole way here would copy its arrays with each change.
+            guard let written = ways[entry]?.written, ways[entry]!.hops[receiver.index] == nil else { continue }
+            let hops = (ways[entry]!.hops[sender] ?? 0) + 1
+            ways[entry]!.hops[receiver.index] = hops
+            ways[entry]!.delays[receiver.index] = now - written
         }
     }
 }

@@ -214,6 +214,19 @@ final class CostWorld {
         beliefs[index * peers.count + index] = MemberState.alive.rawValue
     }
 
+    /// Starts all peers as a cluster that has formed already: they share one directory of members, and have no links yet.
+    func startAcquainted() {
+        var directory = MemberDirectory()
+        for peer in peers {
+            peer.start(settings, wallMs: dawnMs + now / 1_000, now: now, dice: &starts)
+            peer.list(in: &directory)
+        }
+        for peer in peers {
+            peer.assume(directory, now: now)
+            feed(peer, .tick, [])
+        }
+    }
+
     /// The machine is gone without a word: no reset reaches anybody.
     func kill(_ index: Int) {
         guard peers[index].isRunning else { return }

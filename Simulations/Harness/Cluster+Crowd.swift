@@ -59,6 +59,8 @@ extension Cluster {
             return post(agent: agent, at: home)
         }
         let place = crowd.recent[crowd.agents[agent].roll(crowd.recent.count)]
+        // A client of Soorma answers once, at the node where it listens.
+        guard crew.answers[place] == nil else { return }
         begin(.event(place, other: false), agent: agent, at: home)
     }
 

@@ -124,6 +124,10 @@ extension Cluster {
         case "subscribed", "connected":
             crew.foundings.append((worker.kind, Acknowledgement(node: node.index, history: node.history, at: now)))
         case "event", "message": take(type == "event" ? json["data"] : json, worker)
+        // A node that was set back may make the group a second time under its id, which looks as if it had been deleted between.
+        case "left" where sharesIDs:
+            if let session = worker.session { hangUp(session) }
+            lostNode(worker)
         case "heartbeat": worker.heartbeatAt = now
         case "acked", "nacked", "drain", "disconnected": break
         default:

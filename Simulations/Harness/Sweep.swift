@@ -52,12 +52,17 @@ struct Sweep: Sendable {
                 start()
                 tally.add(outcome.tally)
                 virtualMs += outcome.virtualMs
-                guard outcome.violation != nil else {
+                guard let violation = outcome.violation else {
                     passed[runs[place].why, default: 0] += 1
                     continue
                 }
                 failed.append(runs[place])
-                guard failed.count <= Sweep.reported else { continue }
+                // A sweep takes long, so each failure shows at once.
+                defer { Terminal.flush() }
+                guard failed.count <= Sweep.reported else {
+                    print("FAILED: \(outcome.scenario), seed \(outcome.seed): \(violation.promise)")
+                    continue
+                }
                 // A run that failed is played again with its trace written down: that costs nothing while all is well.
                 let explanation = Explanation(outcome, shrinks: shrinks)
                 print(Report.failure(explanation))

@@ -2,6 +2,9 @@ import Glibc
 
 /// The only place where the simulator meets the machine it runs on: arguments, files, exit. No clock, no dice.
 enum Terminal {
+    /// Writes out what was printed, also into a file or a pipe.
+    static func flush() { fflush(nil) }
+
     /// What was typed behind the command's name.
     static var arguments: [String] { Array(CommandLine.arguments.dropFirst()) }
 

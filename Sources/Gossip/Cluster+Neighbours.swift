@@ -35,6 +35,14 @@ extension Cluster {
     /// A mesh that was given up is complete again below this share of `meshLimit`, in quarters.
     private static let returnQuarters = 3
 
+    /// Lets a new node begin as a member of a large cluster that has formed already. For simulations of more nodes than could each
+    /// have a directory of their own. The directory must list this node, and more members than the limit of the mesh.
+    public mutating func assume(_ directory: MemberDirectory, now: Instant) {
+        membership.assume(directory, now: now)
+        mesh.setFull(false, now: now)
+        replication.setRelaying(true)
+    }
+
     /// Follows the number of members.
     mutating func followSize(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         let count = membership.presentCount
@@ -82,6 +90,7 @@ extension Cluster {
     mutating func tellPurpose(_ link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
         let start = Frame.begin(.purpose, into: &out)
         out.append(mesh.purpose(of: link).rawValue)
+        out.append(mesh.isFull ? 0 : 1)
         effects.append(.write(link, Frame.end(start, into: &out)))
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
@@ -89,14 +98,16 @@ extension Cluster {
     mutating func receivePurpose(_ cursor: ByteCursor, _ bytes: RawSpan, on link: LinkID) throws(DecodeError) {
         var cursor = cursor
         guard let purpose = Mesh.Purpose(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "purpose") }
-        mesh.told(purpose, on: link)
+        mesh.told(purpose, hasNeighbours: try cursor.u8(bytes) != 0, on: link)
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
 
     /// Frames reach a member, though there may be no link to it yet. Tells what is known of it.
     mutating func reach(_ member: Member, into effects: inout [Effect]) {
         effects.append(.linked(member.replica, nonce: member.nonce))
-        for notice in notices.notices(of: member.replica) { tell(notice, into: &effects) }
+        for notice in notices.notices(of: member.replica) where notice.nonce == member.nonce {
+            tell(notice, into: &effects)
+        }
     }
 
     private func tell(_ notice: Notices.Notice, into effects: inout [Effect]) {
@@ -104,10 +115,12 @@ extension Cluster {
         for body in notice.bodies { effects.append(.told(notice.key.origin, type, body)) }
     }
 
-    /// A member of a large cluster has come or gone.
+    /// A member of a large cluster has come or gone, or may have started again before anybody missed it.
     mutating func followMember(_ member: Member, was: MemberState?, into effects: inout [Effect]) {
         let wasPresent = was.map { $0 <= .suspect } ?? false
-        guard !mesh.isFull, member.replica != membership.me.replica, member.isPresent != wasPresent else { return }
+        guard !mesh.isFull, member.replica != membership.me.replica,
+            member.isPresent != wasPresent || member.state == .alive
+        else { return }
         if member.isPresent { return reach(member, into: &effects) }
         _ = outbox.take(member.replica)
         effects.append(.unlinked(member.replica))

@@ -76,12 +76,12 @@ public struct Cluster: Sendable {
         /// This peer's logs equal the logs here, so its state should, too. Compare them.
         case compare(LinkID)
         /// This node must not go on under its id.
-        case reset(Reset)
+        indirect case reset(Reset)
         /// Call `handle` with `tick` at this time or earlier.
         case wake(at: Instant)
         /// Use these keys for links from now on, and keep them for the next start. Links under dropped keys end after what was
         /// written to them.
-        case keys(Secrets)
+        indirect case keys(Secrets)
         /// One line for the log.
         case log(Severity, String)
         /// This node has left the cluster.
@@ -281,7 +281,8 @@ public struct Cluster: Sendable {
             tellMembership(.tick, bytes, now: now, into: &effects, &out)
             keepNeighbours(now: now, into: &effects, &out)
             mesh.tick(now: now, into: &meshEffects)
-            let others = replication.isChoreDue(now) ? others : nil
+            let others = replication.isChoreDue(now) ? membership.others : nil
+            if others != nil { replication.needsSurveys = mesh.isPartialSomewhere }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
             reportSkew(now: now, into: &effects)
             if others != nil { checkOwnStamps(now: now, into: &effects) }
@@ -335,28 +336,16 @@ public struct Cluster: Sendable {
     private func greeting(_ now: Instant) -> Mesh.Greeting {
         // After a partition, membership knows members of the other side before the first link to them. So the links
         // define the side.
-        let side = mesh.isFull ? replication.openPeers + [membership.me.replica] : membership.present
+        let linked = replication.openPeers
+        let side =
+            mesh.isFull
+            ? (count: linked.count + 1, lowest: linked.reduce(membership.me.replica, min))
+            : (count: membership.presentCount, lowest: membership.lowestPresent)
         return Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
             clockMs: clock.milliseconds(monotonicMs: now.milliseconds), lastTime: hybrid.last,
-            startedMs: startedMs, members: side.count, lowest: side.min() ?? membership.me.replica,
+            startedMs: startedMs, members: side.count, lowest: side.lowest,
             collected: replication.collected)
-    }
-
-    /// The other members, in the groups that replication needs.
-    var others: Replication.Others {
-        let others = membership.members.filter { $0.replica != membership.me.replica }
-        let gone = Set(others.lazy.filter { !$0.isPresent }.map(\.gossip))
-        let taken =
-            gone.isEmpty
-            ? gone : gone.intersection(others.lazy.filter(\.isPresent).map(\.gossip) + [membership.me.gossip])
-        // If another process runs at a dead member's address, the member is gone for good, or rejoins elsewhere under a
-        // new id.
-        let known = others.filter { $0.isPresent || $0.state == .left && !$0.isDurable || !taken.contains($0.gossip) }
-        return Replication.Others(
-            known: known.map(\.replica),
-            writing: known.filter { $0.state != .left || $0.isDurable }.map(\.replica),
-            present: others.filter(\.isPresent).map(\.replica))
     }
 
     // MARK: - Frames
@@ -528,7 +517,9 @@ public struct Cluster: Sendable {
                     expectsManyUntil = now.advanced(milliseconds: membership.profile.dialIntervalMs * 5)
                     followSize(now: now, into: &effects, &out)
                 }
-                if mesh.isFull || hello.members < membership.presentCount * 15 / 16 {
+                // A peer that is taken for another process under its id learns that from the table.
+                let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
+                if mesh.isFull || isMistaken || hello.members < membership.presentCount * 15 / 16 {
                     sendTable(link, now: now, into: &effects, &out)
                 }
                 tellKeys(to: hello.member.replica, on: link, into: &effects, &out)

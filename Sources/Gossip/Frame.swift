@@ -62,7 +62,8 @@ public enum Frame {
         public static let prune = FrameType(rawValue: 64)
         /// Answers of members to a survey, on their way to the node that has asked (`Survey`).
         public static let answers = FrameType(rawValue: 65)
-        /// Says what the sender wants the link for (`Mesh.Purpose`). Only in large clusters.
+        /// Says what the sender wants the link for (`Mesh.Purpose`), and whether it has neighbours: a byte each. Only in large
+        /// clusters.
         public static let purpose = FrameType(rawValue: 66)
         /// What a node tells all others about itself (`Notices`).
         public static let notice = FrameType(rawValue: 67)

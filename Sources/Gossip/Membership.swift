@@ -177,45 +177,7 @@ public struct Membership: Sendable {
         case memory
     }
 
-    /// What this node knows of another member.
-    struct Record: Sendable {
-        var member: Member
-        var finding = Finding.gossip
-        /// The member that reported the state; this node itself if the member is alive.
-        var accuser: ReplicaID
-        /// When a dead or left member is removed.
-        var forgetAt: Instant
-        /// When this node last sent the member a state that the member disagrees with.
-        var correctedAt: Instant?
-        /// Whether the member answered its last probe over the link only.
-        var isDeafToDatagrams = false
-        /// What the member expects in datagrams; 0 before this node, or a member that told it, was linked to its present
-        /// process.
-        var cookie: UInt64 = 0
-        /// Whether the member has answered at its address: over a link, or with the number of a ping that was sent there.
-        /// Datagrams may come from anybody, so until then this node does not send it more than it got.
-        var isProven = false
-    }
-
-    /// Counts of the other members by state, and a hash of those present.
-    struct Census: Sendable {
-        var alive = 0
-        var present = 0
-        /// The sum of `lifeHash` over all present members. It does not depend on their order.
-        var lives: UInt64 = 0
-        /// Whether some member speaks other versions than this node.
-        var isMixed = false
-
-        init(_ records: [Record], mine: Versions) {
-            for at in records.indices {
-                if records[at].member.protocols != mine { isMixed = true }
-                guard records[at].member.isPresent else { continue }
-                present += 1
-                if records[at].member.state == .alive { alive += 1 }
-                lives &+= records[at].member.lifeHash
-            }
-        }
-    }
+    typealias Record = MemberTable.Record
 
     /// A seed, and the member that answered there last. The member may advertise another address than the seed's.
     struct Seed: Sendable {
@@ -250,10 +212,9 @@ public struct Membership: Sendable {
     /// datagram by it. It does not give away the cookie.
     var echo: UInt64 { XXH64.avalanche(cookie) ^ cookie }
     var dice: Dice
-    /// The other members, ordered by replica, so that nothing depends on the order of a hash table.
-    var records: [Record] = [] { didSet { counted = nil } }
-    /// The census of `records`; nil after a change. Every datagram needs it, and members rarely change.
-    private var counted: Census?
+    var records: MemberTable
+    /// Members that were sent a state that they disagree with, during the last gossip interval.
+    var corrected: [(replica: ReplicaID, at: Instant)] = []
     var seeds: [Seed]
     var rumors = RumorQueue()
     var summary = Summary()
@@ -263,7 +224,7 @@ public struct Membership: Sendable {
     var ring = ProbeRing()
     var relays: [Relay] = []
     var checks: [AddressCheck] = []
-    var suspicions: [Suspicion] = []
+    var suspicions = Suspicions()
     /// The suspicion that the next datagram repeats first.
     var nextRepeated = 0
     /// Pings sent, from a random number on.
@@ -313,6 +274,7 @@ public struct Membership: Sendable {
         self.me.state = .alive
         self.me.since = now
         if me.nonce == 0 { self.me.nonce = self.dice.next() | 1 }
+        records = MemberTable(me: me)
         self.profile = profile
         self.limits = limits
         self.seeds = Self.seeds(at: seeds, limits)
@@ -389,9 +351,7 @@ public struct Membership: Sendable {
         let shiftMs = lateMs + profile.probeTimeoutMs
         probe?.shift(byMs: shiftMs)
         nextProbe = nextProbe.advanced(milliseconds: shiftMs)
-        for i in suspicions.indices {
-            suspicions[i].startedAt = suspicions[i].startedAt.advanced(milliseconds: shiftMs)
-        }
+        suspicions.shift(byMs: shiftMs)
         for i in relays.indices { relays[i].nackAt = relays[i].nackAt.advanced(milliseconds: shiftMs) }
         self.asked = now
         effects.list.append(
@@ -402,21 +362,18 @@ public struct Membership: Sendable {
     }
 
     private mutating func schedule(now: Instant, into effects: inout Effects) {
-        if counted == nil { counted = Census(records, mine: me.protocols) }
         var next: Instant
         switch phase {
         case .gone: return
         case .leaving: next = nextGossip
         case .present:
             next = min(probe?.nextStep ?? nextProbe, nextAnnounce)
-            if !rumors.isEmpty, records.contains(where: { receivesGossip($0, now: now) }) {
+            if !rumors.isEmpty, census.present > 0 || records.indices.contains(where: { receivesGossip($0, now: now) })
+            {
                 next = min(next, nextGossip)
             }
             for relay in relays { next = min(next, relay.nackAt) }
-            if !suspicions.isEmpty {
-                let times = suspicionTimes
-                for suspicion in suspicions { next = min(next, suspicion.deadline(times)) }
-            }
+            if !suspicions.isEmpty, let due = suspicions.deadline(suspicionTimes) { next = min(next, due) }
         }
         next = max(next, now)
         guard next != asked else { return }
@@ -429,7 +386,7 @@ extension Membership {
     /// All known members but the removed ones, ordered by replica, this node included.
     public var members: [Member] {
         var all = records.map(\.member)
-        all.insert(me, at: position(of: me.replica))
+        all.insert(me, at: records.position(of: me.replica))
         all.removeAll { $0.state == .removed }
         return all
     }
@@ -446,14 +403,13 @@ extension Membership {
 
     /// Whether nobody is missing who is known to be away: no member is dead, and a present one answers at every seed.
     public var isWhole: Bool {
-        let present = records.map(\.member).filter(\.isPresent).map(\.gossip)
-        return !records.contains { $0.member.state == .dead }
-            && seeds.allSatisfy { $0.isMe || present.contains($0.address) || isPresent($0.answeredBy) }
+        (census.present == records.count || !records.beliefs.contains { $0.state == .dead })
+            && seeds.allSatisfy { $0.isMe || isPresent(at: $0.address) || isPresent($0.answeredBy) }
     }
 
     /// Whether a present member has this address.
     func isPresent(at address: Address) -> Bool {
-        records.indices.contains { records[$0].member.gossip == address && records[$0].member.isPresent }
+        records.all(at: address).contains { $0.member.isPresent }
     }
 
     /// How this node came to know a member; nil for itself.
@@ -468,27 +424,43 @@ extension Membership {
     /// The number of alive and suspect members, this node included.
     public var presentCount: Int { census.present + (me.isPresent ? 1 : 0) }
 
-    /// The census of the other members, counted again only after a change.
-    var census: Census { counted ?? Census(records, mine: me.protocols) }
+    var census: MemberTable.Census { records.census }
 
-    /// The index of `replica` in `records`, or where it would be inserted.
-    func position(of replica: ReplicaID) -> Int {
-        var low = 0
-        var high = records.count
-        while low < high {
-            let middle = (low + high) / 2
-            if records[middle].member.replica < replica { low = middle + 1 } else { high = middle }
+    func index(of replica: ReplicaID) -> Int? { records.index(of: replica) }
+
+    /// The ids of the other present members, in order.
+    var presentPeers: [ReplicaID] {
+        records.indices.filter { records.beliefs[$0].isPresent }.map { records.replica($0) }
+    }
+
+    /// The lowest id of all present members, this node included.
+    var lowestPresent: ReplicaID {
+        records.beliefs.firstIndex { $0.isPresent }.map { min(records.replica($0), me.replica) } ?? me.replica
+    }
+
+    /// The other members, in the groups that replication needs.
+    var others: Replication.Others {
+        var (known, writing): ([ReplicaID], [ReplicaID]) = ([], [])
+        for at in records.indices where records.beliefs[at].state != .removed {
+            var mayWrite = true
+            if !records.beliefs[at].isPresent {
+                let member = records[at].member
+                mayWrite = member.state != .left || member.isDurable
+                // If another process runs at a dead member's address, the member is gone for good, or rejoins elsewhere under a
+                // new id.
+                if mayWrite, member.gossip == me.gossip || isPresent(at: member.gossip) { continue }
+            }
+            known.append(records.replica(at))
+            if mayWrite { writing.append(records.replica(at)) }
         }
-        return low
+        return Replication.Others(known: known, writing: writing, present: presentPeers)
     }
 
-    func index(of replica: ReplicaID) -> Int? {
-        let at = position(of: replica)
-        return at < records.count && records[at].member.replica == replica ? at : nil
+    /// Takes all members of a directory for alive, in place of those known so far.
+    mutating func assume(_ directory: MemberDirectory, now: Instant) {
+        records = MemberTable(me: me, among: directory, now: now)
+        ring = ProbeRing(presentPeers.shuffled(using: &dice))
     }
-
-    /// The ids of all present members, this node included, in order.
-    var present: [ReplicaID] { members.filter(\.isPresent).map(\.replica) }
 
     /// Draws a present member at random; nil if there is none besides these.
     mutating func drawPresent(besides taken: Set<ReplicaID>) -> Member? {
@@ -500,17 +472,6 @@ extension Membership {
             if member.isPresent, !taken.contains(member.replica) { return member }
         }
         return nil
-    }
-
-    /// Draws at most `count` candidates at random.
-    mutating func draw<Candidate>(_ count: Int, from candidates: [Candidate]) -> [Candidate] {
-        var left = candidates
-        var drawn: [Candidate] = []
-        while drawn.count < count, !left.isEmpty {
-            left.swapAt(Int(dice.below(UInt64(left.count))), left.count - 1)
-            drawn.append(left.removeLast())
-        }
-        return drawn
     }
 
     /// Scales a time that the profile does not hold, given for a LAN, to this profile.

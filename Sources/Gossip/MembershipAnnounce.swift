@@ -9,26 +9,22 @@ extension Membership {
         if !unanswered.isEmpty { effects.list.append(.seek) }
         // Addresses of members that never answered may be made up.
         let isUnprovenDue = now >= nextVisit
-        let dead = records.indices.filter {
-            records[$0].member.state == .dead && (records[$0].isProven || isUnprovenDue)
-        }.map { records[$0].member.gossip }
+        var dead: [Address] = []
+        if census.present < records.count {
+            dead = sample(limits.announces * 4) { $0.state == .dead && ($0.isProven || isUnprovenDue) }.map(
+                \.member.gossip)
+        }
         if isUnprovenDue {
             nextVisit = now.advanced(milliseconds: profile.visitIntervalMs)
             // Of a seed that was there before, the log says already that it died.
-            let present = records.map(\.member).filter(\.isPresent).map(\.gossip)
             for seed in seeds
             where announceRounds > 0 && !seed.isMe && seed.address != me.gossip && seed.answeredBy == nil
-                && !present.contains(seed.address)
+                && !isPresent(at: seed.address)
             {
                 effects.list.append(.visit(seed.address))
             }
         }
-        var targets = Set(unanswered + dead)
-        if !targets.isEmpty {
-            targets.remove(me.gossip)
-            for at in records.indices where records[at].member.isPresent { targets.remove(records[at].member.gossip) }
-        }
-        var order = targets.sorted()
+        var order = Set(unanswered + dead).filter { $0 != me.gossip && !isPresent(at: $0) }.sorted()
         if order.count > limits.announces {
             order.shuffle(using: &dice)
             order.removeLast(order.count - limits.announces)
@@ -51,6 +47,15 @@ extension Membership {
         announceRounds = min(announceRounds + 1, 2)
         // The pause varies between three and five quarters, so that nodes do not fall into step.
         nextAnnounce = now.advanced(milliseconds: pauseMs * 3 / 4 + dice.below(pauseMs / 2 + 1))
+    }
+
+    /// The members that fit; of a longer table, at most `count` of them, drawn at random.
+    private mutating func sample(_ count: Int, where fits: (MemberTable.Belief) -> Bool) -> [Record] {
+        let table = records
+        let found =
+            table.count > count
+            ? table.draw(count, &dice) { fits(table.beliefs[$0]) } : table.indices.filter { fits(table.beliefs[$0]) }
+        return found.map { table[$0] }
     }
 
     /// Asks everybody in the network who is there: three times at first, then once a minute. Only a node without peers asks, so
@@ -84,9 +89,7 @@ extension Membership {
         to address: Address, wantsTable: Bool = false, now: Instant, into effects: inout Effects
     ) {
         var rumors = myRumor
-        let accused = records.indices.filter {
-            records[$0].member.gossip == address && [.suspect, .dead].contains(records[$0].member.state)
-        }.map { records[$0] }
+        let accused = records.all(at: address).filter { $0.member.state == .suspect || $0.member.state == .dead }
         if let last = accused.max(by: { ($0.member.since, $0.member.replica) < ($1.member.since, $1.member.replica) }) {
             rumors.append(rumor(last, now: now))
         }
@@ -102,8 +105,10 @@ extension Membership {
         var rumors = myRumor + first
         if everybody {
             let included = Set(rumors.map(\.member.replica))
-            rumors += records.filter { $0.member.state != .left && !included.contains($0.member.replica) }
-                .shuffled(using: &dice).map { rumor($0, now: now) }
+            rumors += sample(limits.welcomeDatagrams * datagramBytes / Rumor.leastSize) { $0.state != .left }.filter {
+                !included.contains($0.member.replica)
+            }
+            .shuffled(using: &dice).map { rumor($0, now: now) }
         }
         var scratch: [UInt8] = []
         var datagrams = 0
@@ -144,10 +149,10 @@ extension Membership {
 
 // MARK: - Comparing tables
 
-extension Member {
+extension Incarnation {
     /// A hash of one incarnation of one member; see `Membership.tableHash`.
-    var lifeHash: UInt64 {
-        let life = incarnation.epoch << 32 ^ UInt64(incarnation.counter)
+    func lifeHash(of replica: ReplicaID) -> UInt64 {
+        let life = epoch << 32 ^ UInt64(counter)
         return XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(life &+ 1))
     }
 }
@@ -158,7 +163,7 @@ extension Membership {
     /// Each rumor is sent a limited number of times, so a few in a thousand miss a member, and more do when many
     /// members join at once. Equal hashes on probes and answers prove that none was missed.
     var tableHash: UInt32 {
-        UInt32(truncatingIfNeeded: census.lives &+ me.lifeHash)
+        UInt32(truncatingIfNeeded: census.lives &+ me.incarnation.lifeHash(of: me.replica))
     }
 
     /// Compares a peer's table hash with this node's. Hashes differ while a rumor is on its way. If they still differ
@@ -178,17 +183,19 @@ extension Membership {
 extension Membership {
     /// Whether a member is sent rumors. Members that died recently are: if they are alive after all, they learn that
     /// they must refute it.
-    func receivesGossip(_ record: Record, now: Instant) -> Bool {
-        record.member.isPresent
-            || (record.member.state == .dead && now.milliseconds(since: record.member.since) < scaled(30_000))
+    func receivesGossip(_ at: Int, now: Instant) -> Bool {
+        let belief = records.beliefs[at]
+        return belief.isPresent || belief.state == .dead && now.milliseconds(since: belief.since) < scaled(30_000)
     }
 
     /// Sends new rumors to random members. Sends nothing if there are none.
     mutating func gossip(now: Instant, into effects: inout Effects) {
         guard now >= nextGossip, !rumors.isEmpty else { return }
         nextGossip = now.advanced(milliseconds: profile.gossipIntervalMs)
-        let receivers = records.indices.filter { receivesGossip(records[$0], now: now) }
-        for at in draw(profile.gossipFanout, from: receivers) where !rumors.isEmpty {
+        var rolled = dice
+        let receivers = records.draw(profile.gossipFanout, &rolled) { receivesGossip($0, now: now) }
+        dice = rolled
+        for at in receivers where !rumors.isEmpty {
             send(.gossip, to: records[at].member.gossip, now: now, into: &effects)
         }
     }
@@ -209,7 +216,7 @@ extension Membership {
         me.since = now
         phase = .leaving(rounds: Self.goodbyeRounds)
         probe = nil
-        suspicions = []
+        suspicions = Suspicions()
         relays = []
         nextGossip = now
         effects.list.append(.changed(me, was: .alive))
@@ -218,7 +225,9 @@ extension Membership {
 
     mutating func sayGoodbye(now: Instant, into effects: inout Effects) {
         guard case .leaving(let rounds) = phase, now >= nextGossip else { return }
-        let peers = draw(Self.goodbyes, from: records.map(\.member).filter(\.isPresent))
+        let peers = records.draw(Self.goodbyes, &dice) { [records] in records.beliefs[$0].isPresent }.map {
+            records[$0].member
+        }
         for peer in peers { send(.gossip, to: peer.gossip, first: myRumor, now: now, into: &effects) }
         nextGossip = now.advanced(milliseconds: profile.gossipIntervalMs)
         phase = rounds == 1 || peers.isEmpty ? .gone : .leaving(rounds: rounds - 1)

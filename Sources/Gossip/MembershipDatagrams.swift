@@ -46,19 +46,19 @@ extension Membership {
     /// What the node at an address expects in datagrams; `echo` if there was no link to it.
     private func cookie(for address: Address) -> UInt64 {
         if let answering, answering.from == address { return answering.cookie }
-        let there = records.indices.lazy.filter {
-            self.records[$0].member.gossip == address && self.records[$0].cookie != 0
-        }
-        return (there.first { records[$0].member.isPresent } ?? there.first).map { records[$0].cookie } ?? echo
+        let there = records.all(at: address).filter { $0.cookie != 0 }
+        // A member that is believed dead may still be there. Those whose place it took are not.
+        return there.min { ($0.member.state, $1.member.since) < ($1.member.state, $0.member.since) }?.cookie ?? echo
     }
 
     /// Appends the suspicions of the member at an address.
     private func appendAccusation(
         at address: Address, _ included: inout [ReplicaID], from start: Int, now: Instant, to bytes: inout [UInt8]
     ) {
-        for suspicion in suspicions where !included.contains(suspicion.replica) {
-            guard let at = index(of: suspicion.replica), records[at].member.gossip == address else { continue }
-            if append(rumor(records[at], now: now), from: start, to: &bytes) { included.append(suspicion.replica) }
+        guard !suspicions.isEmpty else { return }
+        for record in records.all(at: address)
+        where record.member.state == .suspect && !included.contains(record.member.replica) {
+            if append(rumor(record, now: now), from: start, to: &bytes) { included.append(record.member.replica) }
         }
     }
 
@@ -188,7 +188,7 @@ extension Membership {
             // The datagram is from an earlier start of its sender and proves nothing about the present one. Or it is
             // from the original of a copied data directory, which must learn of the copy.
             counters.stale += 1
-            if case .announce = datagram.message, let at = index(of: sender), records[at].member.gossip != from {
+            if datagram.message.wantsAnswer, let at = index(of: sender), records[at].member.gossip != from {
                 welcome(from, first: [rumor(records[at], now: now)], now: now, into: &effects)
             }
             return
@@ -286,8 +286,9 @@ extension Membership {
         _ sender: ReplicaID, with correction: [Rumor], now: Instant, into effects: inout Effects
     ) {
         guard let at = index(of: sender) else { return }
-        if let last = records[at].correctedAt, now.milliseconds(since: last) < profile.gossipIntervalMs { return }
-        records[at].correctedAt = now
+        corrected.removeAll { [profile] in now.milliseconds(since: $0.at) >= profile.gossipIntervalMs }
+        guard !corrected.contains(where: { $0.replica == sender }) else { return }
+        corrected.append((sender, now))
         send(.gossip, to: records[at].member.gossip, first: correction, now: now, into: &effects)
     }
 
@@ -340,6 +341,14 @@ extension Message {
         switch self {
         case .ack(let sequence, _, _, _): sequence
         case .ping, .announce, .welcome, .ask, .nack, .gossip: nil
+        }
+    }
+
+    /// Whether the sender waits for an answer of this node's own.
+    fileprivate var wantsAnswer: Bool {
+        switch self {
+        case .ping, .announce: true
+        case .ack, .welcome, .ask, .nack, .gossip: false
         }
     }
 

@@ -60,15 +60,14 @@ extension Membership {
         let suspected = claim.state == .suspect
         if suspected { claim.state = .alive }
         records.insert(
-            Record(member: claim, finding: finding(claim, source, now), accuser: rumor.accuser, forgetAt: now),
-            at: position(of: claim.replica))
-        applyState(claim.replica, ageMs: rumor.ageMs, now: now)
+            Record(member: claim, finding: finding(claim, source, now), accuser: rumor.accuser, forgetAt: now))
+        applyState(claim.replica, wasPresent: false, ageMs: rumor.ageMs, now: now)
         learnCookie(of: rumor)
         effects.list.append(.changed(claim, was: nil))
         complain(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
         if claim.state == .alive {
             // A long table is known to others, too.
-            if source != .table || rumors.items.count < Self.tableRumors {
+            if source != .table || rumors.count < Self.tableRumors {
                 rumors.add(claim.replica, accuser: rumor.accuser)
             }
             effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) joined from \(claim.gossip)"))
@@ -104,7 +103,7 @@ extension Membership {
         records.insert(
             Record(
                 member: member, finding: .memory, accuser: me.replica,
-                forgetAt: now.advanced(milliseconds: lifetimeMs(of: member))), at: position(of: member.replica))
+                forgetAt: now.advanced(milliseconds: lifetimeMs(of: member))))
     }
 
     /// Appends the durable members as rumors. A durable node stores them for its next start.
@@ -137,7 +136,7 @@ extension Membership {
         if claim.gossip != was.gossip { records[at].isProven = false }
         if claim.nonce != was.nonce { records[at].cookie = 0 }
         records[at].accuser = accuser
-        applyState(claim.replica, ageMs: ageMs, now: now)
+        applyState(claim.replica, wasPresent: was.isPresent, ageMs: ageMs, now: now)
         rumors.add(claim.replica, accuser: accuser)
         effects.list.append(.changed(updated, was: was.state))
         if claim.protocols != was.protocols {
@@ -157,12 +156,12 @@ extension Membership {
     }
 
     /// Brings probe ring, suspicions and expiry in line with a member's state.
-    private mutating func applyState(_ replica: ReplicaID, ageMs: UInt64, now: Instant) {
+    private mutating func applyState(_ replica: ReplicaID, wasPresent: Bool, ageMs: UInt64, now: Instant) {
         guard let at = index(of: replica) else { return }
         let member = records[at].member
-        if member.state != .suspect { suspicions.removeAll { $0.replica == replica } }
+        if member.state != .suspect { suspicions.remove(replica) }
         if member.isPresent {
-            ring.insert(replica, &dice)
+            if !wasPresent { ring.insert(replica, &dice) }
         } else {
             ring.remove(replica)
             if probe?.target == replica { probe = nil }
@@ -182,9 +181,8 @@ extension Membership {
         let member = records[at].member
         replaceOthers(at: member, now: now, into: &effects)
         if me.name == member.name
-            || records.indices.contains(where: {
-                records[$0].isProven && records[$0].member.name == member.name && records[$0].member.replica != replica
-                    && records[$0].member.isPresent
+            || records.all(named: member.name).contains(where: {
+                $0.isProven && $0.member.replica != replica && $0.member.isPresent
             })
         {
             effects.list.append(
@@ -199,11 +197,10 @@ extension Membership {
                     .error,
                     "\(claim.name) (\(claim.replica)) advertises this node's address \(me.gossip); fix --advertise"))
         }
-        let others = records.indices.filter {
-            records[$0].member.gossip == claim.gossip && records[$0].member.state < .left
-                && records[$0].member.replica != claim.replica
+        for other in records.all(at: claim.gossip).map(\.member)
+        where other.state < .left && other.replica != claim.replica {
+            remove(other.replica, now: now, into: &effects)
         }
-        for other in others.map({ records[$0].member.replica }) { remove(other, now: now, into: &effects) }
     }
 
     /// Takes a member off the list. If it lives after all, it refutes that like a rumor of its death.
@@ -279,7 +276,8 @@ extension Membership {
         var claim = peer
         claim.state = .alive
         learn(Rumor(member: claim, accuser: claim.replica), .handshake, now: now, into: &effects)
-        prove(claim.replica, now: now, into: &effects)
+        // The table may hold a copy of the peer, at an address where another member is by now.
+        if member(peer.replica)?.nonce == peer.nonce { prove(claim.replica, now: now, into: &effects) }
         if probe?.target == peer.replica { answered(viaLink: true, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
         announce(to: records[at].member.gossip, now: now, into: &effects)
@@ -309,9 +307,8 @@ extension Membership {
 
     mutating func forget(now: Instant, into effects: inout Effects) {
         guard census.present < records.count else { return }
-        for record in records where record.member.state >= .dead && now >= record.forgetAt {
-            drop(record.member.replica, into: &effects)
-        }
+        let expired = records.indices.filter { !records.beliefs[$0].isPresent && now >= records.beliefs[$0].forgetAt }
+        for replica in expired.map({ records.replica($0) }) { drop(replica, into: &effects) }
     }
 
     private mutating func drop(_ replica: ReplicaID, into effects: inout Effects) {
@@ -358,7 +355,7 @@ extension Membership {
         let start = out.count
         if after == nil { for rumor in myRumor { rumor.encode(into: &out) } }
         var last = after
-        for record in records[(after.map { index(of: $0).map { $0 + 1 } ?? position(of: $0) } ?? 0)...] {
+        for record in records[(after.map { index(of: $0).map { $0 + 1 } ?? records.position(of: $0) } ?? 0)...] {
             let before = out.count
             rumor(record, now: now).encode(into: &out)
             if out.count - start > maxBytes, last != after {

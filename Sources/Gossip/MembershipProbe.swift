@@ -48,8 +48,10 @@ struct AddressCheck: Sendable {
 /// The order in which members are probed. It is shuffled in each round, so every member is probed within 2n − 1
 /// intervals (SWIM section 4.3).
 struct ProbeRing: Sendable {
-    private(set) var order: [ReplicaID] = []
+    private(set) var order: [ReplicaID]
     private var at = 0
+
+    init(_ order: [ReplicaID] = []) { self.order = order }
 
     /// Inserts a member at a random index, so that members that join together are not probed together.
     mutating func insert(_ replica: ReplicaID, _ dice: inout Dice) {
@@ -122,8 +124,9 @@ extension Membership {
     private mutating func askOthers(_ current: inout Probe, now: Instant, into effects: inout Effects) {
         guard let at = index(of: current.target) else { return current.askOthersAt = nil }
         let target = records[at].member
-        let others = records.indices.filter { $0 != at && records[$0].member.state == .alive }
-        let helpers = draw(profile.indirectProbes, from: others).map { records[$0].member }
+        let helpers = records.draw(profile.indirectProbes, &dice) { [records] in
+            $0 != at && records.beliefs[$0].state == .alive
+        }.map { records[$0].member }
         // A late tick must not shorten the time in which the other members can answer.
         let graceMs = (profile.probeIntervalMs - min(profile.probeTimeoutMs, profile.probeIntervalMs))
         current.endsAt = max(current.endsAt, now.advanced(milliseconds: graceMs * localHealth.multiplier))
@@ -209,13 +212,8 @@ extension Membership {
         case .announce(let address, let wants, _): (you, wantsTable) = (address, wants)
         case .welcome(let address, _): you = address
         case .ping, .ack, .ask, .nack, .gossip:
-            let address = records[at].member.gossip
-            guard
-                records.indices.contains(where: {
-                    records[$0].member.gossip == address && records[$0].member.isPresent
-                        && records[$0].member.replica != sender
-                })
-            else { return }
+            let there = records.all(at: records[at].member.gossip)
+            guard there.contains(where: { $0.member.isPresent && $0.member.replica != sender }) else { return }
         }
         let sequence = drawSequence()
         checks.append(

@@ -4,12 +4,85 @@ import CRDT
 struct Suspicion: Sendable {
     let replica: ReplicaID
     var startedAt: Instant
-    /// The first accuser, then at most k independent ones.
-    var accusers: [ReplicaID]
+    /// The first accuser, then those that have confirmed it. Unused places repeat the first one.
+    private var accusers: InlineArray<4, ReplicaID>
+    private(set) var confirmations = 0
+
+    init(of replica: ReplicaID, by accuser: ReplicaID, at now: Instant) {
+        (self.replica, startedAt, accusers) = (replica, now, InlineArray(repeating: accuser))
+    }
+
+    /// Counts another accuser; false if it is known, or if there are enough.
+    mutating func confirm(by accuser: ReplicaID) -> Bool {
+        guard confirmations + 1 < accusers.count, !accusers.indices.contains(where: { accusers[$0] == accuser }) else {
+            return false
+        }
+        confirmations += 1
+        accusers[confirmations] = accuser
+        return true
+    }
 
     /// When it ends; `times` by the number of confirmations (`Membership.suspicionTimes`).
-    func deadline(_ times: [UInt64]) -> Instant {
-        startedAt.advanced(milliseconds: times[min(accusers.count, times.count) - 1])
+    func deadline(_ times: [UInt64]) -> Instant { startedAt.advanced(milliseconds: times[confirmations]) }
+}
+
+/// The running suspicions, ordered by replica. There are thousands when a part of a large cluster dies.
+struct Suspicions: RandomAccessCollection, Sendable {
+    private var all: [Suspicion] = []
+    /// The earliest start for each number of confirmations.
+    private var earliest: InlineArray<4, Instant?> = .init(repeating: nil)
+    /// A suspicion that `earliest` stands for has changed.
+    private var isStale = false
+
+    var startIndex: Int { 0 }
+    var endIndex: Int { all.count }
+    subscript(at: Int) -> Suspicion { all[at] }
+
+    /// Adds a suspicion in place of an earlier one of the same member.
+    mutating func begin(_ suspicion: Suspicion) {
+        remove(suspicion.replica)
+        all.insert(suspicion, at: all.partitionPoint { $0.replica > suspicion.replica })
+        note(suspicion)
+    }
+
+    /// Counts another accuser of a member; false if that changes nothing.
+    mutating func confirm(_ replica: ReplicaID, by accuser: ReplicaID) -> Bool {
+        guard let at = index(of: replica) else { return false }
+        let before = all[at]
+        guard all[at].confirm(by: accuser) else { return false }
+        forget(before)
+        note(all[at])
+        return true
+    }
+
+    mutating func remove(_ replica: ReplicaID) { if let at = index(of: replica) { forget(all.remove(at: at)) } }
+
+    mutating func shift(byMs lateMs: UInt64) {
+        for at in indices { all[at].startedAt = all[at].startedAt.advanced(milliseconds: lateMs) }
+        isStale = true
+    }
+
+    /// When the first one ends; nil if there is none.
+    mutating func deadline(_ times: [UInt64]) -> Instant? {
+        if isStale {
+            (earliest, isStale) = (.init(repeating: nil), false)
+            for suspicion in all { note(suspicion) }
+        }
+        return earliest.indices.compactMap { earliest[$0]?.advanced(milliseconds: times[$0]) }.min()
+    }
+
+    private func index(of replica: ReplicaID) -> Int? {
+        let at = all.partitionPoint { $0.replica >= replica }
+        return at < count && all[at].replica == replica ? at : nil
+    }
+
+    private mutating func note(_ suspicion: Suspicion) {
+        earliest[suspicion.confirmations] = Swift.min(
+            earliest[suspicion.confirmations] ?? suspicion.startedAt, suspicion.startedAt)
+    }
+
+    private mutating func forget(_ suspicion: Suspicion) {
+        if earliest[suspicion.confirmations] == suspicion.startedAt { isStale = true }
     }
 }
 
@@ -46,16 +119,12 @@ extension Membership {
         var claim = member
         claim.state = .suspect
         if claim.supersedes(known) {
-            suspicions.removeAll { $0.replica == claim.replica }
-            suspicions.append(Suspicion(replica: claim.replica, startedAt: now, accusers: [accuser]))
+            suspicions.begin(Suspicion(of: claim.replica, by: accuser, at: now))
             counters.suspicions += 1
             adopt(claim, accuser: accuser, now: now, into: &effects)
         } else if known.state == .suspect, claim.incarnation == known.incarnation,
-            let on = suspicions.firstIndex(where: { $0.replica == claim.replica }),
-            !suspicions[on].accusers.contains(accuser),
-            suspicions[on].accusers.count <= Self.confirmationsWanted(members: .max)
+            suspicions.confirm(claim.replica, by: accuser)
         {
-            suspicions[on].accusers.append(accuser)
             counters.suspicions += 1
             rumors.add(claim.replica, accuser: accuser)
         }
@@ -65,8 +134,8 @@ extension Membership {
     mutating func expireSuspicions(now: Instant, into effects: inout Effects) {
         guard !suspicions.isEmpty else { return }
         let times = suspicionTimes
-        let due = suspicions.filter { now >= $0.deadline(times) }
-        for suspicion in due.sorted(by: { $0.replica < $1.replica }) {
+        guard let first = suspicions.deadline(times), now >= first else { return }
+        for suspicion in suspicions.filter({ now >= $0.deadline(times) }) {
             guard let at = index(of: suspicion.replica) else { continue }
             var verdict = records[at].member
             verdict.state = .dead

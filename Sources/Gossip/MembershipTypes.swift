@@ -90,7 +90,7 @@ public struct Member: Equatable, Sendable {
         self.nonce = nonce
         self.since = since
         self.protocols = protocols
-        self.extra = Array(extra.prefix(Self.extraLimit))
+        self.extra = extra.count > Self.extraLimit ? Array(extra.prefix(Self.extraLimit)) : extra
     }
 
     /// Whether this claim about a member overrides another one.

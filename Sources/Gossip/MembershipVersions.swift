@@ -11,12 +11,10 @@ extension Membership {
         let mine = me.protocols
         if let answering, answering.from == address { return mine.highestCommon(with: answering.protocols) }
         // All members speak one version, so there is nothing to look up.
-        guard census.isMixed || mine.count > 1 else { return mine.lowerBound }
-        let there = records.indices.filter { records[$0].member.gossip == address }
-        guard let at = there.first(where: { records[$0].member.isPresent }) ?? there.last else {
-            return mine.lowerBound
-        }
-        return mine.highestCommon(with: records[at].member.protocols)
+        guard census.foreign > 0 || mine.count > 1 else { return mine.lowerBound }
+        let there = records.all(at: address).map(\.member)
+        guard let member = there.first(where: \.isPresent) ?? there.last else { return mine.lowerBound }
+        return mine.highestCommon(with: member.protocols)
     }
 
     /// Answers a datagram in a foreign version. If the two nodes have a version in common, the sender does not know

@@ -94,9 +94,14 @@ extension Mesh {
     }
 
     /// The peer has said what it wants a link for.
-    mutating func told(_ purpose: Purpose, on link: LinkID) {
-        if let at = links.firstIndex(where: { $0.id == link }) { links[at].theirs = purpose }
+    mutating func told(_ purpose: Purpose, hasNeighbours: Bool, on link: LinkID) {
+        guard let at = links.firstIndex(where: { $0.id == link }) else { return }
+        links[at].theirs = purpose
+        links[at].hasNeighbours = hasNeighbours
     }
+
+    /// Whether this node or a peer is not linked to all members. Near the limit of the mesh, some are and some are not.
+    var isPartialSomewhere: Bool { !isFull || links.contains(where: \.hasNeighbours) }
 
     /// Whether entries of all logs go over a link.
     func isBetweenNeighbours(_ link: LinkID) -> Bool {

@@ -64,6 +64,8 @@ public struct Mesh: Sendable {
         var hasSaidHello = false
         /// What the peer wants the link for; nil if it has not said so, as in a full mesh.
         var theirs: Purpose?
+        /// Whether the peer has neighbours, and no links to all members.
+        var hasNeighbours = false
     }
 
     /// A peer that should have a link.

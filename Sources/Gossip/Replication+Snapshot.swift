@@ -63,8 +63,8 @@ extension Replication {
         let bytes = out.count - start
         finish(start, i, into: &effects, &out)
         guard links[i].snapshot?.nextChunk != nil else { return }
-        links[i].snapshot?.nextChunk = now.advanced(
-            milliseconds: UInt64(max(1, bytes / max(1, settings.snapshotBytesPerMs))))
+        let pauseMs = UInt64(max(1, bytes / max(1, settings.snapshotBytesPerMs)))
+        links[i].snapshot?.nextChunk = now.advanced(milliseconds: pauseMs)
     }
 
     /// Ends a snapshot after its last chunk: sends the heads, and continues with a repair.

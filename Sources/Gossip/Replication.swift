@@ -217,6 +217,8 @@ public struct Replication: Sendable {
     var pruned: [ReplicaID] = []
     /// How far everybody has read, in a large cluster.
     var survey = Survey()
+    /// Whether some node depends on surveys to learn that.
+    var needsSurveys = false
     /// When a repair last brought something.
     private var lastProgress = Instant(microseconds: 0)
     private var nextReport: Instant
@@ -611,15 +613,20 @@ public struct Replication: Sendable {
         }
         if isJoining, joining == nil { joinNext(clockMs: clock.clockMs, now: now, into: &effects, &out) }
         startWaitingSnapshots(now: now, into: &effects)
+        // The peer that has been ahead for longest is asked, so that one which cannot answer is not asked for ever.
+        var longest: (link: Int, since: Instant)?
         for i in links.indices where !links[i].isQuiet {
             advanceSnapshot(i, now: now, into: &effects)
             guard let ahead = links[i].ahead else { continue }
             if !lacks(ahead.vector) {
                 links[i].ahead = nil
                 noteAhead(i, now: now)
-            } else if repairing == nil, isReading, now.milliseconds(since: ahead.since) >= profile.repairDelayMs {
-                want(i, now: now, into: &effects, &out)
+            } else if longest.map({ ahead.since < $0.since }) ?? true {
+                longest = (i, ahead.since)
             }
+        }
+        if let longest, repairing == nil, isReading, now.milliseconds(since: longest.since) >= profile.repairDelayMs {
+            want(longest.link, now: now, into: &effects, &out)
         }
         if isReportDue, now >= nextReport {
             isReportDue = false
@@ -631,9 +638,8 @@ public struct Replication: Sendable {
             // Naming thousands of members takes its time.
             let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
             nextChore = now.advanced(milliseconds: pause)
-            if isRelaying {
-                advanceSurvey(others, now: now, into: &effects)
-            } else {
+            if needsSurveys { advanceSurvey(others, now: now, into: &effects) }
+            if !isRelaying {
                 stability.advance(known: others.known, ownFloor: clock.time, log: log)
             }
             log.askForRoom(clockMs: clock.clockMs)

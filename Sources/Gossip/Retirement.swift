@@ -165,6 +165,10 @@ extension Replication {
             gone[replica] = since
             guard now.milliseconds(since: since) >= profile.repairDelayMs * Self.retirementDelays else { continue }
             let head = log.head(of: slot)
+            // The writer's last entries may wait here, for the clock or for their causes.
+            guard reorderBuffer.entry(slot: slot, sequence: head + 1) == nil else { continue }
+            // The log may end with a survey, which is no reason for another one otherwise.
+            if isRelaying { survey.lastWrite = max(survey.lastWrite, log.time(of: replica, at: head)) }
             let agree =
                 isRelaying
                 ? isReadByEverybody(VersionVector.Entry(replica: replica, sequence: head), others.known)

@@ -22,6 +22,8 @@ import CRDT
 /// The age lets all nodes forget a dead member at about the same time, so that none learns of it again from another.
 struct Rumor: Equatable, Sendable {
     static let sizeLimit = 512
+    /// The bytes of a rumor without any text.
+    static let leastSize = 43
 
     var member: Member
     /// The member that reports the state. Distinct accusers confirm a suspicion (Lifeguard, IV-B).

@@ -9,34 +9,64 @@ struct RumorQueue: Sendable {
         let replica: ReplicaID
         /// The accuser that the rumor names. Each confirmation of a suspicion is a new rumor.
         let accuser: ReplicaID
-        var sendCount = 0
         /// Counts up, so that the newest rumor comes first among equals.
         let order: UInt64
     }
 
-    private(set) var items: [Item] = []
+    /// The rumors by how often they were sent, the oldest first.
+    private var levels: [[Item]] = []
+    /// The order of the rumor about each member.
+    private var orders: [ReplicaID: UInt64] = [:]
     private var nextOrder: UInt64 = 0
 
-    var isEmpty: Bool { items.isEmpty }
+    var count: Int { orders.count }
+    var isEmpty: Bool { orders.isEmpty }
 
     /// Adds a rumor, and removes the older one about the same member.
     mutating func add(_ replica: ReplicaID, accuser: ReplicaID) {
         remove(replica)
-        items.append(Item(replica: replica, accuser: accuser, order: nextOrder))
+        orders[replica] = nextOrder
+        insert(Item(replica: replica, accuser: accuser, order: nextOrder), level: 0)
         nextOrder += 1
     }
 
-    mutating func remove(_ replica: ReplicaID) { items.removeAll { $0.replica == replica } }
+    mutating func remove(_ replica: ReplicaID) {
+        guard let order = orders.removeValue(forKey: replica) else { return }
+        for level in levels.indices {
+            let at = levels[level].partitionPoint { $0.order >= order }
+            if at < levels[level].count, levels[level][at].order == order { return remove(at, level: level) }
+        }
+    }
 
     /// Offers the rumors in order, until so many were refused. A rumor that `take` accepts counts as sent, and is removed after
     /// `limit` times.
     mutating func send(limit: Int, refusals: Int = .max, _ take: (Item) -> Bool) {
-        items.sort { ($0.sendCount, $1.order) < ($1.sendCount, $0.order) }
+        var sent: [(item: Item, level: Int)] = []
         var refused = 0
-        for i in items.indices where refused < refusals {
-            if take(items[i]) { items[i].sendCount += 1 } else { refused += 1 }
+        offering: for level in levels.indices {
+            for at in levels[level].indices.reversed() {
+                guard refused < refusals else { break offering }
+                if take(levels[level][at]) {
+                    sent.append((levels[level][at], level + 1))
+                    remove(at, level: level)
+                } else {
+                    refused += 1
+                }
+            }
         }
-        items.removeAll { $0.sendCount >= limit }
+        for (item, level) in sent.reversed() { insert(item, level: level) }
+        while levels.count > limit { for item in levels.removeLast() { orders[item.replica] = nil } }
+    }
+
+    private mutating func insert(_ item: Item, level: Int) {
+        while levels.count <= level { levels.append([]) }
+        levels[level].insert(item, at: levels[level].partitionPoint { $0.order > item.order })
+    }
+
+    private mutating func remove(_ at: Int, level: Int) {
+        levels[level].remove(at: at)
+        // A wave of rumors passes through all levels, and must not leave its memory in each.
+        if levels[level].isEmpty { levels[level] = [] }
     }
 
     /// How often each rumor is sent in a cluster of `members`: `factor` × log10(n + 1), rounded up. That reaches every

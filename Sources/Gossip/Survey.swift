@@ -46,8 +46,9 @@ public struct Survey: Sendable {
 
     /// The most rounds remembered, and the most surveys of which the way is known.
     private static let maximumRounds = 16
-    /// The pause between two surveys doubles so often at most.
+    /// The pause between two surveys doubles so often at most; less often if everybody could answer.
     private static let mostDoublings = 6
+    private static let doublingsAmongPresent = 3
 
     /// The surveys of this node, the oldest first.
     private var rounds: [Round] = []
@@ -73,14 +74,13 @@ public struct Survey: Sendable {
     // MARK: - Asking
 
     /// Returns what the next survey says, if one is due.
-    mutating func ask(_ known: [ReplicaID], spacingMs: UInt64, now: Instant) -> Result? {
+    mutating func ask(_ known: [ReplicaID], areAllPresent: Bool = false, spacingMs: UInt64, now: Instant) -> Result? {
         guard settled < lastWrite else { return nil }
         let all = answeredByAll(known)
         // While somebody does not answer, the pauses double, but for new members.
         let unanswered = known == lastKnown ? rounds.count { $0.sequence > all?.sequence ?? 0 } : 0
-        guard now.milliseconds(since: lastAsked) >= spacingMs << UInt64(min(unanswered, Self.mostDoublings)) else {
-            return nil
-        }
+        let doublings = min(unanswered, areAllPresent ? Self.doublingsAmongPresent : Self.mostDoublings)
+        guard now.milliseconds(since: lastAsked) >= spacingMs << UInt64(doublings) else { return nil }
         (lastAsked, lastKnown) = (now, known)
         return all.map { Result(time: $0.covers, sequence: $0.sequence) } ?? Result()
     }
@@ -152,7 +152,10 @@ extension Replication {
     mutating func advanceSurvey(_ others: Others, now: Instant, into effects: inout [Effect]) {
         guard others.present.allSatisfy({ log.me < $0 }) else { return survey.stopAsking() }
         let spacingMs = profile.probeIntervalMs * Self.surveyIntervals
-        guard let result = survey.ask(others.known, spacingMs: spacingMs, now: now) else { return }
+        let areAllPresent = others.present.count == others.known.count
+        guard let result = survey.ask(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
+            return
+        }
         effects.append(.survey(result, others.known))
     }
 

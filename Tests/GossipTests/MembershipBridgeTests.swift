@@ -67,7 +67,7 @@ struct MembershipBridgeTests {
         for teller in 2...9 as ClosedRange<UInt64> {
             one.receive(.gossip, from: peer(teller), rumors: [Rumor(member: suspect(peer(1)), accuser: ReplicaID(2))])
         }
-        #expect(one.swim.suspicions.first?.accusers == [ReplicaID(2)])
+        #expect(one.swim.suspicions.first?.confirmations == 0)
     }
 
     @Test("Many suspicions take turns, at most eight and that of the addressee on one datagram")

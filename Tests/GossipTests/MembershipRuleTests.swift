@@ -76,7 +76,7 @@ struct MembershipRuleTests {
         suspect.state = .suspect
         for (accuser, expected) in [(2, 1), (2, 1), (3, 2), (4, 3), (3, 3), (5, 4), (6, 4)] as [(UInt64, Int)] {
             one.learn(suspect, accuser: ReplicaID(accuser))
-            #expect(one.swim.suspicions.first?.accusers.count == expected)
+            #expect(one.swim.suspicions.first?.confirmations == expected - 1)
         }
     }
 
@@ -125,7 +125,7 @@ struct MembershipRuleTests {
         #expect(tell(2) == [1, 3])
         queue.add(ReplicaID(2), accuser: ReplicaID(9))
         #expect(
-            queue.items.map(\.replica.rawValue).sorted() == [1, 2], "news replace what was told of the same member")
+            queue.count == 2, "news replace what was told of the same member")
         #expect(tell(9) == [2, 1])
         #expect(tell(9) == [2])
         #expect(queue.isEmpty)

@@ -238,7 +238,22 @@ package struct Presence: Sendable {
             changes.append(.left(seat, group: group))
         }
         for (group, limit) in (session?.groups ?? [:]).sorted(by: { $0.key < $1.key }) {
+            if known?.groups[group] == nil { cancelLeaving(seat, group) }
             changes.append(.joined(seat, group: group, limit: limit))
+        }
+    }
+
+    /// In a large cluster, a new link replays the peer's rosters from the last whole one on. A consumer that only a later one names
+    /// has not left in between, and keeps its events. What came before the link is about an earlier start.
+    private mutating func cancelLeaving(_ seat: ConsumerID, _ group: String) {
+        for at in changes.indices.reversed() {
+            switch changes[at] {
+            case .linked(seat.node, _): return
+            case .left(seat, group):
+                changes.remove(at: at)
+                return
+            case .linked, .left, .joined: continue
+            }
         }
     }
 

@@ -152,10 +152,11 @@ extension Engine {
         guard let part = StatePart(rawValue: try cursor.u8(bytes)) else { return }
         let time = try cursor.u64(bytes)
         let body = bytes.extracting(cursor.offset..<bytes.byteCount)
-        // A snapshot that waited for its turn until this node had asked another peer is not wanted any more. What comes
-        // after a comparison is: both nodes were complete.
-        let isWanted = part == .begin ? cluster.replication.repairLink == link : incoming?.link == link
-        guard isWanted || part != .begin && !isCatchingUp else { return }
+        // A snapshot that waited for its turn until this node had asked another peer is not wanted any more. Its parts would be
+        // taken for those of a comparison, and bring halves of requests.
+        if part == .begin, cluster.replication.repairLink != link { return close(link, &reaction) }
+        // What comes after a comparison is wanted if both nodes are complete.
+        guard part == .begin || incoming?.link == link || !isCatchingUp else { return }
         // What this node writes from now on comes after what is in there.
         if !cluster.observeBelievable(time, now: reaction.now) {
             // What nobody waits for must not bring the future with it.
