@@ -121,7 +121,9 @@ extension ClientServer {
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
             let known = connection.parser.isAtStart ? heads.head(of: rest) : nil
             if connection.isWaiting, connection.parser.isAtStart {
-                guard let known, known.serial == connection.orderedHead, connection.waiting < Self.mostWaiting else {
+                guard let known, known.serial == connection.orderedHead, connection.waiting < Self.mostWaiting,
+                    !connection.closesAfterAnswer
+                else {
                     break
                 }
             }
@@ -146,6 +148,8 @@ extension ClientServer {
                 count { $0.requests += 1 }
                 connection.waiting += 1
                 connection.route = 0
+                // The handler promises the order anew with each request.
+                connection.orderedHead = 0
                 connection.requestedAt = loop.now
                 connection.isHead = connection.parser.head.method == .head
                 connection.closesAfterAnswer = !connection.parser.head.keepsAlive || isDraining || connection.isSpare

@@ -90,6 +90,24 @@ struct ClientServerTests {
         #expect(answers.contains("<6>HTTP/1.1 413 "), "what is refused waits for its turn, too")
     }
 
+    @Test(
+        "No request overtakes one for which the handler has not promised the order, or follows one that closes",
+        arguments: [false, true])
+    func orderEnds(closes: Bool) throws {
+        let world = try ServerWorld()
+        let post = "POST /a HTTP/1.1\r\nHost: a\r\n\(closes ? "Connection: close\r\n" : "")Content-Length: 1\r\n\r\nx"
+        world.handler.isOrdered = true
+        let first = world.connect()
+        first.send(closes ? post : post + post)
+        world.world.turn { world.handler.requests.count == (closes ? 1 : 2) }
+        (world.handler.isOrdered, world.handler.holds) = (closes, true)
+        let peer = closes ? world.connect() : first
+        peer.send((closes ? post : get("/b")) + post)
+        world.world.turn { !world.handler.held.isEmpty }
+        world.world.settle()
+        #expect(world.handler.held.count == 1)
+    }
+
     @Test("A refusal comes behind the answers to earlier requests with the same head")
     func orderedRefusal() throws {
         let world = try ServerWorld { $0.request.body = 100 }
