@@ -25,5 +25,7 @@ struct Storm: Scenario {
             try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
         }
         try cluster.forgets(withinMs: 60_000 + weather.clockSpreadMs)
+        // Nodes look every ten seconds for rewards that they have inherited from a log that has ended.
+        if weather.options.isSocial { try cluster.run(milliseconds: 11_000) }
     }
 }

@@ -52,7 +52,8 @@ extension Engine {
     package mutating func create(
         _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
-        if documents.hasLeftovers(document) { try put(document, [.remove], &reaction) }
+        // While a snapshot is merged, fields may be here before the creation of their document. A removal would lose them everywhere.
+        if !isCatchingUp, documents.hasLeftovers(document) { try put(document, [.remove], &reaction) }
         return try put(document, [.create] + changes, &reaction)
     }
 
