@@ -1,4 +1,4 @@
-"""How many instructions an event costs: a number that does not depend on how busy the machine is.
+"""How many instructions and allocations an event costs: numbers that do not depend on how busy the machine is.
 
 Whoever makes events dearer sees it here. Whoever makes them cheaper lowers the number.
 """
@@ -16,7 +16,7 @@ import pytest
 from cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 
 # Instructions of the whole node per event, with Swift 6.3 on x86-64.
-EXPECTED = {"posts": 21_600, "lists of 100": 15_500, "bus events": 28_000}
+EXPECTED = {"posts": 16_800, "lists of 100": 10_400, "bus events": 15_700}
 
 
 def event(number: int) -> dict:
@@ -28,12 +28,17 @@ def bus_event(number: int) -> dict:
     return {"topic": f"jobs.{number % 50}", "type": "requested", "source": f"agent-{number % 20}", "data": {"n": number}}
 
 
-def instructions(bodies: list[bytes]) -> int:
-    """What a node executes from its start to its end while it takes these bodies, sixteen at a time."""
+def allocations(profile: str) -> int:
+    """The calls of malloc in a profile of callgrind."""
+    return sum(int(calls) for calls in re.findall(r"^cfn=malloc\ncalls=(\d+)", profile, re.MULTILINE))
+
+
+def costs(bodies: list[bytes], profile) -> tuple[int, int]:
+    """Instructions and allocations of a node from its start to its end while it takes these bodies, sixteen at a time."""
     port = free_ports(1)
     node = subprocess.Popen(
-        ["valgrind", "--tool=callgrind", "--callgrind-out-file=/dev/null", hypha_binary(), "serve", "--http",
-         f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
+        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", hypha_binary(),
+         "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
     connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 60, "the node listens")
     answers = connection.makefile("rb")
@@ -53,11 +58,11 @@ def instructions(bodies: list[bytes]) -> int:
     connection.close()
     node.send_signal(signal.SIGTERM)
     said = node.communicate(timeout=60)[1]
-    return int(re.search(r"Collected : (\d+)", said)[1])
+    return int(re.search(r"Collected : (\d+)", said)[1]), allocations(profile.read_text())
 
 
 @pytest.mark.parametrize("form", EXPECTED)
-def test_an_event_costs_no_more_than_before(form):
+def test_an_event_costs_no_more_than_before(form, tmp_path):
     if not shutil.which("valgrind") or platform.machine() != "x86_64":
         pytest.skip("this needs valgrind on x86-64: apt-get install valgrind")
     size = 100 if form == "lists of 100" else 1
@@ -68,6 +73,9 @@ def test_an_event_costs_no_more_than_before(form):
         return [json.dumps(events[i] if size == 1 else events[i:i + size]).encode() for i in range(0, count, size)]
 
     few, many = 1_600, 8_000
-    cost = (instructions(bodies(many)) - instructions(bodies(few))) / (many - few)
-    print(f"{form}: {cost:.0f} instructions per event")
+    less, more = (costs(bodies(count), tmp_path / "profile") for count in (few, many))
+    cost, allocated = ((a - b) / (many - few) for a, b in zip(more, less))
+    print(f"{form}: {cost:.0f} instructions and {allocated:.2f} allocations per event")
     assert 0.8 * EXPECTED[form] < cost < 1.05 * EXPECTED[form]
+    # Requests that come together allocate a little; an event itself does not.
+    assert less[1] > 0 and allocated < 1
