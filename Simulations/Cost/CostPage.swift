@@ -91,8 +91,8 @@ struct CostPage {
         return """
             ## Large clusters
 
-            Ten nodes write 200 entries of 100 bytes in 20 s, with 1 % loss. Then three of ten nodes die at once, while others write ten
-            entries a second.
+            Ten nodes write 200 entries of 100 bytes in 20 s, with 1 % loss. Then three of ten nodes die at once, while the same ten
+            go on writing ten entries a second. Up to 1,000 peers join one by one; more begin as members who know each other, without links.
 
             \(line(["peers", "links per node", "idle bytes/s", "hops, median", "hops, p99", "most hops", "ms, median", "ms, p99", "copies per node", "missing", "s until all is read within 2 s after the deaths"]))
             \(rule(11))

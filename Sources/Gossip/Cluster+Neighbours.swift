@@ -98,7 +98,8 @@ extension Cluster {
     mutating func receivePurpose(_ cursor: ByteCursor, _ bytes: RawSpan, on link: LinkID) throws(DecodeError) {
         var cursor = cursor
         guard let purpose = Mesh.Purpose(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "purpose") }
-        mesh.told(purpose, hasNeighbours: try cursor.u8(bytes) != 0, on: link)
+        // Older nodes leave the second byte out.
+        mesh.told(purpose, hasNeighbours: (try? cursor.u8(bytes)) != 0, on: link)
         replication.setNeighbour(link, mesh.isBetweenNeighbours(link))
     }
 

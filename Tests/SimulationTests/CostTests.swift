@@ -26,6 +26,16 @@ struct CostTests {
         #expect(row.frames == 0 && row.falseDeaths == 0)
     }
 
+    @Test("Peers that begin with one directory find neighbours, and an entry reaches all of them")
+    func acquainted() {
+        let world = CostWorld(size: 130, seed: 5, hasBeliefs: false)
+        world.startAcquainted()
+        world.run(milliseconds: 1_000)
+        #expect(world.isAcquainted && world.isMeshed && world.peers.allSatisfy { $0.links < 20 })
+        world.write(at: 7, [1, 2, 3])
+        #expect(world.run(limitMs: 3_000) { $0.isConverged })
+    }
+
     @Test("A silent death is known to all, and nobody else is called dead")
     func death() {
         let world = CostMeasure.settled(6, seed: 4, restMs: 1_000)
