@@ -152,7 +152,6 @@ extension Cluster {
     /// the network needs more merely to carry it all twice, or entries are stamped `aheadMs` ahead and wait for the clocks.
     func becomesWhole(trustMs: UInt64, eventsMs: UInt64, aheadMs: UInt64 = 0) throws(Violation) {
         // Among neighbours, surveys follow the last write, and each of them waits for the clocks, too.
-        let hasSurveys = running.contains { $0.core?.engine.cluster.mesh.isFull == false }
         let moreMs = carryingMs + aheadMs * (hasSurveys ? 8 : 1)
         try eventually("everybody trusts everybody", withinMs: trustMs) { (cluster) throws(Violation) in
             try cluster.distrust()
@@ -173,6 +172,9 @@ extension Cluster {
             return try cluster.unrest()
         }
     }
+
+    /// Whether some node learns by surveys what everybody has read.
+    var hasSurveys: Bool { running.contains { $0.core?.engine.cluster.mesh.isFull == false } }
 
     /// How long one link needs to carry everything that was posted, twice, and once more for each node that has rejoined and may
     /// have submitted it again; in milliseconds.

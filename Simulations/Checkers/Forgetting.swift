@@ -39,7 +39,8 @@ extension Cluster {
         let at = wallMs + 24 * 3_600_000
         let before = try readings(at: at)
         let windowMs = max(removals ? options.tombstonesMs : 0, operations ? options.operationsMs : 0)
-        let until = now + (bound + (windowMs > 0 ? windowMs + Cluster.partingMs : 0)) * 1_000
+        // Surveys wait for whoever has left, too.
+        let until = now + (bound + (windowMs > 0 || hasSurveys ? windowMs + Cluster.partingMs : 0)) * 1_000
         while let left = try left(removals, operations) {
             guard now < until else {
                 throw Violation("what is only kept for latecomers is forgotten in time", left)
