@@ -31,7 +31,9 @@ struct CostTests {
         let world = CostWorld(size: 130, seed: 5, hasBeliefs: false)
         world.startAcquainted()
         world.run(milliseconds: 1_000)
-        #expect(world.isAcquainted && world.isMeshed && world.peers.allSatisfy { $0.links < 20 })
+        #expect(world.isAcquainted && world.isMeshed)
+        // Everybody has just dialled the three seeds.
+        #expect(world.peers.dropFirst(3).allSatisfy { $0.links < 20 })
         world.write(at: 7, [1, 2, 3])
         #expect(world.run(limitMs: 3_000) { $0.isConverged })
     }
