@@ -148,7 +148,7 @@ def test_subjects_that_clients_choose_forge_and_break_nothing(node):
     time.sleep(0.3)
     assert b"\r\nMSG bank" not in b"\r\n" + bystander.ask("")
     node.emit({"topic": "a", "type": "t", "source": "s", "data": 1, "headers": {"a: b\r\nce-source": "boss", "c": "d"}})
-    heard = bystander.until(b"1\r\n")
+    heard = bystander.until(b"\r\n\r\n1\r\n")
     assert b"ce-source: s" in heard and b"boss" not in heard and b"c: d" in heard
 
 
