@@ -195,6 +195,9 @@ package struct SegmentHead: Equatable {
 
 /// What ends a batch of records.
 package struct Commit: Equatable {
+    /// The most bytes of its encoding, which is fewer than any entry takes.
+    static let maximumBytes = 18
+
     /// Commits are numbered from 1 on, through all segments.
     package var number: UInt64
     /// The highest packed time given out or seen when it was written.

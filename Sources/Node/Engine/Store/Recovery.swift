@@ -19,6 +19,8 @@ struct Recovery: ~Copyable {
         var records: [(kind: Record.Kind, body: Range<Int>)] = []
         /// The first thing in it that is not a record.
         var damagedAt: UInt64?
+        /// The indexes in `records` before which entries may be lost.
+        var holes: [Int] = []
         var commit: Commit?
     }
 
@@ -258,7 +260,9 @@ struct Recovery: ~Copyable {
         reading: while true {
             switch try reader.next(&directory) {
             case .end: break reading
-            case .damage(let offset, _): batch.damagedAt = batch.damagedAt ?? offset
+            case .damage(let offset, let bytes):
+                batch.damagedAt = batch.damagedAt ?? offset
+                if bytes > Record.headBytes + Commit.maximumBytes { batch.holes.append(batch.records.count) }
             case .record(.commit, let body):
                 let window = reader.window
                 var cursor = ByteCursor(reader.place(body))
@@ -348,7 +352,8 @@ struct Recovery: ~Copyable {
         lastCommit = commit.number
         engine.cluster.observe(commit.lastTime)
         let window = reader.window
-        for (kind, body) in batch.records {
+        let broken = batch.holes.map { requests(around: $0, in: batch, reader) }
+        for (index, (kind, body)) in batch.records.enumerated() where !broken.contains(where: { $0.contains(index) }) {
             do throws(DecodeError) {
                 let bytes = window.span.bytes.extracting(reader.place(body))
                 if kind == .sealed { try applySealed(bytes) } else { try apply(kind, bytes) }
@@ -356,6 +361,29 @@ struct Recovery: ~Copyable {
                 lose("a \(kind) record of commit \(commit.number) in \(file) cannot be read (\(error))", file)
             }
         }
+    }
+
+    /// The records next to a hole whose requests may have lost an entry there. A request is applied whole or not at all.
+    private mutating func requests(around hole: Int, in batch: Batch, _ reader: RecordReader) -> Range<Int> {
+        func entry(_ index: Int) -> LogEntry? {
+            guard batch.records.indices.contains(index) else { return nil }
+            let (kind, body) = batch.records[index]
+            let stored = Array(reader.window[reader.place(body)])
+            let record = kind == .sealed ? seal?.open(stored.span.bytes) ?? [] : [kind.rawValue] + stored
+            let bytes = record.span.bytes
+            var cursor = ByteCursor(bytes)
+            guard (try? cursor.u8(bytes)) == Record.Kind.entry.rawValue, (try? cursor.replica(bytes)) != nil,
+                (try? cursor.varint(bytes)) != nil
+            else { return nil }
+            return try? LogEntry(bytes.extracting(cursor.offset..<cursor.end))
+        }
+        var (start, end) = (hole, hole)
+        while entry(end)?.joinsPrevious == true { end += 1 }
+        while let before = entry(start - 1) {
+            start -= 1
+            if !before.joinsPrevious { break }
+        }
+        return start..<end
     }
 
     private mutating func applySealed(_ bytes: RawSpan) throws(DecodeError) {
