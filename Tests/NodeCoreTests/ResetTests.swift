@@ -82,7 +82,9 @@ struct ResetTests {
         #expect(again["signals"] as? [String] == ["own 20"])
     }
 
-    @Test("ends its clients' sessions, answers reads with 503 until it is whole, and takes writes all along")
+    @Test(
+        "ends its clients' sessions, answers reads with 503 until it is whole, and takes writes once it has found a peer"
+    )
     func meanwhile() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let link = world.link(0, 1)
@@ -116,9 +118,11 @@ struct ResetTests {
             let answer = world.ask(1, request)
             #expect(answer.status == 503 && answer.message.contains("ask another node"))
         }
-        #expect(world.post(1, id: id(2), "test", "{}").status == 201)
+        #expect(world.post(1, id: id(2), "test", "{}").status == 503, "only an empty node can join")
         #expect(world.makeNode(1, 2).status == 503, "whether it exists is not known yet")
         world.link(0, 1)
+        world.run(milliseconds: 100)
+        #expect(world.post(1, id: id(2), "test", "{}").status == 201)
         world.run(milliseconds: 10_000)
         #expect(world.ask(1, .status(.health(.init()))).status == 200)
         #expect(world.makeNode(1, 2).status == 201)

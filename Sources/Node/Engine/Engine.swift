@@ -213,7 +213,7 @@ package struct Engine: ~Copyable, Sendable {
         if stateAhead != nil { checkStateAhead(now: reaction.now) }
         if !pendingParts.isEmpty, choreWake == nil { choreWake = reaction.now }
         cluster.setHoldsWholeState(incoming == nil && snapshotVector == nil && pendingParts.isEmpty)
-        if isReadyToResubmit(reaction.now) { resubmit(&reaction) }
+        advanceRejoin(&reaction)
     }
 
     /// Answers writes that have reached their level, and follows the members. Called once for every input.
@@ -528,10 +528,15 @@ package struct Engine: ~Copyable, Sendable {
                 + "start the nodes with a greater --documents-bytes")
     }
 
-    /// Refuses writes while the node leaves, or has no room for them.
+    /// Refuses writes while the node leaves, looks for a peer to rejoin, or has no room for them.
     package func checkWritable() throws(NodeError) {
         guard !isLeaving else {
             throw NodeError(status: 503, message: "this node is leaving the cluster; send the request to another node")
+        }
+        guard rejoin?.staysEmptyUntil == nil else {
+            throw NodeError(
+                status: 503,
+                message: "this node rejoins the cluster; send the request to another node, or here again in a moment")
         }
         try checkDisk()
     }

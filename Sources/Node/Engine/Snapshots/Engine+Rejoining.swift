@@ -34,12 +34,17 @@ extension Engine {
         package var caughtUp: Instant?
         /// Without a peer until then, it goes on with what it kept.
         package let until: Instant
+        /// Until when writes are refused while no peer is found; nil once they are accepted. Only an empty node can join a peer
+        /// that has collected something. A node that wrote first would have to rejoin again, and under load for ever.
+        var staysEmptyUntil: Instant?
     }
 
     /// So many repair delays without a peer are enough.
     private static let patience: UInt64 = 30
     /// And so many after a repair that did not bring all of it: whoever had the rest is gone, or rejoins itself.
     private static let patienceWithPeers: UInt64 = 5
+    /// And so many for finding the first peer before writes are accepted.
+    private static let patienceWhileEmpty: UInt64 = 3
     /// Entries submitted again in one turn, so that none of them is long.
     private static let entriesPerTurn = 256
 
@@ -85,10 +90,24 @@ extension Engine {
         tombstonesThrough = 0
         (doubtfulUntil, waitsForLost, isLossAccepted, hasHoles) = (nil, false, false, false)
         noteReset(entries, known: reset.known, &reaction)
-        rejoin = Rejoin(
-            entries: entries, known: reset.known,
-            until: reaction.now.advanced(milliseconds: resetPatienceMs))
+        beginRejoin(entries, known: reset.known, now: reaction.now)
         receive(.tick, RawSpan(), &reaction)
+    }
+
+    mutating func beginRejoin(_ entries: [UnreplicatedEntry], known: VersionVector, now: Instant) {
+        rejoin = Rejoin(
+            entries: entries, known: known, until: now.advanced(milliseconds: resetPatienceMs),
+            staysEmptyUntil: now.advanced(milliseconds: settings.profile.repairDelayMs * Self.patienceWhileEmpty))
+    }
+
+    /// Accepts writes once a peer is found, and submits the kept entries once its state is read.
+    mutating func advanceRejoin(_ reaction: inout Reaction) {
+        if let until = rejoin?.staysEmptyUntil,
+            cluster.replication.isJoining || cluster.log.end > 0 || reaction.now >= until
+        {
+            rejoin?.staysEmptyUntil = nil
+        }
+        if isReadyToResubmit(reaction.now) { resubmit(&reaction) }
     }
 
     /// So long a node that rejoins waits for a peer.
@@ -155,7 +174,7 @@ extension Engine {
     }
 
     /// Whether the kept entries can be submitted: what the peers have was read, or there is nobody to read from.
-    package func isReadyToResubmit(_ now: Instant) -> Bool {
+    private func isReadyToResubmit(_ now: Instant) -> Bool {
         guard let rejoin, journal?.takesMore ?? true else { return false }
         if rejoin.isSubmitting { return true }
         if now >= rejoin.until, incoming == nil, !cluster.replication.isRepairing { return true }
@@ -165,7 +184,7 @@ extension Engine {
     }
 
     /// Submits what was kept, some of it in each turn.
-    package mutating func resubmit(_ reaction: inout Reaction) {
+    private mutating func resubmit(_ reaction: inout Reaction) {
         guard let rejoin else { return }
         let (entries, replica) = (rejoin.entries, settings.replica)
         var next = rejoin.submitted

@@ -67,7 +67,7 @@ extension Engine {
         cluster.observe(last)
         forgetState()
         snapshotVector = nil
-        rejoin = Rejoin(entries: [], known: known, until: now.advanced(milliseconds: resetPatienceMs))
+        beginRejoin([], known: known, now: now)
     }
 
     /// Takes over the end of a peer's snapshot, of which these parts came before.
