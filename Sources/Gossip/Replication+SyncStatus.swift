@@ -194,10 +194,11 @@ extension Replication {
 
     // MARK: - Joining
 
-    /// This node has read everything of the peer that it joined, and now has the same status as that peer.
-    mutating func joined(
-        _ i: Int, clockMs: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
-    ) {
+    /// Once this node has read everything of the peer that it joins, it has the same status as that peer.
+    mutating func finishJoining(clockMs: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard let i = joining.flatMap({ index(of: $0) }), links[i].hasSentAll else { return }
+        // Entries may wait for this node's clock. Without them it would be below the floor of the next peer, and rejoin for ever.
+        guard heldBackUntil == nil || log.hasRead(links[i].theirCollected) else { return }
         isJoining = false
         joining = nil
         collect(links[i].theirCollected)

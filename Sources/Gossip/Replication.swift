@@ -122,6 +122,8 @@ public struct Replication: Sendable {
         var syncStatus: SyncStatus?
         /// Whether both statuses allow the two nodes to exchange entries.
         var isAgreed = false
+        /// Whether a repair by the peer has ended.
+        var hasSentAll = false
         /// Whether the peer must rejoin before entries are exchanged.
         var mustRejoin = false
 
@@ -331,7 +333,7 @@ public struct Replication: Sendable {
     public func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
     /// When `tick` is due; nil if nothing is pending.
-    public var wake: Instant? {
+    @inline(__always) public var wake: Instant? {
         var due: Instant? = isReportDue && !links.isEmpty ? nextReport : nil
         func consider(_ moment: Instant) { due = min(due ?? moment, moment) }
         if log.end > 0 { consider(nextChore) }
@@ -414,6 +416,7 @@ public struct Replication: Sendable {
     ) {
         links.append(Link(id: id, peer: hello.member.replica, hello: hello, sent: sent, relayed: log.end))
         links.sort { $0.id < $1.id }
+        if !isRelaying { stability.meet(hello.member.replica) }
         guard let i = index(of: id) else { return }
         // Something was collected after this node had sent its hello. A new link brings a new hello.
         guard sent.collected == collected else { return effects.append(.hangUp(id)) }
@@ -529,7 +532,8 @@ public struct Replication: Sendable {
                 if repairing?.link == id {
                     repairing = nil
                     effects.append(.caughtUp)
-                    if joining == id { joined(i, clockMs: clockMs, now: now, into: &effects, &out) }
+                    links[i].hasSentAll = true
+                    finishJoining(clockMs: clockMs, now: now, into: &effects, &out)
                 }
             case .confirm: try receiveConfirm(&cursor, bytes, of: i)
             case .heads:
@@ -612,6 +616,7 @@ public struct Replication: Sendable {
             if joining == current.link { effects.append(.hangUp(current.link)) }
         }
         if isJoining, joining == nil { joinNext(clockMs: clock.clockMs, now: now, into: &effects, &out) }
+        finishJoining(clockMs: clock.clockMs, now: now, into: &effects, &out)
         startWaitingSnapshots(now: now, into: &effects)
         // The peer that has been ahead for longest is asked, so that one which cannot answer is not asked for ever.
         var longest: (link: Int, since: Instant)?

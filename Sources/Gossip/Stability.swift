@@ -63,6 +63,13 @@ struct Stability: Sendable {
         peers[peer] = state
     }
 
+    /// A new member must read the stable cuts that were not used yet, too. Otherwise this node would collect what was stable while
+    /// it was alone, and the member's older entries would come too late.
+    mutating func meet(_ peer: ReplicaID) {
+        guard !known.contains(peer) else { return }
+        for i in rings.indices { rings[i].stable = 0 }
+    }
+
     /// Takes new cuts and finds out which are stable. `known` are all other members that may still send entries. All
     /// later stamps of this node are above `ownFloor`.
     mutating func advance(known: [ReplicaID], ownFloor: UInt64, log: borrowing ReplicatedLog) {
@@ -78,12 +85,9 @@ struct Stability: Sendable {
         }
         var complete = ownFloor
         for peer in known { complete = min(complete, peers[peer]?.stampFloor ?? 0) }
-        // A new member must read the stable cuts that were not used yet, too. Otherwise what this node collects while
-        // it is alone would force every member that it meets to rejoin.
-        let isAnybodyNew = !self.known.isSuperset(of: known)
+        for peer in known { meet(peer) }
         self.known = Set(known)
         for i in rings.indices {
-            if isAnybodyNew { rings[i].stable = 0 }
             take(complete, i, log)
             while rings[i].stable < rings[i].cuts.count {
                 let cut = rings[i].cuts[rings[i].stable]

@@ -55,6 +55,15 @@ struct StabilityTests {
         #expect(bench.collectable(.tombstones, ms: 99_000 + 64_000) == 99_000, "each purpose has its own")
     }
 
+    @Test("of a node alone ends as soon as it meets another")
+    mutating func meeting() {
+        bench.advance(known: [], ms: 100_000)
+        var alone = bench
+        #expect(alone.collectable(ms: 999_000) == 100_000)
+        bench.stability.meet(bob)
+        #expect(bench.collectable(ms: 999_000) == nil)
+    }
+
     @Test("is bounded by this node's own promise")
     mutating func own() {
         for peer in [bob, cyd] { bench.claim(peer, ms: 100_000) }
