@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 
 extension DocumentKind {
     /// An agent's mailbox, by the agent's name as canonical JSON text (`Mailbox`).
@@ -72,6 +73,16 @@ struct Mailbox: Sendable {
         }
     }
 
+    /// Whether messages may wait that did not in an earlier version. A node that rejoins can bring back older values.
+    func revives(since earlier: Mailbox) -> Bool {
+        guard let opened else { return false }
+        return opened < earlier.opened ?? .max
+            || earlier.settled.contains { log, before in
+                var now = settled[log] ?? Settled()
+                return now.merge(before)
+            }
+    }
+
     /// The messages of a list that belong to the mailbox and were neither taken nor dropped, copies included.
     func waiting(_ entries: [Entry], _ engine: borrowing Engine) -> [Entry] {
         guard let opened else { return [] }
@@ -86,6 +97,21 @@ struct Mailbox: Sendable {
         }
         return isSettled(entry.position)
             || entry.hasCopies && engine.copies(of: entry.position).contains(where: isSettled)
+    }
+}
+
+extension Mailbox.Entry {
+    /// Nil if the fields are not those of a message.
+    init?(_ fields: MessageFields, _ json: RawSpan, at position: Int, hasCopies: Bool, _ engine: borrowing Engine) {
+        guard let sender = fields[.sender], let receiver = fields[.receiver],
+            let type = fields[.messageType].flatMap({ MessageType($0, json) })
+        else { return nil }
+        self.init(
+            position: position, time: engine.cluster.log.stamp(at: position).time,
+            sender: XXH64.hash(json.extracting(sender.inner)), receiver: XXH64.hash(json.extracting(receiver.inner)),
+            type: type,
+            priority: (try? MessageDraft.priority(fields[.priority], json)) ?? MessageDraft.defaultPriority,
+            hasCopies: hasCopies)
     }
 }
 

@@ -78,14 +78,9 @@ struct MailboxIndex: Sendable {
         let copies = engine.copies(of: position)
         engine.readEvent(at: position) { json in
             guard let fields = try? MessageFields(json), let sender = fields[.sender], let receiver = fields[.receiver],
-                let type = fields[.messageType].flatMap({ MessageType($0, json) })
+                let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, engine)
             else { return }
             let (from, to) = (json.extracting(sender.inner), json.extracting(receiver.inner))
-            let entry = Mailbox.Entry(
-                position: position, time: engine.cluster.log.stamp(at: position).time, sender: XXH64.hash(from),
-                receiver: XXH64.hash(to), type: type,
-                priority: (try? MessageDraft.priority(fields[.priority], json)) ?? MessageDraft.defaultPriority,
-                hasCopies: !copies.isEmpty)
             guard position >= end else { return replace(entry, to) }
             end = position + 1
             past.insert(entry, engine)
@@ -94,7 +89,7 @@ struct MailboxIndex: Sendable {
             if past.count >= most * 5 / 4 + 1 { past.removeFirst(past.count - most) }
             let isCopy = copies.contains { $0 < position }
             if !isCopy {
-                byType[Int(type.rawValue)] += 1
+                byType[Int(entry.type.rawValue)] += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
             guard !to.isEqual(to: Self.everybody) else { return broadcast(entry, engine) }
@@ -151,12 +146,32 @@ struct MailboxIndex: Sendable {
     /// Reads the document of a mailbox, and forgets the messages that were taken.
     private mutating func read(_ agent: [UInt8], _ engine: borrowing Engine) {
         guard let place = place(of: agent.span.bytes) else { return }
-        openCount -= boxes.values[place].opened == nil ? 0 : 1
+        let earlier = boxes.values[place]
+        openCount -= earlier.opened == nil ? 0 : 1
         boxes.values[place].read(agent, engine.documents)
         openCount += boxes.values[place].opened == nil ? 0 : 1
         let mailbox = boxes.values[place]
         remove(at: place) { !engine.cluster.log.holds($0.position) || mailbox.isSettled($0, engine) }
         if boxes.values[place].direct.count <= engine.settings.mailboxSize { overfull.remove(agent) }
+        if end > 0, mailbox.revives(since: earlier) { fileAgain(for: agent, at: place, engine) }
+    }
+
+    /// Files the messages to an agent that were forgotten as taken, and wait again.
+    private mutating func fileAgain(for agent: [UInt8], at place: Int, _ engine: borrowing Engine) {
+        let (filed, name) = (Set(boxes.values[place].direct.map(\.position)), XXH64.hash(agent.span.bytes))
+        var entries: [Mailbox.Entry] = []
+        for position in engine.index.positions(from: 0, .message, address: agent.span.bytes).reversed()
+        where position < end && !filed.contains(position) {
+            engine.readEvent(at: position) { json in
+                guard let fields = try? MessageFields(json),
+                    let entry = Mailbox.Entry(
+                        fields, json, at: position, hasCopies: !engine.copies(of: position).isEmpty, engine),
+                    entry.receiver == name
+                else { return }
+                entries.append(entry)
+            }
+        }
+        for entry in boxes.values[place].waiting(entries, engine) { add(entry, at: place, engine) }
     }
 
     /// The index of an agent, which is added if it is new; nil if too many are known.
