@@ -1,3 +1,5 @@
+import Gossip
+import NodeCore
 import CRDT
 import Engine
 
@@ -61,10 +63,20 @@ extension Cluster {
         try becomesWhole(trustMs: 1_000, eventsMs: 10_000, aheadMs: clockSpreadMs)
     }
 
+    /// Who has what an answer confirms. A node that cannot read a coordinator's decision in time passes the answer on all the same.
+    private func holder(of answer: Answer, _ number: Int) -> Acknowledgement {
+        let call = crowd.calls[number]
+        guard let read = nodes[call.node].core?.engine.cluster.log.vector,
+            let unread = answer.clock?.missing(from: read).entries.first,
+            let coordinator = nodes.first(where: { unread.matches($0.replica) })
+        else { return call.acknowledgement(nodes.count) }
+        return Acknowledgement(node: coordinator.index, history: coordinator.history)
+    }
+
     /// A node has answered; the agents hear of it a little later.
     func decided(_ place: Int, _ answer: Answer, _ stamp: HybridTimestamp?, _ number: Int) {
         let call = crowd.calls[number]
-        society.answered(place, answer.status, stamp, at: now, by: call.acknowledgement(nodes.count))
+        society.answered(place, answer.status, stamp, at: now, by: holder(of: answer, number))
         switch answer.status {
         case 200..<300:
             tally.add(.socialYes)

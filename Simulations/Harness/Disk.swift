@@ -173,11 +173,11 @@ struct Disk: Sendable {
 
     /// Appends what fits; nothing if all of it does not.
     private mutating func append(_ bytes: [UInt8], to file: DataFile) -> Bool {
-        guard let old = held[file] else { return false }
-        let end = old.bytes.count + bytes.count
-        guard end - old.length <= freeBytes else { return false }
+        guard let (count, length) = held[file].map({ ($0.bytes.count, $0.length) }) else { return false }
+        let end = count + bytes.count
+        guard end - length <= freeBytes else { return false }
         held[file]!.bytes += bytes
-        held[file]!.length = max(old.length, end)
+        held[file]!.length = max(length, end)
         return true
     }
 
