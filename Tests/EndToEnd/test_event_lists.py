@@ -71,3 +71,13 @@ def test_lines_are_accepted_and_refused_one_by_one(one):
     assert [result["status"] for result in reply.json()] == [201, 400, 201, 400]
     assert "type: required" in reply.json()[3]["message"]
     assert [one["data"] for one in one.get(f"/api/events/topic/{topic}").json()] == [2, 1]
+
+
+def test_lines_stay_lines_when_a_request_head_repeats(one):
+    topic = f"lists.{uuid.uuid4().hex}"
+    lines = "\n".join(json.dumps(note(topic, data=number)) for number in range(2))
+    for _ in range(5):
+        reply = one.request("POST", "/api/events", data=lines, headers={"Content-Type": "application/x-ndjson"})
+        assert reply.status_code == 200, reply.text
+    assert len(one.get(f"/api/events?topic={topic}").json()) == 10
+    assert one.get(f"/api/events?topic={topic}&scope=a").status_code == 400

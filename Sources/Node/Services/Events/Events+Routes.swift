@@ -40,15 +40,24 @@ extension Events {
             ],
             make: { _, _, head in head.hasLines ? .postLines : .post }),
         Endpoint(
-            method: .get, path: "/api/events", tag: events, summary: "The newest SEMP events",
-            about: "The newest first. A list ends at 16 MiB; then `Hypha-More` holds the next `before`.",
+            method: .get, path: "/api/events", tag: events, summary: "The newest events",
+            about:
+                "SEMP events, or with `topic` bus events; the newest first. A list ends at 16 MiB; then `Hypha-More` holds the next `before`.",
             parameters: [
-                .query("scope", .text(), "Only events of this scope."), .limit(default: Query.defaultLimit), before,
+                .query("scope", .text(), "Only events of this scope."),
+                .query("topic", .text(), "The bus events on this topic. Not together with `scope`."),
+                .limit(default: Query.defaultLimit), before,
             ],
-            answers: [.ok("The events.", .array(.named("Event")))], headers: ["Hypha-More"],
+            answers: [.ok("The events.", .array(.named("AnyEvent")))], headers: ["Hypha-More"],
             make: { _, query, _ in
                 let page = try query.page()
-                return query["scope"].map { .inScope($0, page) } ?? .newest(page)
+                guard let topic = query["topic"] else {
+                    return query["scope"].map { .inScope($0, page) } ?? .newest(page)
+                }
+                guard query["scope"] == nil else {
+                    throw NodeError.badQuery("topic", "an event has a topic or a scope; ask for one of them")
+                }
+                return .onTopic(topic, page)
             }),
         Endpoint(
             method: .get, path: "/api/events/scope/{scope...}", tag: events, summary: "The SEMP events of a scope",

@@ -22,6 +22,19 @@ final class ClientSide: ClientHandler, Clients {
         let log: Log
     }
 
+    /// What was found out about a request that posts events and asks for nothing else. It holds for the next request with that head.
+    private final class PlainPost {
+        /// `HTTPHead.serial`.
+        let head: UInt32
+        let request: AnyRequest
+        let caller: Caller
+        let label: UInt8
+
+        init(head: UInt32, _ request: AnyRequest, _ caller: Caller, label: UInt8) {
+            (self.head, self.request, self.caller, self.label) = (head, request, caller, label)
+        }
+    }
+
     private(set) var server: ClientServer!
     let loop: EventLoop
     /// Takes the inputs. The bytes are lent for the call.
@@ -40,18 +53,15 @@ final class ClientSide: ClientHandler, Clients {
     /// The certificates of those who sign for the cluster, as PEM.
     var authorities: [UInt8] = []
     /// Whom browsers may bring.
-    var gate: BrowserGate { didSet { plainPosts = .init(repeating: 0) } }
+    var gate: BrowserGate { didSet { plainPosts = .init(repeating: nil) } }
 
     /// Requests in the protocols of others.
     private(set) var exchanges: DoorExchanges!
     private(set) var nats: NATSClients!
     private let node: Surroundings
     private let router: Router
-    /// Heads of requests that post an event and ask for nothing else (`HTTPHead.serial`). The next request with such a head is
-    /// the same.
-    private var plainPosts: InlineArray<4, UInt32> = .init(repeating: 0)
-    /// Who sends them.
-    private var plainCallers: InlineArray<4, Caller> = .init(repeating: Caller())
+    /// By the lowest two bits of the head's serial number.
+    private var plainPosts: InlineArray<4, PlainPost?> = .init(repeating: nil)
     /// Workers of the SDK of Soorma that listen here, or are about to.
     private var soormaWorkers: [ConnectionID: (agent: String, credential: Credential?)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
@@ -78,7 +88,7 @@ final class ClientSide: ClientHandler, Clients {
     /// Changes whom it believes. What was found out about earlier requests counts no more.
     func believe(_ change: (inout Credentials) throws -> Void) rethrows {
         try change(&credentials)
-        plainPosts = .init(repeating: 0)
+        plainPosts = .init(repeating: nil)
     }
 
     /// Who sends a request, as far as it proves that. A false proof is refused, and so is a host that sent many.
@@ -160,13 +170,14 @@ final class ClientSide: ClientHandler, Clients {
     func inputEnded() { carryOut() }
 
     func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
-        let place = Int(head.serial & 3)
-        if head.serial != 0, plainPosts[place] == head.serial, let post = router.postEvent,
+        guard let post = plainPosts[Int(head.serial & 3)], post.head == head.serial,
             server.answersInOrder(connection, head, label: post.label)
-        {
-            // Posts that came together are answered together, in `inputEnded`.
-            return take(.request(RequestID(connection.rawValue), post.request, by: plainCallers[place]), body)
-        }
+        else { return route(connection, head, bytes, body: body) }
+        // Posts that came together are answered together, in `inputEnded`.
+        take(.request(RequestID(connection.rawValue), post.request, by: post.caller), body)
+    }
+
+    @inline(never) private func route(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
         do throws(Refusal) {
             let cause = try gate.admit(
                 head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
@@ -191,11 +202,12 @@ final class ClientSide: ClientHandler, Clients {
                             "a browser may open a stream only for a page of this node; use another client, or a page")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-                if head.method == .post, bytes.equals(head.path.range, "/api/events"), head.query.isEmpty,
+                if head.serial != 0, head.method == .post, bytes.equals(head.path.range, "/api/events"),
+                    head.query.isEmpty,
                     cause == .own, ack == .local, token == nil, !server.isSecured(connection),
                     !credentials.mayChange(caller.credential)
                 {
-                    (plainPosts[place], plainCallers[place]) = (head.serial, caller)
+                    plainPosts[Int(head.serial & 3)] = PlainPost(head: head.serial, request, caller, label: label)
                 }
                 if case .soormaEvents(.stream(let topics, let agent, _)) = request, topics.contains(SoormaWorker.topic)
                 {
