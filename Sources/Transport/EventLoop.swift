@@ -80,6 +80,8 @@ public final class EventLoop {
     public private(set) var now: UInt64
     /// Turns made since the start.
     public private(set) var turns = 0
+    /// Whether no descriptor was ready in this turn.
+    private(set) var isIdle = true
     /// When to call `onDeadline`, in microseconds of the loop's clock; `.max` for never. Reset before the call.
     public var deadline = UInt64.max
     /// Called when `deadline` is reached.
@@ -193,6 +195,7 @@ public final class EventLoop {
         precondition(count >= 0 || errno == EINTR, "epoll_wait failed with error \(errno)")
         now = clock()
         turns &+= 1
+        isIdle = count <= 0
         var at = 0
         while at < Int(count) {
             let event = events[at]

@@ -17,8 +17,6 @@ public final class Links: EventHandler, LoopPart {
     /// Connections in this second, by host.
     private var recent: (second: UInt64, counts: [SocketAddress: Int]) = (0, [:])
     private var dirty: [Int] = []
-    /// Links whose frames wait for more, and until when.
-    private var resting: (slots: [Int], until: UInt64) = ([], .max)
     private var doomed: [Int] = []
     private var timed = 0
     private let room = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
@@ -62,8 +60,8 @@ public final class Links: EventHandler, LoopPart {
         var owesDrained = false
         /// When to give up dialling or hanging up, in microseconds.
         var deadline = UInt64.max
-        /// When frames were sent last, in microseconds, and how many had been written by then.
-        var lastFlush: (at: UInt64, framesOut: Int) = (0, 0)
+        /// When frames were sent last, in microseconds, how many had been written by then, and the bytes of that batch.
+        var lastFlush: (at: UInt64, framesOut: Int, bytes: Int) = (0, 0, 0)
         var framesIn = 0
         var framesOut = 0
         var bytesIn = 0
@@ -268,6 +266,7 @@ public final class Links: EventHandler, LoopPart {
             tallies.overflowed += 1
             return doom(link)
         }
+        if link.output.isEmpty { link.output.reserve(min(link.lastFlush.bytes, Self.batch.bytes)) }
         withUnsafeBytes(of: UInt32(body.byteCount).littleEndian) { link.output.append($0) }
         link.output.append(body)
         tallies.framesOut += 1
@@ -319,8 +318,8 @@ public final class Links: EventHandler, LoopPart {
     /// The latest time of the next turn.
     public var deadline: UInt64 {
         if !dirty.isEmpty || !doomed.isEmpty || !failedDials.isEmpty { return 0 }
-        if timed == 0 { return resting.until }
-        return links.reduce(resting.until) { min($0, $1?.deadline ?? .max) }
+        if timed == 0 { return .max }
+        return links.reduce(.max) { min($0, $1?.deadline ?? .max) }
     }
 
     /// A link's socket is ready.
@@ -340,22 +339,19 @@ public final class Links: EventHandler, LoopPart {
         if timed > 0 {
             for case let link? in links where now >= link.deadline { doom(link) }
         }
-        if now >= resting.until {
-            dirty += resting.slots
-            resting = ([], .max)
-        }
+        var waiting: [Int] = []
+        defer { dirty += waiting }
         for _ in 0..<8 where !dirty.isEmpty || !doomed.isEmpty || !failedDials.isEmpty {
             let slots = dirty
             dirty.removeAll(keepingCapacity: true)
             for slot in slots {
                 guard let link = links[slot], link.isDirty else { continue }
-                if isBusy(link, now: now) {
-                    resting.slots.append(slot)
-                    resting.until = min(resting.until, link.lastFlush.at + Self.restUs)
+                if waitsForMore(link, now: now) {
+                    waiting.append(slot)
                     continue
                 }
                 link.isDirty = false
-                link.lastFlush = (now, link.framesOut)
+                link.lastFlush = (now, link.framesOut, link.output.count)
                 if !link.isFull { flush(link) }
             }
             let gone = doomed
@@ -499,13 +495,14 @@ public final class Links: EventHandler, LoopPart {
         return at
     }
 
-    private static let restUs: UInt64 = 500
+    /// Frames of a busy link are collected for at most so many microseconds, and up to so many bytes.
+    private static let batch = (microseconds: UInt64(1_000), bytes: 64 << 10)
 
-    /// Each sending costs the system and TLS as much as several frames. So a link with many small frames sends them twice in
-    /// a millisecond and not in each turn.
-    private func isBusy(_ link: Link, now: UInt64) -> Bool {
-        link.framesOut - link.lastFlush.framesOut >= 4 && link.output.count < 16 << 10
-            && now < link.lastFlush.at + Self.restUs && link.phase == .open && !link.isDoomed
+    /// One send costs the system and TLS as much as several frames. So a link with many frames collects them over several turns,
+    /// but only while the loop has other work.
+    private func waitsForMore(_ link: Link, now: UInt64) -> Bool {
+        !loop.isIdle && link.framesOut - link.lastFlush.framesOut >= 4 && link.output.count < Self.batch.bytes
+            && now < link.lastFlush.at + Self.batch.microseconds && link.phase == .open && !link.isDoomed
     }
 
     private func markDirty(_ link: Link) {
@@ -516,6 +513,9 @@ public final class Links: EventHandler, LoopPart {
 
     private func flush(_ link: Link) {
         guard !link.isDoomed, link.phase != .dialling, !isCutOff(link) else { return }
+        // TLS sends each record by itself. A corked socket joins them, so that the peer wakes up once.
+        let corks = link.stream != nil && link.output.count > TLSStream.recordBytes
+        if corks { Socket.set(link.descriptor, Int32(IPPROTO_TCP), TCP_CORK, 1) }
         while !link.output.isEmpty, link.phase != .handshake {
             let waiting = UnsafeRawBufferPointer(link.output.readable)
             guard let taken = send(link, waiting) else {
@@ -524,9 +524,9 @@ public final class Links: EventHandler, LoopPart {
             }
             if taken > 0 { link.output.consume(taken) }
             link.owesDrained = true
-            // TLS sends one record at a time.
             if taken == 0 || link.stream == nil { break }
         }
+        if corks { Socket.set(link.descriptor, Int32(IPPROTO_TCP), TCP_CORK, 0) }
         let isFull = link.output.count > 0
         if isFull != link.isFull {
             link.isFull = isFull

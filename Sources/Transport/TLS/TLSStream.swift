@@ -25,6 +25,8 @@ final class TLSStream {
         case failed(String)
     }
 
+    /// The most plain bytes in one record (RFC 8446, section 5.1).
+    static let recordBytes = 16 << 10
     private static let wantsRead: Int32 = 2  // SSL_ERROR_WANT_READ
     private static let wantsWrite: Int32 = 3  // SSL_ERROR_WANT_WRITE
     private static let hasEnded: Int32 = 6  // SSL_ERROR_ZERO_RETURN
