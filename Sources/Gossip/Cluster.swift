@@ -137,6 +137,8 @@ public struct Cluster: Sendable {
     /// The cluster's keys; nil without.
     public internal(set) var secrets: Secrets?
     var holders = KeyHolders()
+    /// Whether the cluster has keys. Comparing `secrets` with nil would copy them.
+    public let hasKeys: Bool
     /// Seals datagrams; nil without keys.
     public internal(set) var seal: DatagramSeal?
     /// The physical clock for stamps.
@@ -186,6 +188,7 @@ public struct Cluster: Sendable {
             log: ReplicatedLog(me: settings.me.replica, retention: settings.replication.retention),
             settings: settings.replication, profile: settings.profile, now: now)
         secrets = settings.secrets
+        hasKeys = settings.secrets != nil
         if let secrets { seal = DatagramSeal(secrets.cipher, secrets.ring.live, sealing: secrets.sealing) }
         maxSkewMs = settings.replication.maxSkewMs
         meshLimit = settings.meshLimit
@@ -291,7 +294,7 @@ public struct Cluster: Sendable {
         case .reached(let address):
             tellMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
         case .linkOpened(let link, let dialled, let isSealed):
-            if secrets != nil, !isSealed { holders.openLinks.insert(link) }
+            if hasKeys, !isSealed { holders.openLinks.insert(link) }
             mesh.opened(
                 link, dialled: dialled, greeting: greeting(now), log: replication.log, now: now, into: &meshEffects,
                 &out)

@@ -156,7 +156,7 @@ public struct Mesh: Sendable {
     public func version(on link: LinkID) -> UInt8? { links.first { $0.id == link }?.version }
 
     /// When `tick` is due; nil if nothing is pending.
-    public var wake: Instant? { (due ?? nextDue()).at }
+    @inline(__always) public var wake: Instant? { (due ?? nextDue()).at }
 
     private func nextDue() -> Due {
         var due: Instant?

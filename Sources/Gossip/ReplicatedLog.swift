@@ -44,10 +44,10 @@ public struct ReplicatedLog: Sendable {
         }
     }
 
-    struct Log: Sendable {
-        var replica: ReplicaID
+    @usableFromInline struct Log: Sendable {
+        @usableFromInline var replica: ReplicaID
         /// Positions by sequence number; `positions.end` is the next sequence number.
-        var positions = ChunkedQueue<Int>(start: 1)
+        @usableFromInline var positions = ChunkedQueue<Int>(start: 1)
         /// The running hash at the last entry.
         var hash: UInt64 = 0
         /// The running hash just before the oldest entry held.
@@ -63,7 +63,7 @@ public struct ReplicatedLog: Sendable {
         /// Its contribution to the digest.
         var share: UInt64 = 0
 
-        var head: UInt64 { UInt64(positions.end - 1) }
+        @inlinable var head: UInt64 { UInt64(positions.end - 1) }
         /// Whether vectors name this log. They do not if it ends where it was retired, because every node has read it.
         var isNamed: Bool { head > 0 && head != retiredAt }
     }
@@ -83,10 +83,11 @@ public struct ReplicatedLog: Sendable {
     /// A pinned log may grow to this multiple of its bound in bytes. Beyond it, the pin is ignored.
     private static let pinFactor = 2
 
-    var logs: ContiguousArray<Log> = []
+    // The small accessors are inlinable, because a call from another module copies this whole struct first.
+    @usableFromInline var logs: ContiguousArray<Log> = []
     private var slots: [ReplicaID: Int] = [:]
     private var freeSlots: [Int] = []
-    private var records = ChunkedQueue<Record>()
+    @usableFromInline var records = ChunkedQueue<Record>()
     private var slabs: ContiguousArray<Slab> = []
     private var firstSlab = 0
     private var changed: [Int] = []
@@ -132,18 +133,20 @@ public struct ReplicatedLog: Sendable {
     }
 
     /// The position of the oldest entry whose number and stamp are remembered.
-    public var remembered: Int { records.start }
+    @inlinable public var remembered: Int { records.start }
     /// One past the position of the newest entry.
-    public var end: Int { records.end }
+    @inlinable public var end: Int { records.end }
     /// The number of slots, free ones included.
     public var slotCount: Int { logs.count }
     /// The number of slots in use.
     public var logCount: Int { slots.count }
 
     /// The record at a position from `remembered` on.
-    @inline(__always) public func record(at position: Int) -> Record { records[position] }
+    @inlinable @inline(__always) public func record(at position: Int) -> Record { records[position] }
     /// Whether the logs hold the entry at a position, and not only its number and stamp.
-    @inline(__always) public func holds(_ position: Int) -> Bool { position >= start && records[position].length > 0 }
+    @inlinable @inline(__always) public func holds(_ position: Int) -> Bool {
+        position >= start && records[position].length > 0
+    }
     /// Whether the entry at a position is sent to peers that read its log: it is held, and not below the floor. Entries
     /// below the floor may be held if a snapshot closed a gap behind them.
     public func isServed(_ position: Int) -> Bool {
@@ -153,9 +156,9 @@ public struct ReplicatedLog: Sendable {
     /// held.
     func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
     /// The replica whose log uses a slot.
-    public func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
+    @inlinable public func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
     /// The last number read of the log in a slot.
-    public func head(of slot: Int) -> UInt64 { logs[slot].head }
+    @inlinable public func head(of slot: Int) -> UInt64 { logs[slot].head }
     /// The last number read of a log; zero if it is unknown.
     public func head(of replica: ReplicaID) -> UInt64 { slots[replica].map { logs[$0].head } ?? 0 }
     /// Whether vectors name the log in a slot.

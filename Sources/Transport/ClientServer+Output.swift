@@ -159,10 +159,10 @@ extension ClientServer {
     /// Flushes the connections' own bytes first, then the channels.
     func flushAll() {
         if !dirty.isEmpty {
-            let slots = dirty
-            dirty.removeAll(keepingCapacity: true)
-            for slot in slots {
-                guard let connection = connections[Int(slot)], connection.isDirty else { continue }
+            let count = dirty.count
+            defer { dirty.removeFirst(count) }
+            for at in 0..<count {
+                guard let connection = connections[Int(dirty[at])], connection.isDirty else { continue }
                 connection.isDirty = false
                 if !connection.isFull { flush(connection) }
             }

@@ -3,9 +3,11 @@ import Glibc
 /// The heads that were read last. A client sends the same head again and again, but for the length of the body; so most heads
 /// need not be read, only compared.
 struct HeadMemory {
-    private struct Entry {
+    private final class Entry {
         let text: [UInt8]
         let head: HTTPHead
+
+        init(text: [UInt8], head: HTTPHead) { (self.text, self.head) = (text, head) }
     }
 
     private var entries: [Entry] = []
@@ -16,8 +18,8 @@ struct HeadMemory {
 
     /// The head with which the bytes begin, if it is one of these.
     func head(of bytes: RawSpan) -> HTTPHead? {
-        for at in entries.indices {
-            let (text, digits) = (entries[at].text, entries[at].head.lengthDigits.range)
+        for entry in entries {
+            let (text, digits) = (entry.text, entry.head.lengthDigits.range)
             guard bytes.byteCount >= text.count else { continue }
             let length = bytes.withUnsafeBytes { bytes -> UInt32? in
                 let start = bytes.baseAddress.unsafelyUnwrapped
@@ -37,7 +39,7 @@ struct HeadMemory {
                 return length
             }
             guard let length else { continue }
-            var head = entries[at].head
+            var head = entry.head
             head.contentLength = length
             return head
         }

@@ -210,7 +210,7 @@ package struct Services: Sendable {
     ) throws(NodeError) {
         guard !request.isPassedOn else { return engine.caller = Caller() }
         engine.caller = try access.identify(caller, engine, reaction)
-        guard engine.caller.rights != nil || engine.cluster.secrets != nil, !request.isForEverybody else { return }
+        guard engine.caller.rights != nil || engine.cluster.hasKeys, !request.isForEverybody else { return }
         try charge(bytes: bodyBytes, engine, reaction)
         try engine.check(request.needs)
     }

@@ -79,6 +79,11 @@ package enum Effect: Sendable {
     case leaving
     /// The node has left the cluster; the shell may end the process.
     case left
+
+    /// Whether this is the reply to a request. Copies nothing.
+    func answers(_ request: RequestID) -> Bool {
+        if case .reply(let id, _, _) = self { id == request } else { false }
+    }
 }
 
 /// The buffers that every call appends to and that the shell empties: one set, reused for ever.

@@ -82,7 +82,7 @@ extension Engine {
         if let tenant = settings.tenant {
             throw .conflict("the keys of tenant \(tenant) follow from the cluster's, which its operator changes")
         }
-        guard cluster.secrets == nil else { return }
+        guard !cluster.hasKeys else { return }
         throw .conflict(
             "this cluster has no key, so anybody who reaches a node may join it; start the nodes with one: hypha key new, then "
                 + "--key-file")

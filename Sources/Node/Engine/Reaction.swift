@@ -14,15 +14,14 @@ package struct Reaction: ~Copyable, Sendable {
     /// Takes over the caller's buffers, so that nothing is allocated for an input; `finish` gives them back.
     package init(now: Instant, taking buffers: inout Effects) {
         self.now = now
-        effects = buffers.list
-        bytes = buffers.bytes
-        (buffers.list, buffers.bytes) = ([], [])
+        effects = exchange(&buffers.list, with: [])
+        bytes = exchange(&buffers.bytes, with: [])
     }
 
     /// Gives the buffers back, with what was added to them.
     package consuming func finish(into buffers: inout Effects) {
-        buffers.list = effects
-        buffers.bytes = bytes
+        swap(&buffers.list, &effects)
+        swap(&buffers.bytes, &bytes)
     }
 
     // MARK: - Replies

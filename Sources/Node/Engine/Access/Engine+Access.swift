@@ -39,7 +39,7 @@ extension Engine {
         try checkIsKnown()
         for need in needs {
             // The cluster's own matters take a key, where it has one.
-            if need.verb == .manage, !caller.isProven, cluster.secrets != nil { throw .needsKey }
+            if need.verb == .manage, !caller.isProven, cluster.hasKeys { throw .needsKey }
             guard let grants = caller.grants else { continue }
             if let pattern = need.pattern {
                 try check(need.verb, need.kind, all: pattern)

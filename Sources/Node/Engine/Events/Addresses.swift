@@ -15,7 +15,7 @@ package struct Addresses: Sendable {
     private var known: [UInt64: Address] = [:]
     /// Hashes of addresses that are surely known, each at the place that its lowest bits name: most events are on an address
     /// that was used shortly before.
-    private var recent = ContiguousArray<UInt64>(repeating: 0, count: 256)
+    private var recent = ContiguousArray<UInt64>(repeating: 0, count: 1_024)
     private var sweepAt = 4_096
 
     /// How many there are, some of which may have no event left.
@@ -23,7 +23,7 @@ package struct Addresses: Sendable {
 
     /// Notes an event.
     package mutating func note(_ hash: UInt64, _ kind: EventKind, _ text: RawSpan) {
-        let place = Int(hash & 255)
+        let place = Int(truncatingIfNeeded: hash) & (recent.count - 1)
         guard recent[place] != hash else { return }
         recent[place] = hash
         guard known[hash] == nil else { return }

@@ -103,11 +103,8 @@ package struct BusDraft: EventDraft {
     /// would. What the client said stands together and first, so that two copies of an event can be compared as bytes.
     package func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
         var view = EventView(id: id, kind: .bus)
-        // Each member takes no more than it did in the request.
-        out.append(atMost: bytes.byteCount + 64) { out in
-            out.append(constant: "{\"id\":\"")
-            id.write(into: &out)
-            out.append(constant: "\",\"topic\":\"")
+        out.beginEvent(id, from: bytes) { out in
+            out.append(constant: ",\"topic\":\"")
             view.address = out.append(canonical: topic, bytes)
             out.append(constant: "\",\"type\":\"")
             view.typeText = out.append(canonical: type, bytes)

@@ -20,6 +20,19 @@ extension EventDraft {
     package func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double? { nil }
 }
 
+extension [UInt8] {
+    /// Opens an event with its id. `members` has room for all members of the request, and for an empty list of parents.
+    @inline(__always) mutating func beginEvent(_ id: UUID, from request: RawSpan, _ members: (inout ByteRoom) -> Void) {
+        let noParents: StaticString = ",\"parent_ids\":[]"
+        append(atMost: EventView.contentStart + request.byteCount + noParents.utf8CodeUnitCount) { out in
+            out.append(constant: "{\"id\":\"")
+            id.write(into: &out)
+            out.append(UInt8(ascii: "\""))
+            members(&out)
+        }
+    }
+}
+
 /// What the accepting node adds to an event.
 package struct Acceptance {
     package let stamp: HybridTimestamp

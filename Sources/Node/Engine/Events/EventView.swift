@@ -26,7 +26,7 @@ package struct EventView: Equatable {
     @Narrow package var content: Range<Int>
     /// The array of patterns, of a SEMP event.
     @Narrow package var signals: Range<Int>
-    /// What it does to each of them.
+    /// What it does to each of them, if there are any.
     package let operation: SignalOperation
 
     /// Where `content` begins: behind `{"id":"…"`.
@@ -92,8 +92,10 @@ package struct EventView: Equatable {
             id: id, kind: .semp, type: type, typeText: typeValue.inner, address: scopeValue.inner,
             trace: traceValue.inner, agent: agentValue.inner,
             content: idValue.range.upperBound..<fields.timestampKey, signals: signalsValue.range,
-            operation: fields.payload.operation(
-                of: type, json, own: fields[.alpha].flatMap { JSONText.double(json, $0.range) }))
+            operation: signalsValue.inner.isEmpty
+                ? .touch
+                : fields.payload.operation(
+                    of: type, json, own: fields[.alpha].flatMap { JSONText.double(json, $0.range) }))
     }
 
     private init?(bus json: RawSpan) {

@@ -20,7 +20,7 @@ struct SEMPDraft: EventDraft {
     let pattern: JSONScanner.Value?
 
     /// Checks a request's body.
-    init(_ fields: borrowing SEMPFields, _ bytes: RawSpan) throws(NodeError) {
+    @inline(__always) init(_ fields: borrowing SEMPFields, _ bytes: RawSpan) throws(NodeError) {
         type = try Self.type(fields[.type], bytes)
         scope = try JSONText.nonEmpty(fields[.scope], "scope")
         trace = try JSONText.nonEmpty(fields[.traceID], "trace_id")
@@ -111,13 +111,10 @@ struct SEMPDraft: EventDraft {
     func render(
         _ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]
     ) -> EventView {
-        var view = EventView(
-            id: id, kind: .semp, type: type, operation: details.operation(of: type, bytes, own: accepted.alpha))
-        // Each member takes no more than it did in the request; the id and the list of parents may be new.
-        out.append(atMost: bytes.byteCount + 64) { out in
-            out.append(constant: "{\"id\":\"")
-            id.write(into: &out)
-            out.append(constant: "\",\"type\":\"")
+        let operation = accepted.signals.isEmpty ? .touch : details.operation(of: type, bytes, own: accepted.alpha)
+        var view = EventView(id: id, kind: .semp, type: type, operation: operation)
+        out.beginEvent(id, from: bytes) { out in
+            out.append(constant: ",\"type\":\"")
             let typeStart = out.count
             out.append(constant: type.word)
             view.typeText = typeStart..<out.count

@@ -186,13 +186,15 @@ extension Engine {
         _ reaction: inout Reaction
     ) {
         let last = reaction.effects.count - 1
-        guard last >= 0, case .reply(id, var reply, let body) = reaction.effects[last] else {
+        guard last >= 0, reaction.effects[last].answers(id),
+            case .reply(_, var reply, let body) = reaction.effects.removeLast()
+        else {
             if traits.kind == .read || traits.kind == .write { deferReply(id, goal, unmet, after: before) }
             return
         }
         if traits.isList, reply.status == 200 { reply.reach = reach }
         guard traits.kind == .read || traits.kind == .write else {
-            return reaction.effects[last] = .reply(id, reply, body: body)
+            return reaction.effects.append(.reply(id, reply, body: body))
         }
         let head = ownHead
         // The entry that was written, or the one that had been written when the same was posted before.
@@ -211,7 +213,7 @@ extension Engine {
             }
         }
         unmet.finish(&reply, from: start, &reaction.bytes)
-        reaction.effects[last] = .reply(id, reply, body: body)
+        reaction.effects.append(.reply(id, reply, body: body))
         guard let goal else { return }
         var entries = reading.vector
         if let written {

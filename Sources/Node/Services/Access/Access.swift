@@ -340,7 +340,7 @@ package struct Access: Service {
     ) throws(NodeError) {
         try engine.checkWritable()
         guard engine.settings.tenant == nil else { throw .conflict("a tenant has no tenants") }
-        guard engine.cluster.secrets != nil else {
+        guard engine.cluster.hasKeys else {
             throw .conflict("tenants need a cluster with a key: `hypha key new` makes one, and --key-file names it")
         }
         let known = Self.names(Self.tenantPrefix, engine.documents)
