@@ -1,3 +1,5 @@
+import Glibc
+
 /// A line of a file that breaks a rule of the house, and what to write instead.
 struct Offence: Equatable, CustomStringConvertible {
     let file: String
@@ -221,7 +223,9 @@ enum Rules {
         guard pure.contains(where: page.path.hasPrefix), page.path.hasSuffix(".swift") else { return [] }
         let mayPrint = page.path.hasPrefix("Simulations/")
         return page.code.flatMap { line in
+            // Bytes are compared first, because comparing characters is slow.
             var found = outside.filter { entry in
+                guard strstr(line.text, entry.word) != nil else { return false }
                 if entry.word == "print", mayPrint { return false }
                 if entry.word == "Task", line.text.hasWord("Task.sleep") { return false }
                 return entry.word.first == "." ? line.text.contains(entry.word) : line.text.hasWord(entry.word)
