@@ -561,11 +561,6 @@ public struct Replication: Sendable {
         noteAhead(i, now: now)
     }
 
-    /// Notes how far a peer has read. In a large cluster, surveys find that out.
-    mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64) {
-        if !isRelaying { stability.claim(peer, vector, time: time, log: log) }
-    }
-
     private func patienceMs(_ link: LinkID) -> UInt64 {
         profile.repairDelayMs * (joining == link ? Self.joiningPatience : Self.repairPatience)
     }

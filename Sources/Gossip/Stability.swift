@@ -158,6 +158,11 @@ extension Replication {
         case tombstones
     }
 
+    /// Notes how far a peer has read. In a large cluster, surveys find that out.
+    mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64) {
+        if !isRelaying { stability.claim(peer, vector, time: time, log: log) }
+    }
+
     /// Returns a packed time when it rises; every known member has read everything stamped up to it.
     mutating func collectable(_ purpose: Purpose, clockMs: UInt64) -> UInt64? {
         guard let cut = stability.collectable(purpose, clockMs: clockMs) else { return nil }

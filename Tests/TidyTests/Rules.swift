@@ -1,4 +1,4 @@
-import Glibc
+import Foundation
 
 /// A line of a file that breaks a rule of the house, and what to write instead.
 struct Offence: Equatable, CustomStringConvertible {
