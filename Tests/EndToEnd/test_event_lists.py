@@ -80,4 +80,5 @@ def test_lines_stay_lines_when_a_request_head_repeats(one):
         reply = one.request("POST", "/api/events", data=lines, headers={"Content-Type": "application/x-ndjson"})
         assert reply.status_code == 200, reply.text
     assert len(one.get(f"/api/events?topic={topic}").json()) == 10
-    assert one.get(f"/api/events?topic={topic}&scope=a").status_code == 400
+    both = one.get(f"/api/events?topic={topic}&scope=a")
+    assert both.status_code == 400 and both.json()["message"].startswith("topic: ")

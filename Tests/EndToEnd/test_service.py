@@ -67,8 +67,8 @@ def test_sighup_reads_the_settings_again_and_opens_the_log_anew(tmp_path):
         config.write_text(f"log-level = info\norigin = http://page.test\ndecay = 0.5\njoin = {LOOPBACK}:9\n")
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 403
         service.child.send_signal(signal.SIGHUP)
-        said = poll(lambda: log.exists() and "read the settings again" in (text := log.read_text()) and text, 10, "a line")
-        assert "--decay: the new value counts after a restart" in said, said
+        said = poll(lambda: log.exists() and "after a restart" in (text := log.read_text()) and text, 10, "a line")
+        assert "read the settings again" in said and "--decay: the new value counts after a restart" in said, said
         assert requests.get(service.url + "/health", headers={"Origin": "http://page.test"}).status_code == 200
         poll(lambda: f"cannot join at {LOOPBACK}:9" in log.read_text(), 20, "it tries the new seed")
         config.write_text("log-level = loud\n")

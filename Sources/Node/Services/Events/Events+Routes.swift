@@ -55,7 +55,7 @@ extension Events {
                     return query["scope"].map { .inScope($0, page) } ?? .newest(page)
                 }
                 guard query["scope"] == nil else {
-                    throw NodeError.badQuery("topic", "an event has a topic or a scope; ask for one of them")
+                    throw BadQuery(message: "topic: an event has a topic or a scope; ask for one of them")
                 }
                 return .onTopic(topic, page)
             }),
