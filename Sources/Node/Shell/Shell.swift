@@ -1,5 +1,6 @@
 import API
 import Access
+import CEpoll
 import CRDT
 import Engine
 import Glibc
@@ -13,7 +14,9 @@ import Transport
 /// Runs one node until SIGTERM or until its disk fails, and returns the exit code.
 func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     signal(SIGPIPE, SIG_IGN)
-    Heap.keepFreedMemory()
+    // What a turn frees, the next one needs again: giving it back to the system each time costs up to half of the deliveries.
+    mallopt(M_TRIM_THRESHOLD, 32 << 20)
+    mallopt(M_MMAP_THRESHOLD, 4 << 20)
     let descriptors = ResourceLimits.raiseOpenDescriptors()
     let writer = LogWriter(options.logFile.isEmpty ? STDERR_FILENO : try LogWriter.open(options.logFile))
     let log = log.writing(to: { writer.write($0) })
@@ -82,7 +85,6 @@ final class Shell {
     private let keys: KeyStore
     let certificates: Certificates
     private var meters: Meters!
-    private var heap = Heap()
     private var orders: Orders?
     var knownSeeds = SeedResolver.Found()
     /// When the log may say again that somebody at an address has no key, in microseconds.
@@ -130,7 +132,6 @@ final class Shell {
         }
         meters = Meters(loop, links) { [unowned self] took in
             if threads == nil { sides[0].turnEnded(took: took) }
-            heap.mapNewPages()
         }
         settings = NodeSettings(
             name: options.name, replica: settings.replica, advertise: Address(advertise ?? bound),
@@ -377,7 +378,6 @@ final class Shell {
     func run() -> Int32 {
         // Reading the data directory may have taken long.
         loop.updateClock()
-        heap = Heap()
         beginServing()
         tellMembers()
         feed(.tick)
