@@ -1,7 +1,7 @@
-import Gossip
-import NodeCore
 import CRDT
 import Engine
+import Gossip
+import NodeCore
 
 /// What agents do among each other, and what becomes of it.
 extension Cluster {
@@ -63,7 +63,7 @@ extension Cluster {
         try becomesWhole(trustMs: 1_000, eventsMs: 10_000, aheadMs: clockSpreadMs)
     }
 
-    /// Who has what an answer confirms. A node that cannot read a coordinator's decision in time passes the answer on all the same.
+    /// The node that holds a confirmed write: the one that answered, or the coordinator if its decision has not arrived there.
     private func holder(of answer: Answer, _ number: Int) -> Acknowledgement {
         let call = crowd.calls[number]
         guard let read = nodes[call.node].core?.engine.cluster.log.vector,

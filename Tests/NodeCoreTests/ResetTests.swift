@@ -177,6 +177,18 @@ struct ResetTests {
         #expect(world.nodes[0].engine.cluster.log.digest == world.nodes[2].engine.cluster.log.digest)
     }
 
+    @Test("refuses writes only for a few repair delays when it finds no peer")
+    func writesAlone() {
+        var world = NodeWorld(clocksAheadMs: [0])
+        let delayMs = world.nodes[0].engine.settings.profile.repairDelayMs
+        world.nodes[0].core.engine.beginRejoin([], known: VersionVector(), now: world.now)
+        world.run(milliseconds: 2 * delayMs)
+        #expect(world.post(0, id: id(1), "test", "{}").status == 503)
+        world.run(milliseconds: 2 * delayMs)
+        #expect(world.post(0, id: id(1), "test", "{}").status == 201)
+        #expect(world.ask(0, .status(.health(.init()))).status == 503, "it still waits for a peer")
+    }
+
     @Test("goes on alone with what it kept when there is nobody to read from")
     func alone() {
         var world = Self.comeBack()

@@ -34,8 +34,8 @@ extension Engine {
         package var caughtUp: Instant?
         /// Without a peer until then, it goes on with what it kept.
         package let until: Instant
-        /// Until when writes are refused while no peer is found; nil once they are accepted. Only an empty node can join a peer
-        /// that has collected something. A node that wrote first would have to rejoin again, and under load for ever.
+        /// Writes are refused until a peer is found, at most until this moment; nil afterwards. Only an empty node can join a
+        /// peer that has collected something, so a write before that would force another rejoin.
         var staysEmptyUntil: Instant?
     }
 
@@ -43,7 +43,7 @@ extension Engine {
     private static let patience: UInt64 = 30
     /// And so many after a repair that did not bring all of it: whoever had the rest is gone, or rejoins itself.
     private static let patienceWithPeers: UInt64 = 5
-    /// And so many for finding the first peer before writes are accepted.
+    /// The most repair delays for which writes are refused.
     private static let patienceWhileEmpty: UInt64 = 3
     /// Entries submitted again in one turn, so that none of them is long.
     private static let entriesPerTurn = 256
@@ -95,9 +95,10 @@ extension Engine {
     }
 
     mutating func beginRejoin(_ entries: [UnreplicatedEntry], known: VersionVector, now: Instant) {
+        let delayMs = settings.profile.repairDelayMs
         rejoin = Rejoin(
-            entries: entries, known: known, until: now.advanced(milliseconds: resetPatienceMs),
-            staysEmptyUntil: now.advanced(milliseconds: settings.profile.repairDelayMs * Self.patienceWhileEmpty))
+            entries: entries, known: known, until: now.advanced(milliseconds: delayMs * Self.patience),
+            staysEmptyUntil: now.advanced(milliseconds: delayMs * Self.patienceWhileEmpty))
     }
 
     /// Accepts writes once a peer is found, and submits the kept entries once its state is read.
@@ -109,9 +110,6 @@ extension Engine {
         }
         if isReadyToResubmit(reaction.now) { resubmit(&reaction) }
     }
-
-    /// So long a node that rejoins waits for a peer.
-    package var resetPatienceMs: UInt64 { settings.profile.repairDelayMs * Self.patience }
 
     /// The state that everything read so far has led to is thrown away.
     package mutating func forgetState() {

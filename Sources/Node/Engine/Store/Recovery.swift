@@ -262,6 +262,7 @@ struct Recovery: ~Copyable {
             case .end: break reading
             case .damage(let offset, let bytes):
                 batch.damagedAt = batch.damagedAt ?? offset
+                // Damage no larger than a commit record cannot hide an entry.
                 if bytes > Record.headBytes + Commit.maximumBytes { batch.holes.append(batch.records.count) }
             case .record(.commit, let body):
                 let window = reader.window
@@ -352,7 +353,7 @@ struct Recovery: ~Copyable {
         lastCommit = commit.number
         engine.cluster.observe(commit.lastTime)
         let window = reader.window
-        let broken = batch.holes.map { requests(around: $0, in: batch, reader) }
+        let broken = batch.holes.map { incompleteRequests(around: $0, in: batch, reader) }
         for (index, (kind, body)) in batch.records.enumerated() where !broken.contains(where: { $0.contains(index) }) {
             do throws(DecodeError) {
                 let bytes = window.span.bytes.extracting(reader.place(body))
@@ -363,8 +364,8 @@ struct Recovery: ~Copyable {
         }
     }
 
-    /// The records next to a hole whose requests may have lost an entry there. A request is applied whole or not at all.
-    private mutating func requests(around hole: Int, in batch: Batch, _ reader: RecordReader) -> Range<Int> {
+    /// The records of the requests that touch a hole. They are skipped, because they may have lost an entry.
+    private mutating func incompleteRequests(around hole: Int, in batch: Batch, _ reader: RecordReader) -> Range<Int> {
         func entry(_ index: Int) -> LogEntry? {
             guard batch.records.indices.contains(index) else { return nil }
             let (kind, body) = batch.records[index]

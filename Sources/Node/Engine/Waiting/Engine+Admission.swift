@@ -186,6 +186,7 @@ extension Engine {
         _ reaction: inout Reaction
     ) {
         let last = reaction.effects.count - 1
+        // The reply is taken out and appended again, which avoids a copy.
         guard last >= 0, reaction.effects[last].answers(id),
             case .reply(_, var reply, let body) = reaction.effects.removeLast()
         else {

@@ -42,10 +42,12 @@ extension Events {
         Endpoint(
             method: .get, path: "/api/events", tag: events, summary: "The newest events",
             about:
-                "SEMP events, or with `topic` bus events; the newest first. A list ends at 16 MiB; then `Hypha-More` holds the next `before`.",
+                "Bus events if `topic` is given, else SEMP events. The newest first. A list ends at 16 MiB; then `Hypha-More` holds the next `before`.",
             parameters: [
                 .query("scope", .text(), "Only events of this scope."),
-                .query("topic", .text(), "The bus events on this topic. Not together with `scope`."),
+                .query(
+                    "topic", .text(),
+                    "The bus events on this exact topic, without wildcards. Not together with `scope`."),
                 .limit(default: Query.defaultLimit), before,
             ],
             answers: [.ok("The events.", .array(.named("AnyEvent")))], headers: ["Hypha-More"],

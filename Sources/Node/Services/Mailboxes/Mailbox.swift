@@ -73,8 +73,8 @@ struct Mailbox: Sendable {
         }
     }
 
-    /// Whether messages may wait that did not in an earlier version. A node that rejoins can bring back older values.
-    func revives(since earlier: Mailbox) -> Bool {
+    /// Whether this version opens earlier than the other one, or lacks a message that the other one marks as taken.
+    func mayRestoreMessages(since earlier: Mailbox) -> Bool {
         guard let opened else { return false }
         return opened < earlier.opened ?? .max
             || earlier.settled.contains { log, before in

@@ -153,10 +153,11 @@ struct MailboxIndex: Sendable {
         let mailbox = boxes.values[place]
         remove(at: place) { !engine.cluster.log.holds($0.position) || mailbox.isSettled($0, engine) }
         if boxes.values[place].direct.count <= engine.settings.mailboxSize { overfull.remove(agent) }
-        if end > 0, mailbox.revives(since: earlier) { fileAgain(for: agent, at: place, engine) }
+        // During a rebuild, `end` is zero and all messages are filed afterwards.
+        if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: agent, at: place, engine) }
     }
 
-    /// Files the messages to an agent that were forgotten as taken, and wait again.
+    /// Adds an agent's waiting messages that are missing from the index.
     private mutating func fileAgain(for agent: [UInt8], at place: Int, _ engine: borrowing Engine) {
         let (filed, name) = (Set(boxes.values[place].direct.map(\.position)), XXH64.hash(agent.span.bytes))
         var entries: [Mailbox.Entry] = []

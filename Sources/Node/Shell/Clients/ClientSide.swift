@@ -22,7 +22,7 @@ final class ClientSide: ClientHandler, Clients {
         let log: Log
     }
 
-    /// What was found out about a request that posts events and asks for nothing else. It holds for the next request with that head.
+    /// The route and caller of a plain `POST /api/events`, cached for later requests with the same head.
     private final class PlainPost {
         /// `HTTPHead.serial`.
         let head: UInt32
