@@ -199,6 +199,29 @@ struct ScheduleTests {
     }
 }
 
+@Suite("Agents of a restarted node")
+struct RestartedWorkerTests {
+    @Test("A step follows its agent when only the new link shows that the agent's node has restarted")
+    func link() {
+        var world = NodeWorld(clocksAheadMs: [0, 0])
+        world.link(0, 1)
+        func connect(at i: Int) {
+            world.open(1, at: i)
+            world.say(1, #"{"type":"identify","agent":"ada"}"#, to: i)
+            world.say(1, #"{"type":"work"}"#, to: i)
+            world.deliver()
+        }
+        func tasks(at i: Int) -> Int { world.sent[i].count { $0.text.hasPrefix(#"{"type":"task""#) } }
+        connect(at: 1)
+        #expect(world.ask(0, .workflows(.run(waitMs: 0)), #"{"steps":[{"id":"a","agent":"ada"}]}"#).status == 202)
+        connect(at: 0)
+        #expect([0, 1].map(tasks) == [0, 1])
+        let peer = world.nodes[1].engine.replica
+        world.act(0) { core, reaction in core.engine.linked(peer, nonce: 1, &reaction) }
+        #expect(tasks(at: 0) == 1)
+    }
+}
+
 @Suite("What is kept of executions")
 struct KeptExecutionTests {
     @Test("When they take too much memory, those that have ended go, the oldest first")

@@ -85,9 +85,13 @@ struct Workers: Sendable {
             byAgent[agent, default: []].insert(seat)
         }
         var concerned: Set<[UInt8]> = []
-        for (key, parts) in seats where parts.values.contains(where: { workers[$0] == nil }) { concerned.insert(key) }
+        // A restarted node may give a connection's number to another agent.
+        func hasChanged(_ seat: ConsumerID) -> Bool {
+            workers[seat] == nil || workers[seat]?.agent != before[seat]?.agent
+        }
+        for (key, parts) in seats where parts.values.contains(where: hasChanged) { concerned.insert(key) }
         // Also those that hold on to a part of an agent which may be back.
-        for (seat, worker) in workers.sorted(by: { $0.key < $1.key }) where before[seat] == nil {
+        for (seat, worker) in workers.sorted(by: { $0.key < $1.key }) where hasChanged(seat) {
             concerned.formUnion(orphans[worker.agent] ?? [])
             concerned.formUnion(take(for: seat, engine))
         }

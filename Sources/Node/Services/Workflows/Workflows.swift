@@ -446,7 +446,8 @@ package struct Workflows: Service {
         documents.note(occurrence)
         schedules.note(occurrence)
         switch occurrence {
-        case .opened, .consumersChanged: workers.noteChange()
+        // A link may show that a peer has restarted, and has lost its agents.
+        case .opened, .consumersChanged, .linked: workers.noteChange()
         case .membersChanged:
             workers.noteChange()
             // This node may decide about them now.
