@@ -100,10 +100,13 @@ package struct DocumentsToCheck: Sendable {
         _ key: [UInt8], isLive: Bool, dueMs: UInt64?, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) {
         if isLive { live.insert(key) } else { live.remove(key) }
-        let isOverdue = due.map { $0.key == key && $0.dueMs == dueMs } ?? false
-        timers.set(
-            key, dueMs: dueMs, nowMs: engine.nowMs(reaction),
-            now: isOverdue ? reaction.now.advanced(milliseconds: Self.overdueMs) : reaction.now)
+        let nowMs = engine.nowMs(reaction)
+        var pauseMs: UInt64 = 0
+        if let due, due.key == key, due.dueMs == dueMs {
+            // After a correction the cluster's clock stands still for a while, so a timer may end before its time has come.
+            pauseMs = due.dueMs <= nowMs ? Self.overdueMs : Self.retryMs
+        }
+        timers.set(key, dueMs: dueMs, nowMs: nowMs, now: reaction.now.advanced(milliseconds: pauseMs))
     }
 
     /// Notes that a document is gone, or that nothing in it can be decided.
