@@ -35,6 +35,17 @@ struct MembershipRuleTests {
         ])
     func logarithm(x: Double, expected: Double) { #expect(abs(log10(x) - expected) < 1e-14) }
 
+    @Test("A seed that introduces itself before its name is resolved counts as found by --join")
+    func lateSeed() {
+        var world = MembershipWorld()
+        world.add(seeds: [])
+        let seed = world.add(seeds: [MembershipWorld.address(0)])
+        world.run(milliseconds: 2_000)
+        #expect(world.nodes[0].membership.finding(seed) == .itself)
+        world.give(.seeds([MembershipWorld.address(1)]), [], to: 0)
+        #expect(world.nodes[0].membership.finding(seed) == .join)
+    }
+
     @Test("Every claim overrides exactly those below it, in whatever order three of them come")
     func supersede() {
         let base = peer(7)
