@@ -3,8 +3,8 @@
 /// Elements lie in chunks of 4,096, so growing copies no old elements, and dropping returns memory. The functions are
 /// inlinable because each event reads and appends records several times.
 public struct ChunkedQueue<Element: BitwiseCopyable & Sendable>: Sendable {
-    @usableFromInline static var shift: Int { 12 }
-    @usableFromInline static var mask: Int { 1 << shift - 1 }
+    @inlinable static var shift: Int { 12 }
+    @inlinable static var mask: Int { 1 << shift - 1 }
     /// The full chunks, and the one that is being filled. That one stands apart because most reads and all appends go there.
     @usableFromInline var chunks: ContiguousArray<ContiguousArray<Element>> = []
     @usableFromInline var tail: ContiguousArray<Element> = []

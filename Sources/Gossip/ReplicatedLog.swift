@@ -454,18 +454,14 @@ public struct ReplicatedLog: Sendable {
     }
 
     private mutating func dropOldestSlab() {
-        let slab = slabs.removeFirst().bytes
-        var position = start
-        while position < records.end, Int(records[position].slab) == firstSlab {
+        let end = firstPosition(after: firstSlab)
+        // From the newest entry backwards, so that the floor of each log moves once and few entries are hashed again.
+        for position in (start..<end).reversed() {
             let record = records[position]
             let slot = Int(record.slot)
-            position += 1
             if record.length == 0 { continue }
-            // Entries before a skip are below the floor already, and the hash there does not include them.
-            if record.sequence >= UInt64(logs[slot].positions.start) {
-                let from = Int(record.offset)
-                logs[slot].floorHash = XXH64.hash(
-                    slab.span.bytes.extracting(from..<from + Int(record.length)), seed: logs[slot].floorHash)
+            if record.sequence >= floor(of: slot), let hash = hash(of: slot, at: record.sequence) {
+                logs[slot].floorHash = hash
                 logs[slot].positions.drop(before: Int(record.sequence) + 1)
                 logs[slot].marks.drop(before: Int(record.sequence / Self.markEvery) + 1)
             }
@@ -473,7 +469,8 @@ public struct ReplicatedLog: Sendable {
             heldEntries -= 1
             dropped += 1
         }
-        start = position
+        slabs.removeFirst()
+        start = end
         firstSlab += 1
     }
 

@@ -132,6 +132,18 @@ struct ReplicatedLogTests {
         #expect(log.vector.entries.count == 5)
     }
 
+    @Test("know the hash at each floor when a slab of many small entries is dropped")
+    func floorHashes() {
+        var log = ReplicatedLog(me: ada, retention: .init(entries: 400))
+        var hashes: [UInt64] = [0]
+        for i in 0..<1_500 {
+            _ = log.write("entry \(i)", count: 20)
+            hashes.append(log.hash(of: 0))
+            #expect(log.floorHash(of: 0) == hashes[Int(log.floor(of: 0)) - 1])
+        }
+        #expect(log.dropped > 1_000)
+    }
+
     @Test("drop the oldest at their bound, and remember the hash at the floor")
     func bound() {
         let limit = 4 << 20

@@ -54,8 +54,7 @@ extension Engine {
         var drafts = Drafts()
         var (start, count) = (0, 0)
         while start < bytes.byteCount {
-            var end = start
-            while end < bytes.byteCount, bytes.unsafeLoad(fromByteOffset: end, as: UInt8.self) != 0x0a { end += 1 }
+            var end = Self.lineEnd(from: start, bytes)
             defer { start = end + 1 }
             // Programs on Windows end their lines with a carriage return.
             if end > start, bytes.unsafeLoad(fromByteOffset: end - 1, as: UInt8.self) == 0x0d { end -= 1 }
@@ -80,6 +79,19 @@ extension Engine {
         reaction.bytes.append(UInt8(ascii: "["))
         reaction.bytes.append(copying: out.span.bytes)
         reaction.bytes.append(UInt8(ascii: "]"))
+    }
+
+    /// The offset of the next line feed, or the end of the bytes.
+    private static func lineEnd(from start: Int, _ bytes: RawSpan) -> Int {
+        var at = start
+        // Eight bytes at a time (Warren, "Hacker's Delight", section 6-1).
+        while at + 8 <= bytes.byteCount {
+            let word = bytes.unsafeLoadUnaligned(fromByteOffset: at, as: UInt64.self) ^ 0x0a0a_0a0a_0a0a_0a0a
+            guard (word &- 0x0101_0101_0101_0101) & ~word & 0x8080_8080_8080_8080 == 0 else { break }
+            at += 8
+        }
+        while at < bytes.byteCount, bytes.unsafeLoad(fromByteOffset: at, as: UInt8.self) != 0x0a { at += 1 }
+        return at
     }
 
     /// Reads the events of an array that the bytes must be.
