@@ -78,6 +78,7 @@ struct BusEventTests {
         #expect(world.ask(0, .events(.newest(.init(limit: 9)))).list.isEmpty, "SEMP's lists show SEMP events")
         #expect(world.ask(0, .events(.inScope("tasks.build", .init(limit: 9)))).list.isEmpty)
         #expect(world.ask(0, .events(.onTopic("tasks.build", .init(limit: 9)))).list.count == 1)
+        #expect(world.ask(0, .events(.onTopic("tasks.*", .init(limit: 9)))).status == 404, "a pattern is no topic")
         world.link(0, 1)
         #expect(world.ask(1, .events(.event(id: answer.id))).text == answer.text)
         #expect(world.ask(1, .events(.onTopic("tasks.build", .init(limit: 9)))).text == "[\(answer.text)]")

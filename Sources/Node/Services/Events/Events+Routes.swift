@@ -9,6 +9,7 @@ extension Events {
     private static let bus = Tag(name: "Bus", label: "events", asksWho: false)
     private static let streaming = Tag(name: "Bus", label: "stream", asksWho: false)
 
+    private static let noTopic = Operation.Answer.refusal(404, "The topic has a wildcard or an empty segment.")
     private static let before = Operation.Parameter.query(
         "before", .text(), "Only what is older than this: an event's id, its `stamp`, or a time.")
     private static let all = Operation.Parameter.limit(default: Query.maximumLimit)
@@ -50,7 +51,7 @@ extension Events {
                     "The bus events on this exact topic, without wildcards. Not together with `scope`."),
                 .limit(default: Query.defaultLimit), before,
             ],
-            answers: [.ok("The events.", .array(.named("AnyEvent")))], headers: ["Hypha-More"],
+            answers: [.ok("The events.", .array(.named("AnyEvent"))), noTopic], headers: ["Hypha-More"],
             make: { _, query, _ in
                 let page = try query.page()
                 guard let topic = query["topic"] else {
@@ -80,7 +81,7 @@ extension Events {
             method: .get, path: "/api/events/topic/{topic...}", tag: bus, summary: "The bus events on a topic",
             about: "The newest first. The topic is an address, no pattern.",
             parameters: [.path("topic", .wanted, "The topic."), all, before],
-            answers: [.ok("The events.", .array(.named("BusEvent")))], headers: ["Hypha-More"],
+            answers: [.ok("The events.", .array(.named("BusEvent"))), noTopic], headers: ["Hypha-More"],
             make: { path, query, _ in .onTopic(path["topic"] ?? "", try query.page(default: Query.maximumLimit)) }),
         Endpoint(
             method: .get, path: "/api/events/{id}", tag: events, summary: "One event",

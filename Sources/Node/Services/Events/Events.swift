@@ -55,6 +55,10 @@ package struct Events: Service {
         case .onTopic(let topic, let page):
             let text = JSONText.canonical(topic)
             let candidates = engine.index.candidates(.bus, address: text.span.bytes)
+            guard !candidates.isEmpty || AddressPattern.isAddress(text.span.bytes) else {
+                throw .notFound(
+                    "\"\(topic.shown)\" is not a topic; name one topic, or give a pattern to GET /api/stream")
+            }
             try Self.list(candidates, .bus, { $0.address }, text, page, call, engine, &reaction)
         case .stream(let wanted):
             let filter = try Filter(
