@@ -129,6 +129,27 @@ struct LinksTests {
         #expect(pair.a.frames == ["waits too"] && pair.b.frames == ["waits"])
     }
 
+    @Test("A busy loop holds back many frames until it is idle or their time is up", arguments: [false, true])
+    func batches(becomesIdle: Bool) throws {
+        let pair = try Pair()
+        pair.connect()
+        let id = pair.a.opened[0].id
+        /// Returns the bytes that still wait after the turn.
+        func busyTurn(frames: Int) -> Int {
+            for _ in 0..<frames { pair.a.write(id, "ab") }
+            pair.world.loop.waker.wake()
+            pair.world.loop.turn(waitingAtMost: 0)
+            return pair.a.links.unsentBytes(id)
+        }
+        #expect([1, 3, 4, 1].map(busyTurn) == [0, 0, 24, 30])
+        if !becomesIdle {
+            pair.world.clock.now += 1_000
+            #expect(busyTurn(frames: 0) == 0)
+        }
+        pair.world.turn { pair.b.frames.count == 9 }
+        #expect(pair.b.frames.count == 9)
+    }
+
     @Test("A frame cut anywhere is put together")
     func cuts() throws {
         let pair = try Pair()

@@ -56,6 +56,16 @@ struct SealedLinksTests {
         pair.world.turn { pair.b.closed.count == 1 }
     }
 
+    @Test("Small frames arrive unchanged wherever records cut them")
+    func manyFrames() throws {
+        let pair = try SealedPair([key(1)], [key(1)])
+        pair.dial()
+        let frames = (0..<20_000).map { String(repeating: "\($0)", count: $0 % 7) }
+        for frame in frames { pair.a.write(pair.a.opened[0].id, frame) }
+        pair.world.turn { pair.b.frames.count == frames.count }
+        #expect(pair.b.frames == frames)
+    }
+
     @Test("Without a common key there is no link: another key, another secret under its name, or none")
     func strangers() throws {
         let twin = LinkKey(name: key(1).name, secret: key(2).secret)
