@@ -433,15 +433,15 @@ public final class Links: EventHandler, LoopPart {
                 let isTLS = fresh[0] == 22 && (count < 3 || fresh[1] == 3 && fresh[2] > 0)
                 if isTLS { link.stream = security?.accept(link.descriptor) } else { open(link) }
             }
-            if let stream = link.stream { decrypt(link, stream, fresh) } else { take(link, fresh: fresh) }
+            guard let stream = link.stream else { return take(link, fresh: fresh) }
+            if !stream.tls.wire.receive(fresh, during: { decrypt(link, stream) }) { doom(link) }
         }
     }
 
-    private func decrypt(_ link: Link, _ stream: LinkStream, _ bytes: UnsafeRawBufferPointer) {
-        guard stream.tls.receive(bytes) else { return doom(link) }
+    private func decrypt(_ link: Link, _ stream: LinkStream) {
         if link.phase == .handshake { shakeHands(link) }
         // A whole record fits into the room, so OpenSSL keeps nothing back that it has decrypted.
-        while link.phase != .handshake, !link.isDoomed, stream.tls.waitingBytes > 0 {
+        while link.phase != .handshake, !link.isDoomed, stream.tls.wire.waitingBytes > 0 {
             switch stream.tls.read(into: plainRoom) {
             case .bytes(let count): take(link, fresh: UnsafeRawBufferPointer(rebasing: plainRoom[..<count]))
             case .nothing: return
@@ -453,27 +453,21 @@ public final class Links: EventHandler, LoopPart {
         }
     }
 
-    /// Takes bytes of frames.
+    /// Takes bytes of frames. Only a frame that arrives in pieces is copied.
     private func take(_ link: Link, fresh: UnsafeRawBufferPointer) {
-        if link.input.isEmpty {
-            let used = take(link, fresh)
-            guard !link.isDoomed else { return }
-            let rest = UnsafeRawBufferPointer(rebasing: fresh[used...])
-            reserveFrame(link, rest)
-            link.input.append(rest)
-        } else {
-            link.input.append(fresh)
-            let used = take(link, UnsafeRawBufferPointer(link.input.readable))
-            if used > 0 { link.input.consume(used) }
-            if !link.isDoomed { reserveFrame(link, UnsafeRawBufferPointer(link.input.readable)) }
+        var rest = fresh
+        while !rest.isEmpty, !link.isDoomed {
+            if link.input.isEmpty { rest = UnsafeRawBufferPointer(rebasing: rest[take(link, rest)...]) }
+            guard !rest.isEmpty, !link.isDoomed else { return }
+            // The length comes first, and is checked before memory is reserved for the frame.
+            let begun = link.input.readable
+            let length = begun.count < 4 ? 0 : Int(UInt32(littleEndian: begun.loadUnaligned(as: UInt32.self)))
+            let missing = 4 + length - begun.count
+            link.input.reserve(missing)
+            link.input.append(UnsafeRawBufferPointer(rebasing: rest.prefix(missing)))
+            rest = UnsafeRawBufferPointer(rebasing: rest.dropFirst(missing))
+            if take(link, UnsafeRawBufferPointer(link.input.readable)) > 0 { link.input.clear() }
         }
-    }
-
-    /// Reserves memory for the whole of a long frame, whose length was checked.
-    private func reserveFrame(_ link: Link, _ rest: UnsafeRawBufferPointer) {
-        guard rest.count >= 4 else { return }
-        let size = 4 + Int(UInt32(littleEndian: rest.loadUnaligned(as: UInt32.self)))
-        if size > link.input.count { link.input.reserve(size - link.input.count) }
     }
 
     /// Gives whole frames to the handler. Returns how many bytes they took.
@@ -513,9 +507,6 @@ public final class Links: EventHandler, LoopPart {
 
     private func flush(_ link: Link) {
         guard !link.isDoomed, link.phase != .dialling, !isCutOff(link) else { return }
-        // TLS sends each record by itself. A corked socket joins them, so that the peer wakes up once.
-        let corks = link.stream != nil && link.output.count > TLSStream.recordBytes
-        if corks { Socket.set(link.descriptor, Int32(IPPROTO_TCP), TCP_CORK, 1) }
         while !link.output.isEmpty, link.phase != .handshake {
             let waiting = UnsafeRawBufferPointer(link.output.readable)
             guard let taken = send(link, waiting) else {
@@ -526,7 +517,6 @@ public final class Links: EventHandler, LoopPart {
             link.owesDrained = true
             if taken == 0 || link.stream == nil { break }
         }
-        if corks { Socket.set(link.descriptor, Int32(IPPROTO_TCP), TCP_CORK, 0) }
         let isFull = link.output.count > 0
         if isFull != link.isFull {
             link.isFull = isFull
@@ -548,7 +538,7 @@ public final class Links: EventHandler, LoopPart {
         let sent: Int
         if let stream = link.stream {
             taken = stream.tls.write(bytes)
-            sent = stream.tls.bytesSent - link.bytesOut
+            sent = stream.tls.wire.bytesSent - link.bytesOut
         } else {
             taken = Socket.send(link.descriptor, bytes)
             sent = taken ?? 0

@@ -17,6 +17,8 @@ public final class OpenSSL: Sendable {
     typealias CipherInit = @convention(c) (Object, Object, Bytes, Bytes, UnsafeRawPointer?) -> Int32
     typealias CipherUpdate = @convention(c) (Object, Room, UnsafeMutablePointer<Int32>, Bytes, Int32) -> Int32
     typealias CipherFinal = @convention(c) (Object, Room, UnsafeMutablePointer<Int32>) -> Int32
+    typealias Transfer = @convention(c) (Object, UnsafeMutableRawPointer?, Int32) -> Int32
+    typealias Control = @convention(c) (Object, Int32, Int, UnsafeMutableRawPointer?) -> Int
     typealias UseSession =
         @convention(c) (
             Object, Object, UnsafeMutablePointer<Bytes>?, UnsafeMutablePointer<Int>?,
@@ -71,10 +73,15 @@ public final class OpenSSL: Sendable {
     let SSL_SESSION_set_protocol_version: @convention(c) @Sendable (Object, Int32) -> Int32
     let BIO_s_mem: @convention(c) @Sendable () -> Object
     let BIO_new: @convention(c) @Sendable (Object) -> Object
-    let BIO_new_socket: @convention(c) @Sendable (Int32, Int32) -> Object
-    let BIO_number_written: @convention(c) @Sendable (Object) -> UInt64
+    let BIO_meth_new: @convention(c) @Sendable (Int32, UnsafePointer<CChar>?) -> Object
+    let BIO_meth_set_read: @convention(c) @Sendable (Object, Transfer) -> Int32
+    let BIO_meth_set_write: @convention(c) @Sendable (Object, Transfer) -> Int32
+    let BIO_meth_set_ctrl: @convention(c) @Sendable (Object, Control) -> Int32
+    let BIO_set_data: @convention(c) @Sendable (Object, UnsafeMutableRawPointer?) -> Void
+    let BIO_get_data: @convention(c) @Sendable (Object) -> UnsafeMutableRawPointer?
+    let BIO_set_flags: @convention(c) @Sendable (Object, Int32) -> Void
+    let BIO_clear_flags: @convention(c) @Sendable (Object, Int32) -> Void
     let BIO_write: @convention(c) @Sendable (Object, UnsafeRawPointer?, Int32) -> Int32
-    let BIO_ctrl: @convention(c) @Sendable (Object, Int32, Int, UnsafeMutableRawPointer?) -> Int
 
     // Certificates, and TLS with them.
     let EVP_PKEY_free: @convention(c) @Sendable (Object) -> Void
@@ -210,10 +217,15 @@ public final class OpenSSL: Sendable {
         SSL_SESSION_set_protocol_version = try find("SSL_SESSION_set_protocol_version")
         BIO_s_mem = try find("BIO_s_mem")
         BIO_new = try find("BIO_new")
-        BIO_new_socket = try find("BIO_new_socket")
-        BIO_number_written = try find("BIO_number_written")
+        BIO_meth_new = try find("BIO_meth_new")
+        BIO_meth_set_read = try find("BIO_meth_set_read")
+        BIO_meth_set_write = try find("BIO_meth_set_write")
+        BIO_meth_set_ctrl = try find("BIO_meth_set_ctrl")
+        BIO_set_data = try find("BIO_set_data")
+        BIO_get_data = try find("BIO_get_data")
+        BIO_set_flags = try find("BIO_set_flags")
+        BIO_clear_flags = try find("BIO_clear_flags")
         BIO_write = try find("BIO_write")
-        BIO_ctrl = try find("BIO_ctrl")
         SSL_CTX_set_default_passwd_cb = try find("SSL_CTX_set_default_passwd_cb")
         EVP_PKEY_free = try find("EVP_PKEY_free")
         d2i_PrivateKey = try find("d2i_PrivateKey")

@@ -33,7 +33,7 @@ public final class TLSClient {
     deinit { library.SSL_CTX_free(context) }
 
     /// Takes bytes that came from the socket.
-    public func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.receive(bytes) }
+    public func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }
 
     /// Goes on with the handshake. True once it is done; throws why it failed.
     public func shakeHands() throws(TLSIdentity.Refused) -> Bool {

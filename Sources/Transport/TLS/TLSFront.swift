@@ -134,7 +134,9 @@ final class TLSFront: EventHandler, LoopPart {
             client.clientHasEnded = true
             if client.inner < 0 || client.serverHasEnded { return destroy(client) }
         case .bytes(let count):
-            guard client.tls.receive(UnsafeRawBufferPointer(rebasing: room[..<count])) else { return destroy(client) }
+            guard client.tls.wire.receive(UnsafeRawBufferPointer(rebasing: room[..<count])) else {
+                return destroy(client)
+            }
         }
         if client.inner < 0 { shakeHands(client) }
         if client.inner >= 0 { sendIn(client) }

@@ -6,7 +6,7 @@ public struct TLSPeer: Equatable, Sendable {
     public let seconds: Int
 }
 
-/// One end of a TLS connection. The owner reads the socket and passes on what came; what is written goes to the socket at once.
+/// One end of a TLS connection. The owner reads the socket and passes the bytes to `wire`; what is written goes to the socket at once.
 ///
 /// Errors of OpenSSL wait in a queue of the thread. Whoever meets one here takes it out, so that the next call finds none.
 final class TLSStream {
@@ -26,40 +26,27 @@ final class TLSStream {
     }
 
     /// The most plain bytes in one record (RFC 8446, section 5.1).
-    static let recordBytes = 16 << 10
+    private static let recordBytes = 16 << 10
     private static let wantsRead: Int32 = 2  // SSL_ERROR_WANT_READ
     private static let wantsWrite: Int32 = 3  // SSL_ERROR_WANT_WRITE
     private static let hasEnded: Int32 = 6  // SSL_ERROR_ZERO_RETURN
 
     let ssl: OpaquePointer?
+    let wire: TLSWire
     private let library: OpenSSL
-    private let received: OpaquePointer?
-    private let socket: OpaquePointer?
 
     /// Sends to this descriptor, and does not close it.
     init(_ library: OpenSSL, context: OpaquePointer?, descriptor: Int32, isClient: Bool) {
         self.library = library
         ssl = library.SSL_new(context)
-        (received, socket) = (library.BIO_new(library.BIO_s_mem()), library.BIO_new_socket(descriptor, 0))
-        precondition(ssl != nil && received != nil && socket != nil, "OpenSSL has no memory: \(library.takeError())")
-        library.SSL_set_bio(ssl, received, socket)  // frees both with the stream
+        wire = TLSWire(library, descriptor: descriptor)
+        let bio = wire.makeBIO()
+        precondition(ssl != nil && bio != nil, "OpenSSL has no memory: \(library.takeError())")
+        library.SSL_set_bio(ssl, bio, bio)  // frees it with the stream
         if isClient { library.SSL_set_connect_state(ssl) } else { library.SSL_set_accept_state(ssl) }
     }
 
     deinit { library.SSL_free(ssl) }
-
-    /// The most bytes that wait to be decrypted. Without a bound, whoever sends and never reads would fill the memory: before
-    /// OpenSSL goes on, it has to send what the protocol asks for.
-    private static let mostWaiting = 1 << 20
-
-    /// Bytes of the other end that OpenSSL has not looked at yet (`BIO_pending`).
-    var waitingBytes: Int { library.BIO_ctrl(received, 10, 0, nil) }
-
-    /// Takes bytes of the other end; false if too many wait already.
-    func receive(_ bytes: UnsafeRawBufferPointer) -> Bool {
-        guard waitingBytes + bytes.count <= Self.mostWaiting else { return false }
-        return library.BIO_write(received, bytes.baseAddress, Int32(bytes.count)) == bytes.count
-    }
 
     /// Goes on with the handshake, after bytes came.
     func shakeHands() -> Progress {
@@ -101,12 +88,11 @@ final class TLSStream {
         library.ERR_clear_error()
     }
 
-    /// The bytes that the system has taken so far.
-    var bytesSent: Int { Int(clamping: library.BIO_number_written(socket)) }
-
     /// Encrypts and sends bytes. Returns how many the system took: 0 if it takes none now, nil if the connection has failed. What
     /// was not taken has to be written again.
     func write(_ bytes: UnsafeRawBufferPointer) -> Int? {
+        wire.hasMore = bytes.count > Self.recordBytes
+        defer { wire.hasMore = false }
         let count = library.SSL_write(ssl, bytes.baseAddress, Int32(bytes.count))
         if count > 0 { return Int(count) }
         if library.SSL_get_error(ssl, count) == Self.wantsWrite { return 0 }
