@@ -202,9 +202,9 @@ enum Finally {
     /// The numbers in the Prometheus text format.
     static func metrics(_ body: [UInt8]) -> [String: Int] {
         var metrics: [String: Int] = [:]
-        for line in String(decoding: body, as: UTF8.self).split(separator: "\n") where line.first != "#" {
-            let words = line.split(separator: " ")
-            if words.count == 2, let value = Int(words[1]) { metrics[String(words[0])] = value }
+        for line in body.split(separator: UInt8(ascii: "\n")) where line.first != UInt8(ascii: "#") {
+            let words = line.split(separator: UInt8(ascii: " ")).map { String(decoding: $0, as: UTF8.self) }
+            if words.count == 2, let value = Int(words[1]) { metrics[words[0]] = value }
         }
         return metrics
     }

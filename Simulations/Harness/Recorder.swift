@@ -111,8 +111,7 @@ final class Recorder {
                 continue
             }
             let now = node.clock(at: time)
-            let metrics = node.core!.look(.status(.metrics(.init())), now: now).body
-            waitingBytes += Finally.metrics(metrics)["hypha_waiting_bytes"] ?? 0
+            waitingBytes += node.core!.engine.cluster.replication.waitingBytes
             vectors.append(look(node.core!.look(.status(.cluster), now: now).body, node, nodes, at: time))
         }
         var heads: [String: Int] = [:]

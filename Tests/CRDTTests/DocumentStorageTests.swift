@@ -111,10 +111,11 @@ struct DocumentStorageTests {
         var it = DocumentMap()
         var dice = Seeded(11)
         var values: [Int: [UInt8]] = [:]
+        // Bytes made for each value would take most of the test's time.
+        let pattern = (0..<1 << 20 + 256).map { UInt8(truncatingIfNeeded: $0 &* 167) }
         func write(_ i: Int, _ count: Int, _ step: Int) throws {
-            // Bytes drawn one by one would take most of the test's time.
             let first = UInt8.random(in: 0...255, using: &dice)
-            let value = (0..<count).map { first &+ UInt8(truncatingIfNeeded: $0 &* 167) }
+            let value = Array(pattern[Int(first)..<Int(first) + count])
             values[i] = value
             try Put("d\(i)", [.create, .set(field: "f", value: value)], stamp(UInt64(step + 1))).apply(to: &it)
         }

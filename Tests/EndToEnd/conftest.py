@@ -1,10 +1,14 @@
 """Fixtures: clusters of real processes, and their logs beside every failure."""
 
+import gc
+
 import pytest
 
 import netns
 from cluster import Cluster
 
+# Tests hold many thousands of parsed events, and the garbage collector would go through them again and again.
+gc.set_threshold(100_000)
 
 # What takes long begins first. Of these files each stays with one worker, like all others that are not named here.
 LONG = ["test_weather.py", "test_reference.py", "test_packages.py", "test_cost.py", "test_stream.py"]

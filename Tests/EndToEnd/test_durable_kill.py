@@ -50,6 +50,8 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
         writers = stack.enter_context(Writers(cluster, agents=6, seed=seed, pause_s=pause_s, padding=padding))
         kills = kill_again_and_again(cluster, rounds, dice, writers, limit=10_000_000 // max(padding, 1))
         cluster.wait_ready(60)
+        # On a busy machine, the writers need longer to fill the logs.
+        poll(lambda: not options or all(files(node.data, "state-") for node in cluster), 60, "every node has a snapshot")
     assert not writers.failures, writers.failures[:3]
     assert not any(gardener.failure for gardener in gardeners), [gardener.failure for gardener in gardeners]
     acknowledged = writers.acknowledged
@@ -57,7 +59,6 @@ def test_what_was_acknowledged_survives_any_kill(make_cluster, rounds, options, 
           f"acknowledged, refused meanwhile: {dict(writers.refused)}")
     assert len(acknowledged) > 10 * rounds, "the load was too small to prove anything"
     assert all(node.metric("hypha_log_dropped_total") == 0 for node in cluster)
-    assert not options or all(files(node.data, "state-") for node in cluster), "there were no snapshots"
 
     stored = poll(cluster.same_events, 60, "all peers store the same copies", every=0.5)
     assert stored.keys() == acknowledged.keys(), "each writer went on until its event was acknowledged"

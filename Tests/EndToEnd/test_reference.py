@@ -10,6 +10,8 @@ from cluster import poll
 
 CONFIG = Path(__file__).with_name("schemathesis.toml")
 SECONDS = 400
+# Its command `st`, with fewer runs of the garbage collector.
+SCHEMATHESIS = "import gc; gc.set_threshold(100_000); from schemathesis.cli import schemathesis; schemathesis()"
 
 
 def test_the_reference_is_the_same_at_every_node_and_needs_nothing_else(three):
@@ -38,7 +40,7 @@ def test_every_answer_is_as_the_reference_says(make_cluster, tmp_path):
     # What cannot be decided is refused soon, so that it does not take the time of what can.
     nodes = make_cluster(3, extra=("--clock-wait", "200ms", "--ack-timeout", "300ms")).start()
     command = [
-        str(Path(sys.executable).with_name("st")), "--config-file", str(CONFIG), "--no-color", "run",
+        sys.executable, "-c", SCHEMATHESIS, "--config-file", str(CONFIG), "--no-color", "run",
         f"{nodes[0].url}/openapi.json", "--max-examples", "3",
     ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=SECONDS)

@@ -118,8 +118,17 @@ struct MembershipWorld {
     mutating func run(milliseconds: UInt64) {
         let end = nowUs + milliseconds * 1_000
         while true {
-            let wake = nodes.indices.filter { nodes[$0].isUp && !nodes[$0].hasLeft }
-                .map { (max(nodes[$0].wakeAt, nodes[$0].stalledUntil), $0) }.min { $0 < $1 }
+            var wake: (UInt64, Int)?
+            // Through a pointer, because a debug build copies the whole node to read one field from an array.
+            nodes.withUnsafeMutableBufferPointer { nodes in
+                var i = 0
+                while i < nodes.count {
+                    let node = nodes.baseAddress! + i
+                    let at = max(node.pointee.wakeAt, node.pointee.stalledUntil)
+                    if node.pointee.isUp, !node.pointee.hasLeft, at < wake?.0 ?? .max { wake = (at, i) }
+                    i += 1
+                }
+            }
             let parcelAt = parcels.first?.at ?? .max
             guard min(wake?.0 ?? .max, parcelAt) <= end else { break }
             if let wake, wake.0 <= parcelAt {

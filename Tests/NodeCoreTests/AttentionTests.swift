@@ -185,7 +185,11 @@ struct AttentionTests {
 
     @Test("An agent has a thousand dialogues at most")
     mutating func bound() {
-        for n in 0..<1_000 { _ = world.ask(0, .set(agent: "a", dialogue: "d\(n)"), "{}") }
+        // In one write, because each answer lists all dialogues.
+        world.put(
+            DocumentKind.attention.name("a"), [.create] + (0..<999).map { AttentionQueue.Dialogue("d\($0)").change },
+            at: 0)
+        #expect(world.ask(0, .set(agent: "a", dialogue: "last"), "{}").status == 201)
         let more = world.ask(0, .set(agent: "a", dialogue: "more"), "{}")
         #expect(more.status == 409 && more.message.hasPrefix("a has 1000 dialogues already; drop one"))
         #expect(world.ask(0, .set(agent: "a", dialogue: "d7"), #"{"importance":9}"#).status == 200)

@@ -192,7 +192,8 @@ struct ResetTests {
     @Test("goes on alone with what it kept when there is nobody to read from")
     func alone() {
         var world = Self.comeBack()
-        for _ in 0..<2_000 where world.metric(2, "resets_total") == 0 { world.run(milliseconds: 5) }
+        let old = world.nodes[2].engine.replica
+        for _ in 0..<2_000 where world.nodes[2].engine.replica == old { world.run(milliseconds: 5) }
         world.cutOff = [2]
         #expect(world.metric(2, "resets_total") == 1)
         let before = world.nodes[2].engine.isCatchingUp

@@ -5,11 +5,12 @@ import Testing
 
 @testable import Node
 
+private let big = (0..<3_000_000).map { UInt8(truncatingIfNeeded: $0 &* 31 + $0 >> 9) }
+
 @Suite("Reading and copying data directories")
 struct DirectoryReaderTests {
     private let folder: Folder
     private let directory: Int32
-    private let big = (0..<3_000_000).map { UInt8(truncatingIfNeeded: $0 &* 31 + $0 >> 9) }
 
     init() throws {
         folder = try Folder()
