@@ -27,17 +27,23 @@ struct QuietNewcomer: Scenario {
         try cluster.run(milliseconds: 10_000)
         try check(cluster, "a quiet cluster sends nothing over its links") { $0.tally[.framesSent] == frames }
 
+        let links = cluster.tally[.linksOpened]
         cluster.start(3)
         try cluster.eventually("a newcomer has the history", withinMs: 1_000) { (cluster) throws(Violation) in
             try cluster.disagreement()
         }
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 100)
         let metrics = try cluster.metrics(of: cluster.nodes[3])
-        for (name, most) in [
-            ("hypha_repairs_total", 1), ("hypha_replicated_duplicates_total", 0), ("hypha_replicated_waited_total", 0),
+        // If two nodes dial each other at once, one link replaces the other, and a repair over that one begins again.
+        let spareLinks = cluster.tally[.linksOpened] - links - 3
+        for (name, allowed) in [
+            ("hypha_repairs_total", 1...1 + max(0, spareLinks)), ("hypha_replicated_duplicates_total", 0...0),
+            ("hypha_replicated_waited_total", 0...0),
         ] {
-            try check(cluster, "a quiet cluster gives a newcomer its history once and in order: \(name) is \(most)") {
-                _ in metrics[name] == most
+            try check(
+                cluster, "a quiet cluster gives a newcomer its history once and in order: \(name) is in \(allowed)"
+            ) {
+                _ in allowed.contains(metrics[name] ?? -1)
             }
         }
         try cluster.finally()

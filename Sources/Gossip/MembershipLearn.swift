@@ -33,6 +33,9 @@ extension Membership {
             break
         case .suspect:
             accuse(claim, by: rumor.accuser, now: now, into: &effects)
+        case .alive where source == .gossip && known.state >= .left && known.supersedes(claim):
+            // A late datagram can introduce a member to nodes that ignored its end because they did not know it then.
+            rumors.add(known.replica, accuser: records[at].accuser)
         case .alive, .dead, .left, .removed:
             guard claim.supersedes(known) else { break }
             adopt(claim, accuser: rumor.accuser, ageMs: rumor.ageMs, now: now, into: &effects)

@@ -24,9 +24,10 @@ struct StampOrderTests {
         for position in 0..<6_000 {
             // The stamps of each log rise, some of them much later than those of others.
             let slot = Int(dice.below(5))
-            let time = UInt64(position) * 10 + [0, 0, 35, 4_000, 60_000][slot]
+            // The last log was forked: its stamps go back twice.
+            let time = UInt64(position) * 10 + [0, 0, 35, 4_000, 60_000 - UInt64(position / 2_000) * 3_001][slot]
             let stamp = HybridTimestamp(time: time, replica: ReplicaID(UInt64(slot)))
-            order.append(position, slot: slot)
+            order.append(position, slot: slot, time: time)
             model.append(.init(stamp: stamp, position: position))
             if position % 500 == 499, dice.below(2) == 0 {
                 floor += Int(dice.below(UInt64(position - floor)))

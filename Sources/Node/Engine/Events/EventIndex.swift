@@ -104,7 +104,7 @@ package struct EventIndex: Sendable {
         record.isCanonical = others.isEmpty
         add(record)
         // The lists by stamp of other kinds are their own.
-        if event.kind == .semp { order.append(position, slot: Int(log.record(at: position).slot)) }
+        if event.kind == .semp { order.append(position, slot: Int(log.record(at: position).slot), time: stamp.time) }
         guard !others.isEmpty else {
             eventCount += 1
             return nil

@@ -12,38 +12,47 @@ package struct StampOrder: Sendable {
         package static func < (a: Self, b: Self) -> Bool { a.stamp < b.stamp }
     }
 
-    /// By the slot of the log.
-    private var queues: ContiguousArray<ChunkedQueue<Int>> = []
+    /// The queue of each log, by its slot, and the packed time that was added last.
+    private var logs: ContiguousArray<(queue: ChunkedQueue<Int>, time: UInt64)> = []
+    /// Queues that were ended by a lower stamp. A log can go back in time where two processes wrote under one id.
+    private var ended: [ChunkedQueue<Int>] = []
 
-    /// Adds the next position of the log in a slot.
-    mutating func append(_ position: Int, slot: Int) {
-        while queues.count <= slot { queues.append(ChunkedQueue()) }
-        queues[slot].append(position)
+    /// Adds the next position of the log in a slot. `time` is the packed time of its stamp.
+    mutating func append(_ position: Int, slot: Int, time: UInt64) {
+        while logs.count <= slot { logs.append((ChunkedQueue(), 0)) }
+        if time < exchange(&logs[slot].time, with: time) {
+            ended.append(exchange(&logs[slot].queue, with: ChunkedQueue()))
+        }
+        logs[slot].queue.append(position)
     }
 
     /// Forgets the positions below `floor`.
     mutating func drop(before floor: Int) {
-        for slot in queues.indices { queues[slot].drop(before: firstIndex(in: slot) { $0 >= floor }) }
+        func trim(_ queue: inout ChunkedQueue<Int>) { queue.drop(before: queue.firstIndex { $0 >= floor }) }
+        for slot in logs.indices { trim(&logs[slot].queue) }
+        for at in ended.indices { trim(&ended[at]) }
+        ended.removeAll { $0.count == 0 }
     }
 
     /// Calls `body` with the positions stamped before `limit` (nil: all), the newest first, until it returns false.
     func descending(before limit: HybridTimestamp?, stamp: (Int) -> HybridTimestamp, _ body: (Int) -> Bool) {
+        let queues = logs.map(\.queue) + ended
         // The newest unvisited position of each queue, by rising stamp.
-        var heads: [(stamp: HybridTimestamp, slot: Int, index: Int)] = []
-        for slot in queues.indices {
-            let end = limit.map { limit in firstIndex(in: slot) { stamp($0) >= limit } } ?? queues[slot].end
-            if end > queues[slot].start { heads.append((stamp(queues[slot][end - 1]), slot, end - 1)) }
+        var heads: [(stamp: HybridTimestamp, queue: Int, index: Int)] = []
+        for queue in queues.indices {
+            let end = limit.map { limit in queues[queue].firstIndex { stamp($0) >= limit } } ?? queues[queue].end
+            if end > queues[queue].start { heads.append((stamp(queues[queue][end - 1]), queue, end - 1)) }
         }
         heads.sort { $0.stamp < $1.stamp }
-        while let (_, slot, index) = heads.popLast(), body(queues[slot][index]) {
-            guard index > queues[slot].start else { continue }
-            let next = stamp(queues[slot][index - 1])
-            heads.insert((next, slot, index - 1), at: (heads.lastIndex { $0.stamp < next } ?? -1) + 1)
+        while let (_, queue, index) = heads.popLast(), body(queues[queue][index]) {
+            guard index > queues[queue].start else { continue }
+            let next = stamp(queues[queue][index - 1])
+            heads.insert((next, queue, index - 1), at: (heads.lastIndex { $0.stamp < next } ?? -1) + 1)
         }
     }
+}
 
-    /// The first index of a queue whose position `isPast`, if all that follow it are.
-    private func firstIndex(in slot: Int, _ isPast: (Int) -> Bool) -> Int {
-        (queues[slot].start..<queues[slot].end).partitionPoint { isPast(queues[slot][$0]) }
-    }
+extension ChunkedQueue<Int> {
+    /// The first index whose position `isPast`, if all that follow it are.
+    fileprivate func firstIndex(_ isPast: (Int) -> Bool) -> Int { (start..<end).partitionPoint { isPast(self[$0]) } }
 }
