@@ -280,7 +280,7 @@ struct ServeCommand: Command, Equatable {
     }
 
     static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var command = try reader(arguments, surroundings).settings()
+        var command: Self = try reader(arguments, surroundings).settings()
         if command.lan {
             if command.gossip == Self().gossip { command.gossip = HostPort(host: "0.0.0.0", port: command.gossip.port) }
             command.discovers = command.gossip.host == "0.0.0.0"
@@ -292,8 +292,8 @@ struct ServeCommand: Command, Equatable {
     /// Everything that was given for the flags, from all sources.
     static func reader(
         _ arguments: [String], _ surroundings: Surroundings
-    ) throws(UsageError) -> ArgumentReader<Self> {
-        var reader = ArgumentReader<Self>()
+    ) throws(UsageError) -> ArgumentReader {
+        var reader = ArgumentReader(for: Self.self)
         try reader.read(arguments: arguments)
         reader.read(environment: surroundings.environment)
         if let config = reader.text(of: "config") {
@@ -315,13 +315,13 @@ struct ServeCommand: Command, Equatable {
 
     /// Checks the arguments that `hypha cluster` passes on to each node, so that a mistake is reported at once.
     static func check(_ cluster: ClusterCommand) throws(UsageError) {
-        var reader = ArgumentReader<Self>()
+        var reader = ArgumentReader(for: Self.self)
         try reader.read(arguments: cluster.serveArguments)
         for name in ["name", "http", "gossip", "advertise", "join", "profile", "data", "obey-stdin"]
         where reader.text(of: name) != nil {
             throw ClusterCommand.refusal("--\(name) after '--' is set by hypha cluster for each node")
         }
-        _ = try reader.settings()
+        let _: Self = try reader.settings()
     }
 
     func run() throws -> Int32 {

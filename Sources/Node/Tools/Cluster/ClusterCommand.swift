@@ -91,12 +91,12 @@ package struct ClusterCommand: Command {
     }
 
     package static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var reader = ArgumentReader<Self>()
+        var reader = ArgumentReader(for: Self.self)
         try reader.read(arguments: arguments)
         reader.read(environment: surroundings.environment)
         let rest = reader.rest
         reader.rest = []
-        var command = try reader.settings()
+        var command: Self = try reader.settings()
         command.serveArguments = rest
         return command
     }

@@ -7,8 +7,13 @@ package struct Given: Equatable {
 
 /// Fills the settings of a command. A flag overrides a variable, a variable overrides a line of the file, and that
 /// overrides the default.
-package struct ArgumentReader<Settings: Command> {
-    private let flags = Settings.flags
+///
+/// It is not generic, or the compiler would make a copy of it for each command.
+package struct ArgumentReader {
+    private let command: String
+    private let rows: [FlagRow]
+    /// The words that the command takes besides its flags, as help shows them.
+    private let operands: [String]
     /// Values by the name of their flag, each from its strongest source.
     private var given: [String: [Given]] = [:]
     /// The arguments that are no flags, in their order.
@@ -16,9 +21,11 @@ package struct ArgumentReader<Settings: Command> {
     /// The arguments after `--`. `settings` refuses them, unless the command has taken them out.
     package var rest: [String] = []
 
-    package init() {}
+    package init(for type: any Command.Type) {
+        (command, rows, operands) = (type.page.name, type.allRows, type.words.map(\.usage))
+    }
 
-    private func fail(_ message: String) -> UsageError { Settings.refusal(message) }
+    private func fail(_ message: String) -> UsageError { UsageError(message, command: command) }
 
     /// Reads `--name value`, `--name=value` and flags without a value, up to `--`.
     package mutating func read(arguments: [String]) throws(UsageError) {
@@ -31,11 +38,11 @@ package struct ArgumentReader<Settings: Command> {
                 return
             }
             guard argument.hasPrefix("-"), argument != "-" else {
-                if words.count < Settings.operands.count {
+                if words.count < operands.count {
                     words.append(argument)
                     continue
                 }
-                guard Settings.operands.isEmpty else {
+                guard operands.isEmpty else {
                     throw fail("unexpected argument '\(argument)'; usage: \(usage)")
                 }
                 throw fail("unexpected argument '\(argument)'; every setting is a flag, for example \(example)")
@@ -58,9 +65,9 @@ package struct ArgumentReader<Settings: Command> {
 
     /// Reads the `HYPHA_…` variables of the flags that were not given. An empty variable counts as not set.
     package mutating func read(environment: [String: String]) {
-        for flag in flags where flag.row.hasVariable && given[flag.row.name] == nil {
-            guard let text = environment[flag.row.variable], !text.isEmpty else { continue }
-            given[flag.row.name] = [Given(text: text, origin: flag.row.variable)]
+        for row in rows where row.hasVariable && given[row.name] == nil {
+            guard let text = environment[row.variable], !text.isEmpty else { continue }
+            given[row.name] = [Given(text: text, origin: row.variable)]
         }
     }
 
@@ -80,13 +87,13 @@ package struct ArgumentReader<Settings: Command> {
             }
             let key = trimmed(line[..<equals])
             let value = trimmed(line[line.index(after: equals)...])
-            guard let flag = flags.first(where: { $0.row.name == key && $0.row.hasVariable }), key != "config" else {
-                let known = flags.filter { $0.row.hasVariable && $0.row.name != "config" }.map(\.row.name)
+            guard let row = rows.first(where: { $0.name == key && $0.hasVariable }), key != "config" else {
+                let known = rows.filter { $0.hasVariable && $0.name != "config" }.map(\.name)
                 let hint = nearest(to: key, in: known).map { "; did you mean '\($0)'?" }
                 throw fail(
                     "\(place): unknown key '\(key)'" + (hint ?? "; the keys are \(known.joined(separator: ", "))"))
             }
-            if let earlier = lines[key], !flag.row.isList {
+            if let earlier = lines[key], !row.isList {
                 throw fail("\(place): '\(key)' was already set in line \(earlier)")
             }
             lines[key] = index + 1
@@ -97,14 +104,15 @@ package struct ArgumentReader<Settings: Command> {
 
     /// The flags for which another reader was given something else.
     package func changes(since other: Self) -> [String] {
-        flags.map(\.row.name).filter { given[$0]?.map(\.text) != other.given[$0]?.map(\.text) }
+        rows.map(\.name).filter { given[$0]?.map(\.text) != other.given[$0]?.map(\.text) }
     }
 
     /// The last value given for a flag so far.
     package func text(of name: String) -> Given? { given[name]?.last }
 
     /// Turns every text into a value, and checks that they go together.
-    package func settings() throws(UsageError) -> Settings {
+    @_semantics("optimize.sil.specialize.generic.never") @inline(never)
+    package func settings<Settings: Command>() throws(UsageError) -> Settings {
         guard rest.isEmpty else { throw fail("unexpected arguments after '--': \(rest.joined(separator: " "))") }
         var settings = Settings()
         for (index, operand) in Settings.operands.enumerated() {
@@ -114,7 +122,7 @@ package struct ArgumentReader<Settings: Command> {
             }
             settings[keyPath: operand.path] = words[index]
         }
-        for flag in flags {
+        for flag in Settings.flags {
             for (index, value) in (given[flag.row.name] ?? []).enumerated() {
                 do throws(BadValue) {
                     try flag.store(value.text, index == 0, &settings)
@@ -133,20 +141,20 @@ package struct ArgumentReader<Settings: Command> {
     }
 
     private func row(forFlag text: String) throws(UsageError) -> FlagRow {
-        if text.hasPrefix("--"), let flag = flags.first(where: { $0.row.name == text.dropFirst(2) }) { return flag.row }
-        let known = flags.filter { !$0.row.isHidden }.map { "--\($0.row.name)" }
+        if text.hasPrefix("--"), let row = rows.first(where: { $0.name == text.dropFirst(2) }) { return row }
+        let known = rows.filter { !$0.isHidden }.map { "--\($0.name)" }
         let dashes = text.prefix { $0 == "-" }.count
         let hint = nearest(to: "--" + text.dropFirst(dashes), in: known).map { "; did you mean \($0)?" }
         throw fail(
-            "\(text) is not a flag of hypha \(Settings.page.name)"
+            "\(text) is not a flag of hypha \(command)"
                 + (hint ?? (known.isEmpty ? "; it takes none" : "; the flags are \(known.joined(separator: " "))")))
     }
 
     private var usage: String {
-        "hypha \(Settings.page.name) " + Settings.operands.map(\.usage).joined(separator: " ")
+        "hypha \(command) " + operands.joined(separator: " ")
     }
 
-    private var example: String { flags.first { !$0.row.isHidden }?.row.usage ?? "--help" }
+    private var example: String { rows.first { !$0.isHidden }?.usage ?? "--help" }
 
     private func withoutComment(_ line: Substring) -> Substring {
         var previous: Character = " "

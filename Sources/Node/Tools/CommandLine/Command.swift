@@ -22,7 +22,7 @@ extension Command {
     package func check() throws(UsageError) {}
 
     package static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self {
-        var reader = ArgumentReader<Self>()
+        var reader = ArgumentReader(for: Self.self)
         try reader.read(arguments: arguments)
         reader.read(environment: surroundings.environment)
         return try reader.settings()
@@ -31,8 +31,9 @@ extension Command {
     /// The error for a mistake in how this command was called.
     package static func refusal(_ message: String) -> UsageError { UsageError(message, command: page.name) }
 
+    static var allRows: [FlagRow] { flags.map(\.row) }
     /// The flags that help shows.
-    static var rows: [FlagRow] { flags.map(\.row).filter { !$0.isHidden } }
+    static var rows: [FlagRow] { allRows.filter { !$0.isHidden } }
     /// The words that the command takes besides its flags, as help shows them, and what they mean.
     static var words: [(usage: String, summary: String)] { operands.map { ($0.usage, $0.summary) } }
 
