@@ -55,6 +55,34 @@ import Testing
         #expect(world.replies.suffix(2).map(\.request) == [910, 911])
     }
 
+    @Test("A refusal passes the disk, but no earlier reply to the same connection")
+    func refusalsKeepTheirPlace() throws {
+        var world = try StoreWorld()
+        world.isPrompt = false
+        func post(_ connection: UInt64, _ body: String) {
+            world.give(.request(RequestID(connection), .events(.post)), body)
+        }
+        func statuses(_ connection: UInt64) -> [UInt16] {
+            world.replies.filter { $0.request == connection }.map(\.status)
+        }
+        // The first event is under way to the disk, the second waits for the next commit.
+        post(901, StoreWorld.event(1))
+        world.give(.turnEnded)
+        post(902, StoreWorld.event(2))
+        for connection in UInt64(901)...903 { post(connection, "{") }
+        #expect([901, 902, 903].map(statuses) == [[], [], [400]])
+        world.work()
+        post(901, "[")
+        #expect(statuses(901) == [201])
+        world.give(.turnEnded)
+        world.work()
+        #expect([901, 902].map(statuses) == [[201, 400, 400], [201, 400]])
+        // Nothing of these connections is held any more.
+        post(904, StoreWorld.event(3))
+        post(902, "{")
+        #expect(statuses(902) == [201, 400, 400])
+    }
+
     @Test("An answer that came too late for its client names what was published, so it waits for the disk, too")
     func lateAnswer() throws {
         var world = try StoreWorld()

@@ -8,6 +8,21 @@ package struct CommitBarrier: Sendable {
     /// Held until the commit after it is.
     package var waiting = Effects()
 
+    private var requests = (inFlight: HeldRequests(), waiting: HeldRequests())
+
+    /// The requests with a reply in a batch. Filled only when it is asked, because refusals are rare.
+    private struct HeldRequests: Sendable {
+        private var ids: Set<RequestID> = []
+        private var seen = 0
+
+        /// Between calls, `effects` may only grow at their end.
+        mutating func contains(_ id: RequestID, in effects: ArraySlice<Effect>) -> Bool {
+            for case .reply(let held, _, _) in effects[seen...] { ids.insert(held) }
+            seen = effects.count
+            return ids.contains(id)
+        }
+    }
+
     /// Effects held.
     package var count: Int { inFlight.list.count + waiting.list.count }
     /// Bytes that they point to.
@@ -17,15 +32,20 @@ package struct CommitBarrier: Sendable {
     package mutating func launch() {
         precondition(inFlight.list.isEmpty, "one commit at a time is under way")
         swap(&inFlight, &waiting)
+        requests = (requests.waiting, HeldRequests())
     }
 
     /// The commit under way is done.
-    package mutating func release(_ reaction: inout Reaction) { Self.move(&inFlight, &reaction) }
+    package mutating func release(_ reaction: inout Reaction) {
+        Self.move(&inFlight, &reaction)
+        requests.inFlight = HeldRequests()
+    }
 
     /// Nothing is under way, and nothing was noted: what waits waited for what is done.
     package mutating func releaseAll(_ reaction: inout Reaction) {
         Self.move(&inFlight, &reaction)
         Self.move(&waiting, &reaction)
+        requests = (HeldRequests(), HeldRequests())
     }
 
     /// Lets pass what waits from `start` on and need not.
@@ -33,7 +53,7 @@ package struct CommitBarrier: Sendable {
         var kept = start
         for at in start..<waiting.list.count {
             let effect = waiting.list[at]
-            if mayPass(effect) {
+            if mayPass(effect), !wouldOvertake(effect, waitingBefore: kept) {
                 reaction.append(effect, waiting.bytes)
             } else {
                 waiting.list[kept] = effect
@@ -42,6 +62,13 @@ package struct CommitBarrier: Sendable {
         }
         waiting.list.removeLast(waiting.list.count - kept)
         if waiting.list.isEmpty { waiting.removeAll() }
+    }
+
+    /// Pipelined requests of one connection share an id, and their client tells the replies apart by their order alone.
+    private mutating func wouldOvertake(_ effect: Effect, waitingBefore end: Int) -> Bool {
+        guard case .reply(let id, _, _) = effect else { return false }
+        return requests.inFlight.contains(id, in: inFlight.list[...])
+            || requests.waiting.contains(id, in: waiting.list[..<end])
     }
 
     /// A session's channel has gone on without it: what is held for it alone comes no more. `waiting` is what waits while
@@ -55,6 +82,7 @@ package struct CommitBarrier: Sendable {
         }
         inFlight.list.removeAll(where: isForIt)
         waiting.list.removeAll(where: isForIt)
+        requests = (HeldRequests(), HeldRequests())
     }
 
     private static func move(_ from: inout Effects, _ reaction: inout Reaction) {
