@@ -9,7 +9,8 @@ from pathlib import Path
 from cluster import poll
 
 CONFIG = Path(__file__).with_name("schemathesis.toml")
-SECONDS = 400
+# It needs about two minutes of a processor, and shares two of them with the other tests.
+SECONDS = 900
 # Its command `st`, with fewer runs of the garbage collector.
 SCHEMATHESIS = "import gc; gc.set_threshold(100_000); from schemathesis.cli import schemathesis; schemathesis()"
 
