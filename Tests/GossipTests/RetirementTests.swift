@@ -44,6 +44,23 @@ extension ReplicatedLog {
 
 @Suite("A retired log")
 struct RetirementTests {
+    @Test("stands for its log in what is collected only while every linked peer has read the retirement")
+    func newPeer() {
+        var log = ReplicatedLog(me: ada, retention: .init())
+        log.adopt(bob, count: 3)
+        _ = log.dependenciesOfNext()
+        log.retire(bob, last: 3, by: at(ada, 1))
+        _ = log.advanceRetirements(everywhere: [bob])
+        func collected(afterMeeting peer: VersionVector) -> VersionVector {
+            var replication = Replication(log: log, settings: .init(), profile: .lan, now: Instant(milliseconds: 0))
+            replication.log.reopenRetirements(unreadIn: peer)
+            replication.collect(vector(at(bob, 2)))
+            return replication.collected
+        }
+        #expect(collected(afterMeeting: vector(at(ada, 1))) == vector(at(ada, 1)))
+        #expect(collected(afterMeeting: vector(at(bob, 3))) == vector(at(bob, 2)))
+    }
+
     @Test("is not named where it ended as was said, and counts as read by whoever read that")
     func compression() {
         var log = ReplicatedLog(me: ada, retention: .init())
