@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Events
 import Gossip
 import NodeCore
 
@@ -116,7 +117,18 @@ extension Cluster {
         node.calmSince = now
         let backlog = node.backlog
         node.backlog = []
-        for (input, bytes) in backlog { feed(node, input, bytes) }
+        // As in a real turn of the loop, plain posts are collected, and come last in one burst.
+        var (posts, bodies) = ([NodeCore.BurstItem](), [UInt8]())
+        for (input, bytes) in backlog {
+            guard case .request(let id, .events(.post), Caller(), nil, .local) = input else {
+                feed(node, input, bytes)
+                continue
+            }
+            posts.append((id, bodies.count..<bodies.count + bytes.count))
+            bodies += bytes
+        }
+        tally.add(.burstPosts, posts.count)
+        if !posts.isEmpty { feed(node, .burst(.events(.post), by: Caller(), posts), bodies) }
         if node.owesDiskAnswer, let turn = node.disk?.turn { diskIsDone(node, life, turn) }
     }
 

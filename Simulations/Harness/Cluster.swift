@@ -214,6 +214,7 @@ final class Cluster {
         trace.fold(bytes.span.bytes)
         trace.line(at: now, "n\(node.index) <- \(input.summary) \(bytes.count) B")
         if case .request(let id, _, _, _, _) = input, id.rawValue < 1 << 42 { heard(Int(id.rawValue) - 1, node) }
+        if case .burst(_, _, let posts) = input { for post in posts { heard(Int(post.id.rawValue) - 1, node) } }
         var effects = Effects()
         swap(&effects, &spare)
         node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
@@ -239,7 +240,10 @@ final class Cluster {
     private func carryOut(_ effect: Effect, _ bytes: [UInt8], _ node: Node) {
         trace.fold(effect.code)
         if let range = effect.range { trace.fold(bytes.span.bytes.extracting(range)) }
-        if trace.isWritten, !effect.isWake { trace.line(at: now, "n\(node.index) -> \(effect.summary)") }
+        if trace.isWritten, !effect.isWake {
+            let text = trace.detail == .everything ? effect.text(in: bytes) : ""
+            trace.line(at: now, "n\(node.index) -> \(effect.summary)\(text)")
+        }
         if node.disk != nil, let broken = leftTooEarly(effect, node) { return fail(broken.promise, broken.detail) }
         switch effect {
         case .reply(let id, let reply, let body):

@@ -9,6 +9,7 @@ extension NodeCore.Input {
         switch self {
         case .tick: 1
         case .request(let id, _, _, _, _): 2 ^ id.rawValue << 32
+        case .burst(_, _, let items): 43 ^ UInt64(items.count) << 32
         case .sessionOpened(let id, _, _): 3 ^ id.rawValue << 32
         case .sessionAuthenticated(let id, _, _): 21 ^ id.rawValue << 32
         case .sessionText(let id): 4 ^ id.rawValue << 32
@@ -39,6 +40,7 @@ extension NodeCore.Input {
         switch self {
         case .tick: "tick"
         case .request(let id, let request, _, _, _): "request \(id.rawValue) \(request)"
+        case .burst(let request, _, let items): "requests \(items.map(\.id.rawValue)) \(request)"
         case .sessionOpened(let id, _, _): "session \(id.rawValue) opens"
         case .sessionAuthenticated(let id, _, _): "session \(id.rawValue) proves who it is"
         case .sessionText(let id): "session \(id.rawValue) says"
@@ -104,6 +106,15 @@ extension Effect {
             .leaving,
             .left, .disk:
             nil
+        }
+    }
+
+    /// What a client gets by it, behind a colon; empty for other effects.
+    func text(in bytes: [UInt8]) -> String {
+        switch self {
+        case .reply(_, _, let range), .send(_, let range), .broadcast(_, let range, _):
+            ": " + String(decoding: bytes[range].prefix(1_000).map { max($0, 0x20) }, as: UTF8.self)
+        default: ""
         }
     }
 

@@ -39,6 +39,7 @@ enum Trouble: String, CaseIterable, Sendable {
     case tooLate = "of these not reached in time (504)"
     case pauses = "pauses"
     case events = "events posted"
+    case burstPosts = "posts that came in a burst"
     case twins = "ids posted at two peers at once"
     case conflicts = "of these with different bodies"
     case retries = "requests tried again elsewhere"

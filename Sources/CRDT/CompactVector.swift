@@ -189,21 +189,16 @@ extension CompactVector {
     /// Appends the text of one log with its whole id. Allocates nothing but what `out` needs.
     public static func encode(_ replica: ReplicaID, sequence: UInt64, into out: inout [UInt8]) {
         // The answer to every write carries such a text. Its first nine bytes make whole digits; the others fit into one number.
+        guard sequence < 1 << 42 else { return CompactVector(replica, sequence: sequence).encode(into: &out) }
         let id = replica.rawValue
-        var (tail, bits, rest) = (UInt128(id & 0xff), 8, sequence)
-        while rest >= 0x80 {
-            (tail, bits, rest) = (tail << 8 | UInt128(rest & 0x7f | 0x80), bits + 8, rest >> 7)
-        }
-        (tail, bits) = (tail << 8 | UInt128(rest), bits + 8)
-        let digits = (bits + 5) / 6
-        tail <<= UInt128(digits * 6 - bits)
-        out.append(exactly: 12 + digits) { room in
+        var (tail, bits, rest) = (id & 0xff, 16, sequence)
+        while rest >= 0x80 { (tail, bits, rest) = (tail << 8 | rest & 0x7f | 0x80, bits &+ 8, rest >> 7) }
+        let digits = (bits &+ 5) / 6
+        tail = (tail << 8 | rest) &<< UInt64(truncatingIfNeeded: digits &* 6 &- bits)
+        out.append(exactly: 12 &+ digits) { room in
             Base64URL.write(UInt64(version) << 16 | 8 << 8 | id >> 56, digits: 4, to: room)
             Base64URL.write(id >> 8, digits: 8, to: room + 4)
-            for at in 0..<digits {
-                Base64URL.write(
-                    UInt64(truncatingIfNeeded: tail >> UInt128((digits - 1 - at) * 6)), digits: 1, to: room + 12 + at)
-            }
+            Base64URL.write(tail, digits: digits, to: room + 12)
         }
     }
 

@@ -243,7 +243,8 @@ public struct Cluster: Sendable {
         _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) -> Int {
-        replication.log.makeRoom()
+        // The entries of a burst have to stay until they are sent.
+        if !replication.isInBurst { replication.log.makeRoom() }
         let position = replication.write(kind, time: time, body: body, by: by, into: &replicationEffects, &out)
         // Within a request, its end does the rest once.
         if replication.openRequests == 0 {
@@ -267,6 +268,20 @@ public struct Cluster: Sendable {
     /// Ends a request, and sends its entries in one frame.
     public mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard replication.endRequest(now: now, into: &replicationEffects, &out) else { return }
+        flushReplication(now: now, into: &effects, &out)
+        schedule(into: &effects)
+    }
+
+    /// Begins a burst: several requests whose entries share frames. Each request stays all or nothing by itself. Until
+    /// `endBurst`, call `handle` for nothing but closed links.
+    public mutating func beginBurst() {
+        replication.log.makeRoom()
+        replication.beginBurst()
+    }
+
+    /// Ends a burst, and sends its entries.
+    public mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        replication.endBurst(now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
         schedule(into: &effects)
     }

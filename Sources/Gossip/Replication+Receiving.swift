@@ -55,7 +55,8 @@ extension Replication {
                 // under its id.
                 return effects.append(.reset(ownLogForked(seenAt: links[i].peer, known: links[i].vector)))
             }
-            var canApply = first.sequence == head + 1
+            if skipped.contains(slot), repairing?.link == links[i].id { skipped.remove(slot) }
+            var canApply = first.sequence == head + 1 && !skipped.contains(slot)
             for entry in request where canApply {
                 canApply = try decide(entry.header, bytes.extracting(entry.range), clockMs: clockMs, now: now) == .apply
             }
@@ -140,6 +141,7 @@ extension Replication {
 
     /// Applies the next request of a log if all of it waits here and can be applied. Returns whether it did.
     private mutating func applyWaitingRequest(_ slot: Int, clockMs: UInt64, now: Instant) -> Bool {
+        guard !skipped.contains(slot) else { return false }
         let first = log.head(of: slot) + 1
         var end = first
         while let entry = reorderBuffer.entry(slot: slot, sequence: end),

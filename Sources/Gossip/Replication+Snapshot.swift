@@ -125,12 +125,15 @@ extension Replication {
         return true
     }
 
-    /// Applies the heads that end a snapshot: the state received before includes all entries below the floors.
-    mutating func adopt(_ heads: Heads) throws(DecodeError) {
+    /// Applies the heads that end a snapshot: the state received before includes all entries below the floors. Returns the
+    /// slots of the logs in which entries were skipped.
+    @discardableResult mutating func adopt(_ heads: Heads) throws(DecodeError) -> [Int] {
         counters.adoptions += 1
+        var slots: [Int] = []
         for (entry, floor) in zip(heads.heads.entries, heads.floors) {
             let slot = try slot(ofPeers: entry.replica)
             guard slot != log.mine else { continue }
+            if log.head(of: slot) + 1 < floor.floor { slots.append(slot) }
             log.skip(slot: slot, to: floor.floor, hash: floor.hash)
             reorderBuffer.remove(slot: slot, through: floor.floor - 1)
         }
@@ -144,5 +147,6 @@ extension Replication {
         pendingRetirements = others.filter { heads.heads[$0.replica] > 0 }.map { ($0.replica, $0.last, $0.by) }
         adoptRetirements()
         collect(heads.collected)
+        return slots
     }
 }

@@ -212,6 +212,9 @@ public struct Replication: Sendable {
     static let orphanDelays: UInt64 = 10
     /// The link over which this node gets a repair, and the time of the last progress.
     var repairing: (link: LinkID, since: Instant)?
+    /// Logs whose entries a snapshot has skipped, until its repair brings the next one. An entry names only the causes that the
+    /// entry before it did not have. So of that next one, only the order of the repair says what has to come first.
+    var skipped = SlotSet()
     /// Whether this node passes on entries of others, and up to which position it has.
     public internal(set) var isRelaying = false
     var relayed = 0
@@ -238,9 +241,11 @@ public struct Replication: Sendable {
     public internal(set) var reportCount: UInt64 = 0
     var heldBackUntil: Instant?
     /// The number of open requests. They are nested.
-    private(set) var openRequests = 0
+    var openRequests = 0
     /// Whether the outermost request has written an entry, which the next one joins.
-    private(set) var hasWrittenInRequest = false
+    var hasWrittenInRequest = false
+    /// Whether own entries wait for the end of a burst of requests, so that they share a frame.
+    var isInBurst = false
     /// The entries of the request that is being received. Empty between calls, and kept for its memory.
     var received: [ReceivedEntry] = []
     /// Retirements from a snapshot whose entries this node has not read yet.
@@ -352,61 +357,6 @@ public struct Replication: Sendable {
         return due
     }
 
-    // MARK: - Own entries
-
-    /// Writes an entry of this node's log. Sends it to all linked peers, unless a request is open.
-    public mutating func write(
-        _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", into effects: inout [Effect],
-        _ out: inout [UInt8]
-    ) -> Int {
-        let position = log.write(kind, joinsPrevious: hasWrittenInRequest, time: time, body: body, by: by)
-        if kind != .survey { survey.lastWrite = time }
-        isReportDue = true
-        if openRequests > 0 {
-            hasWrittenInRequest = true
-        } else {
-            for i in links.indices { push(i, into: &effects, &out) }
-        }
-        return position
-    }
-
-    /// Begins a request, or a part of one that is open.
-    mutating func beginRequest() { openRequests += 1 }
-
-    /// Ends a request. Sends its entries if it is the outermost one. Returns whether anything came of it.
-    mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool {
-        guard openRequests > 0 else { return false }
-        openRequests -= 1
-        guard openRequests == 0 else { return false }
-        let hasWritten = hasWrittenInRequest
-        for i in links.indices where hasWrittenInRequest || links[i].repair != nil {
-            continueRepair(i, now: now, into: &effects, &out)
-            push(i, into: &effects, &out)
-        }
-        hasWrittenInRequest = false
-        return hasWritten || !effects.isEmpty
-    }
-
-    mutating func push(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
-        if isRelaying { return relay(i, into: &effects, &out) }
-        let head = log.head(of: log.mine)
-        guard openRequests == 0, links[i].repair == nil, links[i].snapshot == nil, links[i].isOpen,
-            links[i].pushed < head, links[i].unsentBytes < Self.unsentLimitBytes
-        else { return }
-        if links[i].pushed + 1 < log.floor(of: log.mine) {
-            // The log has dropped the next entries for this slow peer. It will ask for them, and get a snapshot.
-            links[i].pushed = head
-            return
-        }
-        let start = Frame.begin(.entries, into: &out)
-        var writer = EntryWriter()
-        while links[i].pushed < head, out.count - start < Self.repairFrameBytes {
-            links[i].pushed = writer.append(requestAt: links[i].pushed + 1, slot: log.mine, of: log, into: &out)
-        }
-        finish(start, i, into: &effects, &out)
-        if links[i].pushed < head { push(i, into: &effects, &out) }
-    }
-
     // MARK: - Links
 
     /// The handshake on a link has succeeded. `sent` is the hello that this node sent.
@@ -416,7 +366,10 @@ public struct Replication: Sendable {
     ) {
         links.append(Link(id: id, peer: hello.member.replica, hello: hello, sent: sent, relayed: log.end))
         links.sort { $0.id < $1.id }
-        if !isRelaying { stability.meet(hello.member.replica) }
+        if !isRelaying {
+            stability.meet(hello.member.replica)
+            log.reopenRetirements(unreadIn: hello.vector)
+        }
         guard let i = index(of: id) else { return }
         // Something was collected after this node had sent its hello. A new link brings a new hello.
         guard sent.collected == collected else { return effects.append(.hangUp(id)) }
@@ -440,7 +393,7 @@ public struct Replication: Sendable {
             keepLastReport(i)
         }
         links.removeAll { $0.id == id }
-        if repairing?.link == id { repairing = nil }
+        if repairing?.link == id { giveUpRepair(now: now) }
         if joining == id {
             joining = nil
             joinNext(clockMs: clockMs, now: now, into: &effects, &out)
@@ -530,7 +483,7 @@ public struct Replication: Sendable {
                 links[i].vector.merge(try VersionVector(&cursor, bytes))
                 reportCount &+= 1
                 if repairing?.link == id {
-                    repairing = nil
+                    (repairing, skipped) = (nil, SlotSet())
                     effects.append(.caughtUp)
                     links[i].hasSentAll = true
                     finishJoining(clockMs: clockMs, now: now, into: &effects, &out)
@@ -540,7 +493,7 @@ public struct Replication: Sendable {
                 guard isReading, repairing?.link == id else { return }
                 let start = cursor.offset
                 let heads = try Heads(&cursor, bytes)
-                try adopt(heads)
+                for slot in try adopt(heads) { skipped.insert(slot) }
                 snapshotEnd = snapshotEnd ?? VersionVector()
                 snapshotEnd?.merge(links[i].vector)
                 effects.append(.adopted(heads.heads, start..<cursor.offset))
@@ -559,6 +512,12 @@ public struct Replication: Sendable {
         // Entries that were read at once do not show that the peer has more.
         guard let i = index(of: id), type != .entries || !reorderBuffer.isEmpty || links[i].ahead != nil else { return }
         noteAhead(i, now: now)
+    }
+
+    /// Entries that waited for the order of this repair are looked at again with the next tick.
+    private mutating func giveUpRepair(now: Instant) {
+        if !skipped.isEmpty, !reorderBuffer.isEmpty { heldBackUntil = now }
+        (repairing, skipped) = (nil, SlotSet())
     }
 
     private func patienceMs(_ link: LinkID) -> UInt64 {
@@ -606,7 +565,7 @@ public struct Replication: Sendable {
         if let current = repairing,
             now.milliseconds(since: current.since) >= patienceMs(current.link)
         {
-            repairing = nil
+            giveUpRepair(now: now)
             effects.append(.gaveUp(current.link))
             if joining == current.link { effects.append(.hangUp(current.link)) }
         }

@@ -2,6 +2,8 @@
 struct SlotSet: Sendable {
     private var words: [UInt64] = []
 
+    var isEmpty: Bool { words.allSatisfy { $0 == 0 } }
+
     func contains(_ slot: Int) -> Bool { slot >> 6 < words.count && words[slot >> 6] >> UInt64(slot & 63) & 1 == 1 }
 
     /// Returns whether the slot is new.

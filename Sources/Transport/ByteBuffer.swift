@@ -50,7 +50,7 @@ struct ByteBuffer: ~Copyable {
         end += bytes.count
     }
 
-    mutating func append(_ bytes: borrowing RawSpan) { bytes.withUnsafeBytes { append($0) } }
+    @inline(__always) mutating func append(_ bytes: borrowing RawSpan) { bytes.withUnsafeBytes { append($0) } }
 
     @inline(__always) mutating func append(_ text: StaticString) {
         append(UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
@@ -62,23 +62,18 @@ struct ByteBuffer: ~Copyable {
         end += 1
     }
 
-    /// Appends a number in decimal digits.
+    /// Appends a number that is not negative, in decimal digits.
     mutating func append(decimal number: Int) {
         reserve(20)
-        var digits = 1
-        var bound = 10
-        while digits < 19, number >= bound {
-            digits += 1
-            bound = digits < 19 ? bound * 10 : bound
-        }
-        var rest = number
-        var at = end + digits
-        repeat {
-            at -= 1
-            base!.storeBytes(of: UInt8(truncatingIfNeeded: 48 + rest % 10), toByteOffset: at, as: UInt8.self)
-            rest /= 10
-        } while at > end
+        var (rest, digits, bound) = (UInt(number), 1, UInt(10))
+        while rest >= bound { (digits, bound) = (digits &+ 1, bound &* 10) }
+        let room = base! + end
         end += digits
+        while digits > 0 {
+            digits &-= 1
+            room.storeBytes(of: UInt8(truncatingIfNeeded: 48 &+ rest % 10), toByteOffset: digits, as: UInt8.self)
+            rest /= 10
+        }
     }
 
     /// Lets `fill` write up to `room` bytes at the end. It returns how many it wrote.

@@ -25,7 +25,7 @@ extension ClientServer {
             let fresh = UnsafeMutableRawBufferPointer(rebasing: room[..<count])
             if connection.input.isEmpty {
                 let (used, drop) = process(connection, fresh)
-                if connection.isDoomed { return handler.inputEnded() }
+                if connection.isDoomed { return }
                 connection.input.append(UnsafeRawBufferPointer(rebasing: fresh[used..<drop.lowerBound]))
                 reserveBody(connection)
                 connection.input.append(UnsafeRawBufferPointer(rebasing: fresh[drop.upperBound...]))
@@ -33,7 +33,6 @@ extension ClientServer {
                 connection.input.append(UnsafeRawBufferPointer(fresh))
                 processInput(connection)
             }
-            handler.inputEnded()
         }
         settle(connection)
     }
@@ -58,7 +57,7 @@ extension ClientServer {
     func processWaiting(_ connection: ClientConnection) {
         guard !connection.isDoomed else { return }
         if !connection.input.isEmpty { processInput(connection) }
-        handler.inputEnded()
+        handler.resumed()
         if connection.hasEnded { ended(connection) }
         settle(connection)
     }
@@ -116,6 +115,7 @@ extension ClientServer {
     private func processRequests(
         _ connection: ClientConnection, _ bytes: UnsafeMutableRawBufferPointer, _ used: inout Int
     ) -> Range<Int> {
+        let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
             if connection.output.count > settings.unsentBytes { break }
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes

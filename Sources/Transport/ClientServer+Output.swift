@@ -8,22 +8,24 @@ extension ClientServer {
     ///
     /// - Parameters:
     ///   - contentType: nil leaves the header out.
+    ///   - header: the name of a header that most answers have. It is left out if `value` is empty. `value` is copied unchecked,
+    ///     so it must not come from a client.
     ///   - headers: further whole lines, each ending with CR LF (see `HTTPHeaderLines`).
     ///   - body: copied; left out in the answer to `HEAD` (with its length kept) and with status 204.
     public func answer(
         _ id: ConnectionID, status: UInt16, contentType: StaticString? = "application/json",
-        headers: RawSpan = RawSpan(), body: RawSpan
+        header: StaticString = "", value: RawSpan = RawSpan(), headers: RawSpan = RawSpan(), body: RawSpan
     ) {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
-        onAnswer?(connection.route, status, connection.requestedAt)
+        noteAnswer(connection, status: status)
         // The answers to the requests behind this one are likely to be as long.
-        let size = 384 + headers.byteCount + body.byteCount
+        let size = 384 + value.byteCount + headers.byteCount + body.byteCount
         connection.output.reserve(
             size + (connection.output.isEmpty ? min(size * Int(connection.waiting), 64 << 10) : 0))
         head.append(
-            to: &connection.output, status: status, contentType: contentType, headers: headers,
-            length: .bytes(body.byteCount), keeping: keeping(connection), second: seconds,
+            to: &connection.output, status: status, contentType: contentType, header: header, value: value,
+            headers: headers, length: .bytes(body.byteCount), keeping: keeping(connection), second: seconds,
             origin: connection.originLines)
         if !connection.originLines.isEmpty { connection.originLines = [] }
         if !connection.isHead, status != 204, status != 304 { connection.output.append(body) }
@@ -103,7 +105,7 @@ extension ClientServer {
             connection.waiting -= 1
             connection.phase = .webSocket
             connection.framing = .frames
-            onAnswer?(connection.route, 101, connection.requestedAt)
+            noteAnswer(connection, status: 101)
             connection.receiver = WebSocketReceiver(.server, limit: messageBytes ?? settings.messageBytes)
             connection.output.append(
                 "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: "
@@ -126,7 +128,7 @@ extension ClientServer {
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
         let isBare = connection.isOldHTTP
         connection.waiting -= 1
-        onAnswer?(connection.route, 200, connection.requestedAt)
+        noteAnswer(connection, status: 200)
         head.append(
             to: &connection.output, status: 200, contentType: "text/event-stream; charset=utf-8", headers: headers,
             length: isBare ? .untilClose : .chunked, keeping: connection.isHead ? keeping(connection) : .close,

@@ -45,9 +45,11 @@ public final class ClientServer: EventHandler, LoopPart {
     var heads = HeadMemory()
     private var tallies = TransportCounters()
 
-    /// A request was answered or refused: its number from `setMetricsLabel` (0 for none), the status, and the loop's clock in
-    /// the turn that brought it. Called inside other calls, so it must not call the server.
-    public var onAnswer: ((_ route: UInt8, _ status: UInt16, _ since: UInt64) -> Void)?
+    /// So many requests were answered or refused alike: their number from `setMetricsLabel` (0 for none), the status, and the loop's
+    /// clock in the turn that brought them. Called inside other calls, so it must not call the server.
+    public var onAnswers: ((_ route: UInt8, _ status: UInt16, _ since: UInt64, _ count: UInt64) -> Void)?
+    /// The last answers, which `onAnswers` has not been told of.
+    private var answers: (route: UInt8, status: UInt16, since: UInt64, count: UInt64) = (0, 0, 0, 0)
 
     /// Does not listen yet, and does not keep the handler alive.
     public init(_ loop: EventLoop, handler: any ClientHandler, settings: ClientSettings = ClientSettings()) {
@@ -69,13 +71,29 @@ public final class ClientServer: EventHandler, LoopPart {
 
     func count(_ change: (inout TransportCounters) -> Void) { change(&tallies) }
 
-    /// Gives the current request of a connection a number, for `onAnswer`.
+    /// Counts the answer to a connection's request.
+    func noteAnswer(_ connection: ClientConnection, status: UInt16) {
+        if (answers.route, answers.status, answers.since) != (connection.route, status, connection.requestedAt) {
+            reportAnswers()
+            answers = (connection.route, status, connection.requestedAt, 0)
+        }
+        answers.count &+= 1
+    }
+
+    /// Tells `onAnswers` of all answers so far.
+    public func reportAnswers() {
+        guard answers.count > 0 else { return }
+        onAnswers?(answers.route, answers.status, answers.since, answers.count)
+        answers.count = 0
+    }
+
+    /// Gives the current request of a connection a number, for `onAnswers`.
     public func setMetricsLabel(_ id: ConnectionID, _ route: UInt8) { connection(id)?.route = route }
 
     /// The handler will answer the current request, and all that have the same head, in the order in which they come. So it may
     /// get the next one of a connection before it has answered.
     ///
-    /// Gives the request its number for `onAnswer`, too. Does nothing and returns false for a connection that is spare or has TLS:
+    /// Gives the request its number for `onAnswers`, too. Does nothing and returns false for a connection that is spare or has TLS:
     /// there, the head alone does not say what becomes of a request.
     public func answersInOrder(_ id: ConnectionID, _ head: HTTPHead, label: UInt8) -> Bool {
         guard let connection = connection(id), !connection.isSpare, !connection.isSecured else { return false }
@@ -84,6 +102,9 @@ public final class ClientServer: EventHandler, LoopPart {
         connection.route = label
         return true
     }
+
+    /// Takes back what `answersInOrder` has promised: the next request of each connection waits for the answers before it.
+    public func forgetHeads() { heads.removeAll() }
 
     /// Accepts clients at `address`. Returns it with the port that the system chose for port 0.
     ///

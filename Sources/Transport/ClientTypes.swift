@@ -53,8 +53,9 @@ public protocol ClientHandler: AnyObject {
     func overran(_ connection: ConnectionID, mark: UInt64?)
     /// The answer to `notify`: the socket has taken everything that was sent and broadcast to the connection before.
     func emptied(_ connection: ConnectionID)
-    /// All that one read of a socket has brought was passed on. Answers that were held back until then may be given now.
-    func inputEnded()
+    /// Requests that had waited were passed on after `EventLoop.onTurnEnd`. A handler that collects requests until then has to
+    /// act on these now.
+    func resumed()
     /// After `drain`: the last connection is gone.
     func drained()
     /// All connections are taken (`ClientSettings.connections`), and another client came. Must not call the server.
@@ -66,8 +67,8 @@ public protocol ClientHandler: AnyObject {
 extension ClientHandler {
     /// Waits for the rest.
     public func closing(_ connection: ConnectionID) {}
-    /// Holds nothing back.
-    public func inputEnded() {}
+    /// Collects nothing.
+    public func resumed() {}
     /// Says nothing.
     public func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
     /// Ignores it.

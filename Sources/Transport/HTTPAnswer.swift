@@ -10,40 +10,20 @@ public struct HTTPHeaderLines: Sendable {
 
     /// Adds a line. Control bytes in `value` become spaces, so that no value can begin another line.
     public mutating func add(_ name: StaticString, _ value: String) {
-        begin(name)
-        for byte in value.utf8 { bytes.append(byte < 32 || byte == 127 ? 32 : byte) }
-        end()
+        var value = value
+        value.withUTF8 { add(name, UnsafeRawBufferPointer($0).bytes) }
     }
 
     /// Adds a line. Control bytes in `value` become spaces, so that no value can begin another line.
     public mutating func add(_ name: StaticString, _ value: RawSpan) {
-        let named = name.utf8CodeUnitCount
-        bytes.append(addingCapacity: named + value.byteCount + 4) { out in
-            out.withUnsafeMutableBufferPointer { room, used in
-                let line = room.baseAddress.unsafelyUnwrapped + used
-                line.update(from: name.utf8Start, count: named)
-                (line[named], line[named + 1]) = (0x3a, 0x20)
-                let text = line + named + 2
-                for at in 0..<value.byteCount {
-                    let byte = value.unsafeLoad(fromUncheckedByteOffset: at, as: UInt8.self)
-                    text[at] = byte == 127 ? 32 : max(byte, 32)
-                }
-                (text[value.byteCount], text[value.byteCount + 1]) = (13, 10)
-                used += named + value.byteCount + 4
-            }
-        }
+        name.withUTF8Buffer { bytes += $0 }
+        bytes += ": ".utf8
+        value.withUnsafeBytes { bytes += $0.lazy.map { $0 < 32 || $0 == 127 ? 32 : $0 } }
+        bytes += "\r\n".utf8
     }
 
-    private mutating func begin(_ name: StaticString) {
-        name.withUTF8Buffer { bytes.append(contentsOf: $0) }
-        bytes.append(58)
-        bytes.append(32)
-    }
-
-    private mutating func end() {
-        bytes.append(13)
-        bytes.append(10)
-    }
+    /// Whether there are no lines.
+    public var isEmpty: Bool { bytes.isEmpty }
 
     /// Removes the lines and keeps the memory.
     public mutating func removeAll() { bytes.removeAll(keepingCapacity: true) }
@@ -78,9 +58,10 @@ struct AnswerHead {
     private var opening: [UInt8] = []
     private var openingIsFor: (status: UInt16, type: UnsafePointer<UInt8>?, second: UInt32)?
 
-    mutating func append(
-        to out: inout ByteBuffer, status: UInt16, contentType: StaticString?, headers: borrowing RawSpan,
-        length: Length, keeping: Keeping, second: UInt32, also more: StaticString = "", origin: [UInt8] = []
+    @inline(__always) mutating func append(
+        to out: inout ByteBuffer, status: UInt16, contentType: StaticString?, header: StaticString = "",
+        value: borrowing RawSpan = RawSpan(), headers: borrowing RawSpan, length: Length, keeping: Keeping,
+        second: UInt32, also more: StaticString = "", origin: [UInt8] = []
     ) {
         let wanted = (status, contentType?.utf8Start, second)
         if openingIsFor.map({ $0 != wanted }) ?? true {
@@ -99,7 +80,13 @@ struct AnswerHead {
         }
         if more.utf8CodeUnitCount > 0 { out.append(more) }
         if !origin.isEmpty { origin.withUnsafeBytes { out.append($0) } }
-        out.append(headers)
+        if !value.isEmpty {
+            out.append(header)
+            out.append(": ")
+            out.append(value)
+            out.append("\r\n")
+        }
+        if !headers.isEmpty { out.append(headers) }
         switch keeping {
         case .keep: break
         case .keepOld: out.append("Connection: keep-alive\r\n")

@@ -2,60 +2,68 @@ import Glibc
 
 /// The heads that were read last. A client sends the same head again and again, but for the length of the body; so most heads
 /// need not be read, only compared.
-struct HeadMemory {
-    private final class Entry {
-        let text: [UInt8]
-        let head: HTTPHead
+///
+/// The pointer is safe: only this value has the memory, and each head stays within its `slotBytes` of it.
+struct HeadMemory: ~Copyable {
+    /// Longer heads are read each time.
+    private static var slotBytes: Int { 2_048 }
 
-        init(text: [UInt8], head: HTTPHead) { (self.text, self.head) = (text, head) }
-    }
-
-    private var entries: [Entry] = []
+    /// A serial of 0 marks a free slot.
+    private var heads: InlineArray<4, HTTPHead> = .init(repeating: HTTPHead())
+    private let texts = UnsafeMutableRawPointer.allocate(byteCount: 4 * slotBytes, alignment: 16)
     private var serial: UInt32 = 0
-    /// The entry that the next new head replaces.
-    private var oldest = 0
-    private static let most = 4
+
+    deinit { texts.deallocate() }
 
     /// The head with which the bytes begin, if it is one of these.
     func head(of bytes: RawSpan) -> HTTPHead? {
-        for entry in entries {
-            let (text, digits) = (entry.text, entry.head.lengthDigits.range)
-            guard bytes.byteCount >= text.count else { continue }
-            let length = bytes.withUnsafeBytes { bytes -> UInt32? in
-                let start = bytes.baseAddress.unsafelyUnwrapped
-                let isSame = text.withUnsafeBytes { text in
-                    let known = text.baseAddress.unsafelyUnwrapped
-                    return memcmp(start, known, digits.lowerBound) == 0
-                        && memcmp(start + digits.upperBound, known + digits.upperBound, text.count - digits.upperBound)
-                            == 0
-                }
-                guard isSame else { return nil }
-                var length: UInt32 = 0
-                for at in digits {
-                    let digit = bytes[at] &- 48
-                    guard digit < 10 else { return nil }
-                    length = length * 10 + UInt32(digit)
-                }
-                return length
-            }
-            guard let length else { continue }
-            var head = entry.head
+        // The newest first.
+        for age in 0..<UInt32(4) {
+            let slot = Int((serial &- age) & 3)
+            guard heads[slot].serial != 0, let length = bodyLength(bytes, ifHeadIn: slot) else { continue }
+            var head = heads[slot]
             head.contentLength = length
             return head
         }
         return nil
     }
 
-    /// Remembers a head that was read from the start of these bytes.
+    private func bodyLength(_ bytes: RawSpan, ifHeadIn slot: Int) -> UInt32? {
+        let (count, digits) = (Int(heads[slot].end), heads[slot].lengthDigits.range)
+        guard bytes.byteCount >= count else { return nil }
+        let known = texts + slot * Self.slotBytes
+        return bytes.withUnsafeBytes { bytes in
+            let start = bytes.baseAddress.unsafelyUnwrapped
+            guard memcmp(start, known, digits.lowerBound) == 0,
+                memcmp(start + digits.upperBound, known + digits.upperBound, count - digits.upperBound) == 0
+            else { return nil }
+            var length: UInt32 = 0
+            for at in digits {
+                let digit = bytes[at] &- 48
+                guard digit < 10 else { return nil }
+                length = length &* 10 &+ UInt32(digit)
+            }
+            return length
+        }
+    }
+
+    /// Forgets all heads. Their serial numbers are not used again.
+    mutating func removeAll() { heads = .init(repeating: HTTPHead()) }
+
+    /// Remembers a head that was read from the start of these bytes, in place of the oldest one.
     mutating func note(_ head: HTTPHead, _ bytes: RawSpan) {
         // What these say depends on the length.
-        guard !head.flags.contains(.hasExpectation), head.lengthDigits.range.count < 9 else { return }
-        var head = head
-        serial &+= 1
-        head.serial = max(1, serial)
-        let entry = Entry(text: bytes.withUnsafeBytes { Array($0[..<Int(head.end)]) }, head: head)
-        guard entries.count == Self.most else { return entries.append(entry) }
-        entries[oldest] = entry
-        oldest = (oldest + 1) % Self.most
+        guard !head.flags.contains(.hasExpectation), head.lengthDigits.range.count < 9, head.end <= Self.slotBytes
+        else {
+            return
+        }
+        serial = max(1, serial &+ 1)
+        let slot = Int(serial & 3)
+        heads[slot] = head
+        heads[slot].serial = serial
+        let text = texts + slot * Self.slotBytes
+        bytes.extracting(0..<Int(head.end)).withUnsafeBytes {
+            text.copyMemory(from: $0.baseAddress!, byteCount: $0.count)
+        }
     }
 }

@@ -97,6 +97,16 @@ struct CompactVectorTests {
         #expect(text(it).utf8.count <= 64)
     }
 
+    @Test("of one write reads back at every length of its number", arguments: 0..<62)
+    func oneWriteOfAnyLength(bits: Int) throws {
+        for sequence in [UInt64(1) << bits, UInt64(1) << (bits + 1) - 1] {
+            var out: [UInt8] = []
+            CompactVector.encode(ReplicaID(0xf1e2_d3c4_b5a6_9788), sequence: sequence, into: &out)
+            let token = String(decoding: out, as: UTF8.self)
+            #expect(try read(token) == CompactVector(ReplicaID(0xf1e2_d3c4_b5a6_9788), sequence: sequence))
+        }
+    }
+
     @Test("of one write is short, and names the whole id")
     func oneWrite() throws {
         var out: [UInt8] = []

@@ -450,6 +450,33 @@ def test_pipelined_requests_are_answered_in_order(one):
         assert wire.answer().status == 404
 
 
+@pytest.mark.parametrize("extra", [(), ("--io-threads", "1")], ids=["one thread", "two threads"])
+@pytest.mark.parametrize("durable", [False, True], ids=["memory", "disk"])
+def test_long_pipelines_of_several_clients_keep_their_order(make_cluster, durable, extra):
+    """More posts and bytes than one burst takes, with large and refused ones in between."""
+    nodes = make_cluster(2, durable=durable, extra=extra).start()
+
+    def body(client: int, n: int) -> bytes:
+        filler = "x" * (70_000 if n % 150 == 149 else 2_000 if n % 7 == 0 else 0)
+        return _json(event(scope=f"pipe.{client}", kind="wrong" if n % 50 == 3 else "test", payload={"n": n, "filler": filler}))
+
+    with Wire(nodes[0].host, nodes[0].http) as first, Wire(nodes[0].host, nodes[0].http) as second:
+        wires = [first, second]
+        for start in (0, 300):
+            for client, wire in enumerate(wires):
+                wire.send(b"".join(request("POST", "/api/events", body(client, n)) for n in range(start, start + 300)))
+            for client, wire in enumerate(wires):
+                for n in range(start, start + 300):
+                    reply = wire.answer()
+                    assert reply.status == (400 if n % 50 == 3 else 201), (client, n)
+                    assert reply.status == 400 or (_parsed(reply)["scope"], _parsed(reply)["payload"]["n"]) == (f"pipe.{client}", n)
+    accepted = [n for n in range(600) if n % 50 != 3]
+    for client in (0, 1):
+        def listed():
+            return [found["payload"]["n"] for found in nodes[1].get(f"/api/events/scope/pipe.{client}?limit=1000").json()]
+        poll(lambda: listed() == accepted[::-1], 20, "the other node has each event once, in order")
+
+
 def test_a_request_may_come_byte_by_byte(one):
     with Wire(one.host, one.http) as wire:
         for byte in request("POST", "/api/events", _json(event())):

@@ -42,6 +42,8 @@ struct LinkWorld {
     var isDown: Set<Int> = []
     /// What is written to a link stays in the transport until `drain`.
     var holdsDrains = false
+    /// Frames from the first to the second node of each pair wait until the test delivers them.
+    var stalled: Set<[Int]> = []
     /// Set: the two numbers below are counted.
     var watchesRequests = false
     /// Inputs after which a node held a part of a request in its logs.
@@ -166,7 +168,7 @@ struct LinkWorld {
             if !inputs.isEmpty {
                 let next = inputs.removeFirst()
                 give(next.input, next.bytes, to: next.to)
-            } else if let first = parcels.first {
+            } else if let first = parcels.first(where: { !stalled.contains([$0.from, $0.to]) }) {
                 deliver(first.from, first.to)
             } else {
                 return

@@ -53,6 +53,42 @@ struct SnapshotTests {
         #expect(world.resets.joined().isEmpty)
     }
 
+    @Test("does not let a pushed entry overtake a cause that only a skipped entry named")
+    func skippedCause() {
+        let (writer, sender, reader) = (0, 1, 2)
+        var world = LinkWorld(1, profile: .fast, replication: .short())
+        world.add(ReplicaID(2))
+        world.add(ReplicaID(3))
+        world.write(reader, "the reader is not empty")
+        world.write(writer, "nor is the writer")
+        world.write(sender, "cause")
+        world.connect(writer, sender)
+        world.settle()
+        world.disconnect(writer, sender)
+        // Only this entry names the cause.
+        world.write(writer, "effect 0")
+
+        // The reader asks the sender for a repair, and that request is slow.
+        world.connect(reader, sender)
+        while !world.clusters[reader].replication.isRepairing {
+            if !world.deliver(sender, reader) { world.deliver(reader, sender) }
+        }
+        world.stalled = [[reader, sender]]
+        world.connect(reader, writer)
+        world.settle()
+        for i in 1..<100 { world.write(writer, "effect \(i)") }
+        // The sender skips the beginning of the writer's log, and still holds the cause.
+        world.connect(writer, sender)
+        world.run(milliseconds: 50)
+        #expect(world.clusters[sender].replication.counters.adoptions == 1)
+        world.stalled = []
+        world.run(milliseconds: 50)
+
+        #expect(world.clusters[reader].replication.counters.adoptions == 1)
+        let order = world.texts(reader).filter { $0 == "cause" || $0.hasPrefix("effect") }
+        #expect(order.first == "cause" && order.last == "effect 99")
+    }
+
     @Test("is paced: it takes as long as its bytes at the rate allowed")
     func pace() {
         var world = Self.old(.short(bytesPerMs: 1))

@@ -4,6 +4,9 @@ import Gossip
 import Subjects
 
 extension NodeCore {
+    /// One request of a burst, and where its body lies in the bytes of the input.
+    package typealias BurstItem = (id: RequestID, body: Range<Int>)
+
     /// What can happen to a node. Bytes that belong to an input are passed beside it, as a span that is only lent.
     package enum Input: Sendable {
         /// The moment asked for by `Effect.wake` has come (or any other moment: ticks are never harmful).
@@ -12,6 +15,9 @@ extension NodeCore {
         /// this node has read as far, or cannot wait any longer. A write is answered once it has reached `ack`.
         case request(
             RequestID, AnyRequest, by: Caller = Caller(), after: CompactVector? = nil, ack: AckLevel = .local)
+        /// Several clients ask for the same write at once, or one does so several times. Each gets the answer that a `request`
+        /// without a token or a level would get, in order. The rest of an input's work is done once for all of them.
+        case burst(AnyRequest, by: Caller, [BurstItem])
         /// The client that made a request is gone; ignored if it was answered.
         case requestAbandoned(RequestID)
         /// The client that made a request sends no more, and may be gone. It can still read.

@@ -98,6 +98,7 @@ package struct NodeCore: ~Copyable, Sendable {
         switch input {
         case .request(let id, let request, let caller, let token, let ack):
             admit(id, request, caller, after: token, ack, bytes, &reaction)
+        case .burst(let request, let caller, let items): answer(request, by: caller, items, bytes, &reaction)
         case .requestAbandoned(let id):
             waiting[id] = nil
             earlyStreams.removeAll { $0 == id }
@@ -200,7 +201,7 @@ package struct NodeCore: ~Copyable, Sendable {
     ) {
         let traits = request.traits
         // A client may ask for a level with whatever it sends; a read has nothing to be acknowledged.
-        let ack = traits.kind == .write ? ack : .local
+        let ack = traits.isWrite ? ack : .local
         switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
         case .answer(let unmet): answer(id, request, traits, caller, ack, unmet, bytes, &reaction)
         case .wait:
@@ -208,6 +209,17 @@ package struct NodeCore: ~Copyable, Sendable {
                 request: request, caller: caller, ack: ack, body: bytes.withUnsafeBytes { Array($0) })
         case .refused: return
         }
+    }
+
+    private mutating func answer(
+        _ request: AnyRequest, by caller: Caller, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
+    ) {
+        let (traits, unmet) = (request.traits, Engine.UnmetToken())
+        engine.beginBurst()
+        for (id, body) in items {
+            answer(id, request, traits, caller, .local, unmet, bytes.extracting(body), &reaction)
+        }
+        engine.endBurst(&reaction)
     }
 
     /// Answers the requests that have waited long enough for their `Hypha-Clock`.
@@ -232,7 +244,8 @@ package struct NodeCore: ~Copyable, Sendable {
     ) {
         let before = engine.ownHead
         var goal: AckWaits.Goal?
-        if traits.kind == .write { engine.beginRequest() }
+        let isWrite = traits.isWrite
+        if isWrite { engine.beginRequest() }
         defer { engine.caller = Caller() }
         do throws(NodeError) {
             try services.admit(caller, request, bodyBytes: bytes.byteCount, &engine, reaction)
@@ -256,7 +269,7 @@ package struct NodeCore: ~Copyable, Sendable {
             }
         }
         engine.complete(id, traits, goal, unmet, after: before, &reaction)
-        if traits.kind == .write { engine.endRequest(&reaction) }
+        if isWrite { engine.endRequest(&reaction) }
     }
 
     /// A client on `/ws` has proven who it is: from now on it may do what that allows.
@@ -298,7 +311,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// What a read shows at this moment, even what is not on the disk yet. For checkers and tests: nothing waits, and nothing
     /// else happens.
     package mutating func look(_ request: AnyRequest, now: Instant) -> (status: UInt16, body: [UInt8]) {
-        guard request.traits.kind != .write, !request.traits.needsState || !engine.isCatchingUp else {
+        guard !request.traits.isWrite, !request.traits.needsState || !engine.isCatchingUp else {
             return (503, [])
         }
         var effects = Effects()

@@ -75,6 +75,8 @@ package struct RequestTraits: Sendable {
         (self.kind, self.isList, self.needsState, self.isSoorma) = (kind, isList, needsState, isSoorma)
     }
 
+    package var isWrite: Bool { kind == .write }
+
     package static let read = RequestTraits(.read)
     package static let list = RequestTraits(.read, isList: true)
     package static let write = RequestTraits(.write)

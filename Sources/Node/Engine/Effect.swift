@@ -2,7 +2,8 @@ import CRDT
 import JSON
 import Gossip
 
-/// One HTTP request that waits for its reply. Chosen by the shell, never reused while it waits.
+/// One HTTP request that waits for its reply. Chosen by the shell, and not reused while it waits, except by posts that a client
+/// has pipelined (`NodeCore.Input.burst`): these get their replies in order.
 package struct RequestID: Hashable, Sendable {
     /// The shell's number.
     package let rawValue: UInt64

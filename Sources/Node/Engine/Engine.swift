@@ -399,8 +399,7 @@ package struct Engine: ~Copyable, Sendable {
         let body = scratch
         let position = cluster.write(
             kind, time: time, body: body.span.bytes, by: caller.isProven ? caller.rights?.subject ?? "" : "",
-            now: reaction.now,
-            into: &clusterEffects, &reaction.bytes)
+            now: reaction.now, into: &clusterEffects, &reaction.bytes)
         // Before the next one makes room for itself.
         noteEntries()
         // Making room for it may have dropped the oldest entries, which the index must forget before anything reads.
@@ -481,6 +480,15 @@ package struct Engine: ~Copyable, Sendable {
     /// Sends the peers what the request has written.
     package mutating func endRequest(_ reaction: inout Reaction) {
         cluster.endRequest(now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
+    }
+
+    /// The requests until `endBurst` came together, and their entries go to the peers together.
+    package mutating func beginBurst() { cluster.beginBurst() }
+
+    /// Sends the peers what the requests of a burst have written.
+    package mutating func endBurst(_ reaction: inout Reaction) {
+        cluster.endBurst(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 

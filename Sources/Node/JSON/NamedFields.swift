@@ -95,12 +95,7 @@ extension [UInt8] {
 
     /// Appends members that nobody here knows.
     package mutating func append(extras: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan) {
-        for (key, value) in extras {
-            append(constant: ",\"")
-            JSONText.canonical(key, bytes, into: &self)
-            append(constant: "\":")
-            JSONText.compact(value, bytes, into: &self)
-        }
+        if !extras.isEmpty { append(atMost: bytes.byteCount) { $0.append(extras: extras, bytes) } }
     }
 
     /// Appends the key of a member behind others.
@@ -109,6 +104,18 @@ extension [UInt8] {
             out.append(constant: ",\"")
             out.append(constant: name)
             out.append(constant: "\":")
+        }
+    }
+}
+
+extension ByteRoom {
+    /// Appends members that nobody here knows. They take no more room than in the object that they come from.
+    package mutating func append(extras: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan) {
+        for (key, value) in extras {
+            append(constant: ",\"")
+            append(canonical: key, bytes)
+            append(constant: "\":")
+            append(compact: value, bytes)
         }
     }
 }

@@ -154,11 +154,11 @@ final class Shell {
         (settings.mailboxSize, settings.mailboxHistory) = (options.mailboxSize, options.mailboxHistory)
         settings.ackTimeoutMs = options.ackTimeoutMs
         own = try start(settings, store)
-        if store != nil {
-            loop.onTurnEnd = { [unowned self] _ in
-                feed(.turnEnded)
-                for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
-            }
+        loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
+            sides.first?.passPosts()
+            guard isDurable else { return }
+            feed(.turnEnded)
+            for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
         }
         loop.onWake = { [unowned self] in
             takeDiskResults()
@@ -369,8 +369,10 @@ final class Shell {
         } else {
             clients = sides[0]
             sides[0].onDrained = { [unowned self] in drained() }
-            sides[0].take = { [unowned self] in take($0, $1) }
-            sides[0].carryOut = { [unowned self] in carryOut(own) }
+            sides[0].feed = { [unowned self] in
+                take($0, $1)
+                carryOut(own)
+            }
         }
     }
 

@@ -60,12 +60,14 @@ struct Tenants {
     mutating func route(_ input: inout NodeCore.Input) -> Instance? {
         switch input {
         case .request(let id, let request, var caller, let token, let ack):
-            guard case .tenant(let name, let credential)? = caller.credential, let instance = instances[name] else {
-                return nil
-            }
-            caller.credential = credential
+            guard let instance = takeTenant(of: &caller) else { return nil }
             clients[id.rawValue] = instance
             input = .request(id, request, by: caller, after: token, ack: ack)
+            return instance
+        case .burst(let request, var caller, let items):
+            guard let instance = takeTenant(of: &caller) else { return nil }
+            for item in items { clients[item.id.rawValue] = instance }
+            input = .burst(request, by: caller, items)
             return instance
         case .sessionOpened(let session, let agent, .tenant(let name, let credential)?):
             guard let instance = instances[name] else { return nil }
@@ -79,5 +81,13 @@ struct Tenants {
             return clients[session.rawValue]
         default: return nil
         }
+    }
+
+    private func takeTenant(of caller: inout Caller) -> Instance? {
+        guard case .tenant(let name, let credential)? = caller.credential, let instance = instances[name] else {
+            return nil
+        }
+        caller.credential = credential
+        return instance
     }
 }

@@ -18,7 +18,7 @@ package struct HTTPMetrics: Sendable {
     private var prompt: [UInt64]
     private var promptCount = 0
     /// Answered in this turn, and brought by earlier ones.
-    private var late: [(label: Int, since: UInt64)] = []
+    private var late: [(label: Int, since: UInt64, count: UInt64)] = []
 
     /// Nothing answered yet.
     package init(labels: [String] = []) {
@@ -28,17 +28,17 @@ package struct HTTPMetrics: Sendable {
         prompt = Array(repeating: 0, count: labels.count)
     }
 
-    /// A request was answered. `since` is when the turn began that brought it, `turn` when this one did, in
+    /// Requests were answered. `since` is when the turn began that brought them, `turn` when this one did, in
     /// microseconds.
-    package mutating func answered(_ label: Int, status: UInt16, since: UInt64, turn: UInt64) {
+    package mutating func answered(_ label: Int, status: UInt16, since: UInt64, turn: UInt64, count: UInt64 = 1) {
         let index = label < labels.count ? label : 0
         let rank = status < 200 ? 0 : status < 300 ? 1 : status < 400 ? 2 : status < 500 ? 3 : 4
-        answers[index * 5 + rank] &+= 1
+        answers[index * 5 + rank] &+= count
         if since == turn {
-            prompt[index] &+= 1
+            prompt[index] &+= count
             promptCount += 1
         } else {
-            late.append((index, since))
+            late.append((index, since, count))
         }
     }
 
@@ -53,7 +53,7 @@ package struct HTTPMetrics: Sendable {
             }
         }
         guard !late.isEmpty else { return }
-        for answer in late { times[answer.label].observe(now &- answer.since) }
+        for answer in late { times[answer.label].observe(now &- answer.since, times: answer.count) }
         late.removeAll(keepingCapacity: late.capacity <= 4_096)
     }
 

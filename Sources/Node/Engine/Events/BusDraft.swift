@@ -103,7 +103,7 @@ package struct BusDraft: EventDraft {
     /// would. What the client said stands together and first, so that two copies of an event can be compared as bytes.
     package func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
         var view = EventView(id: id, kind: .bus)
-        out.beginEvent(id, from: bytes) { out in
+        out.appendEvent(&view, from: bytes, accepted) { out, view in
             out.append(constant: ",\"topic\":\"")
             view.address = out.append(canonical: topic, bytes)
             out.append(constant: "\",\"type\":\"")
@@ -111,19 +111,25 @@ package struct BusDraft: EventDraft {
             out.append(constant: "\",\"source\":\"")
             view.agent = out.append(canonical: source, bytes)
             out.append(UInt8(ascii: "\""))
+            if let correlation {
+                out.append(constant: ",\"correlation_id\":\"")
+                view.correlation = out.append(canonical: correlation, bytes)
+                out.append(UInt8(ascii: "\""))
+            }
+            if let value = fields[.responseEvent], value.kind != .null {
+                out.append(constant: ",\"response_event\":")
+                out.append(compact: value, bytes)
+            }
+            if let value = fields[.responseTopic], value.kind != .null {
+                out.append(constant: ",\"response_topic\":")
+                out.append(compact: value, bytes)
+            }
+            if let value = fields[.data] {
+                out.append(constant: ",\"data\":")
+                out.append(compact: value, bytes)
+            }
+            if !fields.extras.isEmpty { out.append(extras: fields.extras, bytes) }
         }
-        if let correlation { view.correlation = out.append(member: "correlation_id", text: correlation, bytes) }
-        if let value = fields[.responseEvent], value.kind != .null {
-            out.append(member: "response_event", value, bytes)
-        }
-        if let value = fields[.responseTopic], value.kind != .null {
-            out.append(member: "response_topic", value, bytes)
-        }
-        if let value = fields[.data] { out.append(member: "data", value, bytes) }
-        out.append(extras: fields.extras, bytes)
-        view.content = EventView.contentStart..<out.count + 1
-        accepted.render(into: &out)
-        out.append(UInt8(ascii: "}"))
         return view
     }
 }

@@ -21,14 +21,21 @@ extension EventDraft {
 }
 
 extension [UInt8] {
-    /// Opens an event with its id. `members` has room for all members of the request, and for an empty list of parents.
-    @inline(__always) mutating func beginEvent(_ id: UUID, from request: RawSpan, _ members: (inout ByteRoom) -> Void) {
+    /// Writes a whole event: its id, what `members` writes, and what the node adds. `members` has room for all members of the
+    /// request, and for an empty list of parents.
+    @inline(__always) mutating func appendEvent(
+        _ view: inout EventView, from request: RawSpan, _ accepted: borrowing Acceptance,
+        _ members: (inout ByteRoom, inout EventView) -> Void
+    ) {
         let noParents: StaticString = ",\"parent_ids\":[]"
-        append(atMost: EventView.contentStart + request.byteCount + noParents.utf8CodeUnitCount) { out in
+        let size = EventView.contentStart + request.byteCount + noParents.utf8CodeUnitCount + accepted.maximumBytes
+        append(atMost: size) { out in
             out.append(constant: "{\"id\":\"")
-            id.write(into: &out)
+            view.id.write(into: &out)
             out.append(UInt8(ascii: "\""))
-            members(&out)
+            members(&out, &view)
+            view.content = EventView.contentStart..<out.count + 1
+            view.signals = accepted.finish(view.kind, into: &out)
         }
     }
 }
@@ -68,35 +75,40 @@ package struct Acceptance {
         (self.stamp, self.sequence, self.opening, self.signals) = (stamp, sequence, opening, signals)
     }
 
-    /// Appends the members that events of every kind get, behind others.
-    package func render(into out: inout [UInt8]) {
-        out.append(atMost: opening.text.count + 64) { out in
-            out.append(copying: opening.text.span.bytes)
-            out.append(json: sequence)
-            out.append(constant: ",\"stamp\":\"")
-            out.append(exactly: 34) { room in
-                JSONText.write(hex: stamp.time, digits: 16, to: room)
-                room.storeBytes(of: UInt8(ascii: "-"), toByteOffset: 16, as: UInt8.self)
-                JSONText.write(hex: stamp.replica.rawValue, digits: 16, to: room + 17)
-                room.storeBytes(of: UInt8(ascii: "\""), toByteOffset: 33, as: UInt8.self)
-            }
-        }
+    /// The most bytes that `finish` appends. The names of members, the number, the stamp and `alpha` take less than 128.
+    var maximumBytes: Int { signals.reduce(opening.text.count + 128) { $0 + $1.count + 3 } }
+
+    /// Appends the members that the node adds to an event of this kind, and the closing brace.
+    package func finish(_ kind: EventKind, into out: inout [UInt8]) {
+        out.append(atMost: maximumBytes) { _ = finish(kind, into: &$0) }
     }
 
-    /// Appends the signals that a SEMP event touches; returns where the array lies.
-    func renderSignals(into out: inout [UInt8]) -> Range<Int> {
+    /// The same. Returns where the array of signals lies; an empty range for kinds without.
+    @inline(__always) fileprivate func finish(_ kind: EventKind, into out: inout ByteRoom) -> Range<Int> {
+        out.append(copying: opening.text.span.bytes)
+        out.append(json: sequence)
+        out.append(constant: ",\"stamp\":\"")
+        out.append(exactly: 34) { room in
+            JSONText.write(hex: stamp.time, digits: 16, to: room)
+            room.storeBytes(of: UInt8(ascii: "-"), toByteOffset: 16, as: UInt8.self)
+            JSONText.write(hex: stamp.replica.rawValue, digits: 16, to: room + 17)
+            room.storeBytes(of: UInt8(ascii: "\""), toByteOffset: 33, as: UInt8.self)
+        }
+        defer { out.append(UInt8(ascii: "}")) }
+        guard kind == .semp else { return 0..<0 }
         out.append(constant: ",\"signals\":[")
         let start = out.count - 1
-        for (i, pattern) in signals.enumerated() {
+        for i in signals.indices {
             out.append(constant: i == 0 ? "\"" : ",\"")
-            out.append(contentsOf: pattern)
+            let pattern = signals[i]
+            out.append(copying: pattern.span.bytes)
             out.append(UInt8(ascii: "\""))
         }
         out.append(UInt8(ascii: "]"))
         let end = out.count
         if let alpha {
             out.append(constant: ",\"alpha\":")
-            out.append(json: alpha)
+            for byte in alpha.description.utf8 { out.append(byte) }
         }
         return start..<end
     }
@@ -112,9 +124,7 @@ struct StoredEvent {
     func render(accepted: Acceptance, into out: inout [UInt8]) -> EventView? {
         // The content ends with the comma before the members that the accepting node adds.
         out += json[..<view.content.upperBound].dropLast()
-        accepted.render(into: &out)
-        if view.kind == .semp { _ = accepted.renderSignals(into: &out) }
-        out.append(UInt8(ascii: "}"))
+        accepted.finish(view.kind, into: &out)
         return EventView(out.span.bytes)
     }
 }

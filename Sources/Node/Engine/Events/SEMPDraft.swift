@@ -113,7 +113,7 @@ struct SEMPDraft: EventDraft {
     ) -> EventView {
         let operation = accepted.signals.isEmpty ? .touch : details.operation(of: type, bytes, own: accepted.alpha)
         var view = EventView(id: id, kind: .semp, type: type, operation: operation)
-        out.beginEvent(id, from: bytes) { out in
+        out.appendEvent(&view, from: bytes, accepted) { out, view in
             out.append(constant: ",\"type\":\"")
             let typeStart = out.count
             out.append(constant: type.word)
@@ -132,12 +132,8 @@ struct SEMPDraft: EventDraft {
             }
             out.append(constant: "],\"payload\":")
             out.append(compact: payload, bytes)
+            if !extras.isEmpty { out.append(extras: extras, bytes) }
         }
-        if !extras.isEmpty { out.append(extras: extras, bytes) }
-        view.content = EventView.contentStart..<out.count + 1
-        accepted.render(into: &out)
-        view.signals = accepted.renderSignals(into: &out)
-        out.append(UInt8(ascii: "}"))
         return view
     }
 }

@@ -127,8 +127,7 @@ struct ChatDraft: EventDraft {
         }
         out.append(extras: fields.extras, bytes)
         let contentEnd = out.count + 1
-        accepted.render(into: &out)
-        out.append(UInt8(ascii: "}"))
+        accepted.finish(.chat, into: &out)
         return EventView(
             id: id, kind: .chat, typeText: typeRange, address: chatRange, agent: fromRange, receiver: toRange,
             isPrivate: isPrivate, content: contentStart..<contentEnd)

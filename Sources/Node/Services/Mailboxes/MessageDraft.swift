@@ -97,8 +97,7 @@ struct MessageDraft: EventDraft {
         out.append(json: Int(priority))
         out.append(extras: fields.extras, bytes)
         let contentEnd = out.count + 1
-        accepted.render(into: &out)
-        out.append(UInt8(ascii: "}"))
+        accepted.finish(.message, into: &out)
         return EventView(
             id: id, kind: .message, typeText: typeRange, address: receiverRange, agent: senderRange,
             correlation: correlationRange, content: contentStart..<contentEnd)

@@ -22,25 +22,10 @@ final class ClientSide: ClientHandler, Clients {
         let log: Log
     }
 
-    /// The route and caller of a plain `POST /api/events`, cached for later requests with the same head.
-    private final class PlainPost {
-        /// `HTTPHead.serial`.
-        let head: UInt32
-        let request: AnyRequest
-        let caller: Caller
-        let label: UInt8
-
-        init(head: UInt32, _ request: AnyRequest, _ caller: Caller, label: UInt8) {
-            (self.head, self.request, self.caller, self.label) = (head, request, caller, label)
-        }
-    }
-
     private(set) var server: ClientServer!
     let loop: EventLoop
-    /// Takes the inputs. The bytes are lent for the call.
-    var take: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
-    /// Carries out what has followed from the inputs, if the core is on this thread.
-    var carryOut: () -> Void = {}
+    /// Hands the core an input. The bytes are lent for the call.
+    var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
     /// After `drain`, the last client has gone.
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes, whose pages may use this one.
@@ -53,15 +38,14 @@ final class ClientSide: ClientHandler, Clients {
     /// The certificates of those who sign for the cluster, as PEM.
     var authorities: [UInt8] = []
     /// Whom browsers may bring.
-    var gate: BrowserGate { didSet { plainPosts = .init(repeating: nil) } }
+    var gate: BrowserGate { didSet { routeAgain() } }
 
     /// Requests in the protocols of others.
     private(set) var exchanges: DoorExchanges!
     private(set) var nats: NATSClients!
     private let node: Surroundings
     private let router: Router
-    /// By the lowest two bits of the head's serial number.
-    private var plainPosts: InlineArray<4, PlainPost?> = .init(repeating: nil)
+    private var posts = PlainPosts()
     /// Workers of the SDK of Soorma that listen here, or are about to.
     private var soormaWorkers: [ConnectionID: (agent: String, credential: Credential?)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
@@ -80,15 +64,21 @@ final class ClientSide: ClientHandler, Clients {
         exchanges = DoorExchanges(loop, router, self)
         nats = NATSClients(self)
         server = ClientServer(loop, handler: self, settings: settings)
-        server.onAnswer = { [unowned self] label, status, since in
-            http.answered(Int(label), status: status, since: since, turn: loop.now)
+        server.onAnswers = { [unowned self] label, status, since, count in
+            http.answered(Int(label), status: status, since: since, turn: loop.now, count: count)
         }
     }
 
     /// Changes whom it believes. What was found out about earlier requests counts no more.
     func believe(_ change: (inout Credentials) throws -> Void) rethrows {
         try change(&credentials)
-        plainPosts = .init(repeating: nil)
+        routeAgain()
+    }
+
+    /// Later posts are routed and checked again, each after the answers to those before it.
+    private func routeAgain() {
+        posts.forgetHeads()
+        server.forgetHeads()
     }
 
     /// Who sends a request, as far as it proves that. A false proof is refused, and so is a host that sent many.
@@ -135,10 +125,14 @@ final class ClientSide: ClientHandler, Clients {
     }
 
     /// The turn of the loop is over, and took so many microseconds.
-    func turnEnded(took: UInt64) { http.turnEnded(now: loop.now &+ took, took: took) }
+    func turnEnded(took: UInt64) {
+        server.reportAnswers()
+        http.turnEnded(now: loop.now &+ took, took: took)
+    }
 
     /// What was counted up to now.
     var metrics: ClientMetrics {
+        server.reportAnswers()
         let seen = server.counters
         var all = ClientMetrics()
         all.connections = seen.open
@@ -161,21 +155,25 @@ final class ClientSide: ClientHandler, Clients {
 
     // MARK: - In
 
-    /// Hands the core an input. The bytes are lent for the call.
-    func feed(_ input: NodeCore.Input, _ bytes: RawSpan) {
-        take(input, bytes)
-        carryOut()
-    }
-
-    func inputEnded() { carryOut() }
-
     func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
-        guard let post = plainPosts[Int(head.serial & 3)], post.head == head.serial,
-            server.answersInOrder(connection, head, label: post.label)
-        else { return route(connection, head, bytes, body: body) }
-        // Posts that came together are answered together, in `inputEnded`.
-        take(.request(RequestID(connection.rawValue), post.request, by: post.caller), body)
+        if let label = posts.label(of: head.serial), server.answersInOrder(connection, head, label: label) {
+            if !posts.fits(head.serial, bodyBytes: body.byteCount) { passPosts() }
+            posts.add(RequestID(connection.rawValue), head: head.serial, body)
+        } else {
+            // Posts of the same connection may be among them, and their answers come first.
+            passPosts()
+            route(connection, head, bytes, body: body)
+        }
     }
+
+    /// Hands the core the posts that were collected. Call it when all sockets of a turn were read.
+    func passPosts() {
+        guard let (input, bodies) = posts.take() else { return }
+        feed(input, bodies.span.bytes)
+        posts.reuse(bodies)
+    }
+
+    func resumed() { passPosts() }
 
     @inline(never) private func route(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
         do throws(Refusal) {
@@ -207,7 +205,7 @@ final class ClientSide: ClientHandler, Clients {
                     cause == .own, ack == .local, token == nil, !server.isSecured(connection),
                     !credentials.mayChange(caller.credential)
                 {
-                    plainPosts[Int(head.serial & 3)] = PlainPost(head: head.serial, request, caller, label: label)
+                    posts.remember(head: head.serial, request, by: caller, label: label)
                 }
                 if case .soormaEvents(.stream(let topics, let agent, _)) = request, topics.contains(SoormaWorker.topic)
                 {
@@ -418,10 +416,10 @@ final class ClientSide: ClientHandler, Clients {
         // No stream came of it.
         if !soormaWorkers.isEmpty { soormaWorkers[connection] = nil }
         noteAnswer(connection, status: reply.status)
-        lines.removeAll()
-        if !reply.tokens.clock.isEmpty { lines.add("Hypha-Clock", bytes.extracting(reply.tokens.clock)) }
-        if !reply.tokens.behind.isEmpty { lines.add("Hypha-Clock-Behind", bytes.extracting(reply.tokens.behind)) }
-        if !reply.tokens.lost.isEmpty { lines.add("Hypha-Clock-Lost", bytes.extracting(reply.tokens.lost)) }
+        if !lines.isEmpty { lines.removeAll() }
+        let tokens = reply.tokens
+        if !tokens.behind.isEmpty { lines.add("Hypha-Clock-Behind", bytes.extracting(tokens.behind)) }
+        if !tokens.lost.isEmpty { lines.add("Hypha-Clock-Lost", bytes.extracting(tokens.lost)) }
         if let headers = reply.headers { add(headers) }
         if reply.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
         if reply.status == 307, let location = (try? JSONValue(bytes.extracting(body)))?["location"]?.string {
@@ -429,9 +427,9 @@ final class ClientSide: ClientHandler, Clients {
         }
         let headers = lines.bytes
         server.answer(
-            ConnectionID(request.rawValue), status: reply.status,
-            contentType: body.isEmpty ? nil : reply.content.type,
-            headers: headers.span.bytes, body: bytes.extracting(body))
+            connection, status: reply.status, contentType: body.isEmpty ? nil : reply.content.type,
+            header: "Hypha-Clock", value: bytes.extracting(tokens.clock), headers: headers.span.bytes,
+            body: bytes.extracting(body))
     }
 
     private func add(_ headers: Reply.Headers) {

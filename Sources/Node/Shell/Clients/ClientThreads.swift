@@ -191,7 +191,8 @@ private final class ClientThread: LoopPart {
 
     init(_ side: ClientSide, _ exchange: ClientThreads.Exchange, _ node: EventLoop.Waker) {
         (self.side, self.exchange, self.node, waker) = (side, exchange, node, side.loop.waker)
-        side.take = { [unowned self] input, bytes in inputs.append(input, bytes) }
+        side.feed = { [unowned self] input, bytes in inputs.append(input, bytes) }
+        side.loop.onTurnEnd = { [unowned side] _ in side.passPosts() }
         side.onDrained = { [unowned self] in
             self.exchange.state.withLock { $0.isDrained = true }
             self.node.wake()

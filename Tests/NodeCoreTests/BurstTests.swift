@@ -1,0 +1,69 @@
+import CRDT
+import Gossip
+import Testing
+
+@testable import Engine
+@testable import Events
+@testable import NodeCore
+
+@Suite("Posts that come in one burst")
+struct BurstTests {
+    private static func event(_ number: Int, _ payload: String = "{}", type: String = "test") -> String {
+        #"{"id":"\#(id(number))","type":"\#(type)","scope":"s","trace_id":"t","agent_id":"a","payload":\#(payload)}"#
+    }
+
+    /// New events of both kinds, a refusal, a repetition, a conflict, a list, and a reward for a signal of the same burst.
+    private static let bodies = [
+        event(1, #"{"pattern":"p"}"#), "{", event(1, #"{"pattern":"p"}"#), event(1), "[\(event(2)),\(event(3))]",
+        #"{"topic":"a.b","type":"t","source":"s"}"#, event(4, #"{"value":1}"#, type: "reward"),
+    ]
+
+    private static func post(_ bodies: [String], in world: inout NodeWorld) {
+        var bytes: [UInt8] = []
+        let items = bodies.map { body in
+            bytes += body.utf8
+            return (id: RequestID(7), body: bytes.count - body.utf8.count..<bytes.count)
+        }
+        world.give(.burst(.events(.post), by: Caller(), items), bytes, to: 0)
+    }
+
+    private static func pair(logBytes: Int = 1 << 30) -> NodeWorld {
+        var world = NodeWorld(clocksAheadMs: [0, 0], logBytes: logBytes)
+        world.link(0, 1)
+        for i in 0...1 { world.open(1, at: i) }
+        return world
+    }
+
+    @Test("are answered, shown and replicated as if they had come one by one")
+    func likeSingles() {
+        var (single, burst) = (Self.pair(), Self.pair())
+        for body in Self.bodies { single.give(.request(RequestID(7), .events(.post)), Array(body.utf8), to: 0) }
+        Self.post(Self.bodies, in: &burst)
+        single.deliver()
+        burst.deliver()
+        #expect(burst.answers(0).map(\.status) == [201, 400, 200, 409, 200, 201, 201])
+        #expect(burst.answers(0).map { [$0.text, $0.clock] } == single.answers(0).map { [$0.text, $0.clock] })
+        #expect(burst.heard == single.heard)
+        // The digest covers the marks that join the entries of one request.
+        #expect(burst.nodes[1].engine.cluster.log.digest == single.nodes[0].engine.cluster.log.digest)
+    }
+
+    @Test("go to a peer in one frame")
+    func oneFrame() {
+        let world = Self.pair()
+        var effects = Effects()
+        let body = Array(#"{"topic":"a","type":"t","source":"s"}"#.utf8)
+        let items = Array(repeating: (id: RequestID(7), body: body.indices), count: 20)
+        world.nodes[0].core.handle(
+            .burst(.events(.post), by: Caller(), items), body.span.bytes, now: world.now, into: &effects)
+        #expect(effects.list.count { if case .write = $0 { true } else { false } } == 1)
+    }
+
+    @Test("all reach the peer's subscribers, even if the log keeps less than the burst")
+    func shortLog() {
+        var world = Self.pair(logBytes: 4 << 10)
+        Self.post((1...100).map { Self.event($0) }, in: &world)
+        world.deliver()
+        #expect(world.delivered(1, at: 1) == (1...100).map(id))
+    }
+}
