@@ -243,8 +243,7 @@ public struct Cluster: Sendable {
         _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) -> Int {
-        // The entries of a burst have to stay until they are sent.
-        if !replication.isInBurst { replication.log.makeRoom() }
+        if !replication.postponesRetention { replication.log.makeRoom() }
         let position = replication.write(kind, time: time, body: body, by: by, into: &replicationEffects, &out)
         // Within a request, its end does the rest once.
         if replication.openRequests == 0 {
@@ -272,8 +271,8 @@ public struct Cluster: Sendable {
         schedule(into: &effects)
     }
 
-    /// Begins a burst: several requests whose entries share frames. Each request stays all or nothing by itself. Until
-    /// `endBurst`, call `handle` for nothing but closed links.
+    /// Begins a burst: several requests whose entries share frames. Each request stays all or nothing by itself. Applies the
+    /// retention first, so the oldest entries may be gone afterwards.
     public mutating func beginBurst() {
         replication.log.makeRoom()
         replication.beginBurst()

@@ -27,18 +27,21 @@ extension Replication {
         openRequests -= 1
         guard openRequests == 0 else { return false }
         let hasWritten = exchange(&hasWrittenInRequest, with: false)
-        guard !isInBurst else { return false }
+        guard bytesBeforeBurst == nil else { return false }
         for i in links.indices where hasWritten || links[i].repair != nil {
             sendNews(i, now: now, into: &effects, &out)
         }
         return hasWritten || !effects.isEmpty
     }
 
-    mutating func beginBurst() { isInBurst = true }
+    mutating func beginBurst() { bytesBeforeBurst = log.heldBytes }
+
+    /// A short log keeps the entries of a burst until they are sent. It grows by at most 1 MiB for that.
+    var postponesRetention: Bool { bytesBeforeBurst.map { log.heldBytes < $0 + 1 << 20 } ?? false }
 
     /// Sends the entries of all requests of a burst.
     mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        isInBurst = false
+        bytesBeforeBurst = nil
         for i in links.indices { sendNews(i, now: now, into: &effects, &out) }
     }
 

@@ -212,8 +212,8 @@ public struct Replication: Sendable {
     static let orphanDelays: UInt64 = 10
     /// The link over which this node gets a repair, and the time of the last progress.
     var repairing: (link: LinkID, since: Instant)?
-    /// Logs whose entries a snapshot has skipped, until its repair brings the next one. An entry names only the causes that the
-    /// entry before it did not have. So of that next one, only the order of the repair says what has to come first.
+    /// Logs in which a snapshot has skipped entries. The next entry does not repeat the causes that these named, so it is applied
+    /// only when the repair delivers it.
     var skipped = SlotSet()
     /// Whether this node passes on entries of others, and up to which position it has.
     public internal(set) var isRelaying = false
@@ -244,8 +244,8 @@ public struct Replication: Sendable {
     var openRequests = 0
     /// Whether the outermost request has written an entry, which the next one joins.
     var hasWrittenInRequest = false
-    /// Whether own entries wait for the end of a burst of requests, so that they share a frame.
-    var isInBurst = false
+    /// While own entries wait for the end of a burst, the bytes that the logs held when it began.
+    var bytesBeforeBurst: Int?
     /// The entries of the request that is being received. Empty between calls, and kept for its memory.
     var received: [ReceivedEntry] = []
     /// Retirements from a snapshot whose entries this node has not read yet.

@@ -57,7 +57,7 @@ extension ClientServer {
     func processWaiting(_ connection: ClientConnection) {
         guard !connection.isDoomed else { return }
         if !connection.input.isEmpty { processInput(connection) }
-        handler.resumed()
+        handler.passedWaitingRequests()
         if connection.hasEnded { ended(connection) }
         settle(connection)
     }
@@ -143,6 +143,11 @@ extension ClientServer {
                     markDirty(connection)
                 }
                 return drop.isEmpty ? used..<used : used + drop.lowerBound..<used + drop.upperBound
+            case .request where connection.isWaiting && !heads.contains(connection.parser.head.serial):
+                // Its head was forgotten while its body arrived. It is read again after the answers to earlier requests.
+                connection.requestStart = 0
+                connection.parser.reset()
+                break reading
             case .request(let size):
                 connection.requestStart = 0
                 count { $0.requests += 1 }

@@ -18,7 +18,7 @@ extension ClientServer {
     ) {
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
-        noteAnswer(connection, status: status)
+        countAnswer(connection, status: status)
         // The answers to the requests behind this one are likely to be as long.
         let size = 384 + value.byteCount + headers.byteCount + body.byteCount
         connection.output.reserve(
@@ -105,7 +105,7 @@ extension ClientServer {
             connection.waiting -= 1
             connection.phase = .webSocket
             connection.framing = .frames
-            noteAnswer(connection, status: 101)
+            countAnswer(connection, status: 101)
             connection.receiver = WebSocketReceiver(.server, limit: messageBytes ?? settings.messageBytes)
             connection.output.append(
                 "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: "
@@ -128,7 +128,7 @@ extension ClientServer {
         if isDraining { return refuse(connection, 503, Self.shuttingDown) }
         let isBare = connection.isOldHTTP
         connection.waiting -= 1
-        noteAnswer(connection, status: 200)
+        countAnswer(connection, status: 200)
         head.append(
             to: &connection.output, status: 200, contentType: "text/event-stream; charset=utf-8", headers: headers,
             length: isBare ? .untilClose : .chunked, keeping: connection.isHead ? keeping(connection) : .close,

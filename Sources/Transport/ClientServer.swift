@@ -72,7 +72,7 @@ public final class ClientServer: EventHandler, LoopPart {
     func count(_ change: (inout TransportCounters) -> Void) { change(&tallies) }
 
     /// Counts the answer to a connection's request.
-    func noteAnswer(_ connection: ClientConnection, status: UInt16) {
+    func countAnswer(_ connection: ClientConnection, status: UInt16) {
         if (answers.route, answers.status, answers.since) != (connection.route, status, connection.requestedAt) {
             reportAnswers()
             answers = (connection.route, status, connection.requestedAt, 0)

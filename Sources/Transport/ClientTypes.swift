@@ -53,9 +53,9 @@ public protocol ClientHandler: AnyObject {
     func overran(_ connection: ConnectionID, mark: UInt64?)
     /// The answer to `notify`: the socket has taken everything that was sent and broadcast to the connection before.
     func emptied(_ connection: ConnectionID)
-    /// Requests that had waited were passed on after `EventLoop.onTurnEnd`. A handler that collects requests until then has to
-    /// act on these now.
-    func resumed()
+    /// The server has passed on requests that had waited, at the end of a turn. A handler that collects requests until
+    /// `EventLoop.onTurnEnd` has to act on these now.
+    func passedWaitingRequests()
     /// After `drain`: the last connection is gone.
     func drained()
     /// All connections are taken (`ClientSettings.connections`), and another client came. Must not call the server.
@@ -68,7 +68,7 @@ extension ClientHandler {
     /// Waits for the rest.
     public func closing(_ connection: ConnectionID) {}
     /// Collects nothing.
-    public func resumed() {}
+    public func passedWaitingRequests() {}
     /// Says nothing.
     public func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
     /// Ignores it.
@@ -190,7 +190,7 @@ final class ClientConnection {
     var waiting = 0
     var isWaiting: Bool { waiting > 0 }
     /// A head whose requests the handler answers in order (`HTTPHead.serial`); 0 for none.
-    var orderedHead: UInt32 = 0
+    var orderedHead: UInt64 = 0
     /// The number of the current request from `setMetricsLabel`; 0 for none.
     var route: UInt8 = 0
     /// The start of the turn that brought the whole request, in microseconds of the loop's clock.

@@ -61,7 +61,7 @@ public struct HTTPHead: Sendable {
     /// Length of a body that is not chunked.
     var contentLength: UInt32 = 0
     /// Heads with the same number above 0 are equal but for the length of the body.
-    public internal(set) var serial: UInt32 = 0
+    public internal(set) var serial: UInt64 = 0
     /// The digits of that length; empty if the head does not say it.
     var lengthDigits = Slice()
     /// The lengths of all header names, one bit for each (31 for longer ones). Most missing headers are found out by

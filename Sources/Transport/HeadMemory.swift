@@ -11,14 +11,15 @@ struct HeadMemory: ~Copyable {
     /// A serial of 0 marks a free slot.
     private var heads: InlineArray<4, HTTPHead> = .init(repeating: HTTPHead())
     private let texts = UnsafeMutableRawPointer.allocate(byteCount: 4 * slotBytes, alignment: 16)
-    private var serial: UInt32 = 0
+    /// Too wide to wrap around: a handler takes equal numbers for equal heads, and so for the same caller.
+    private var serial: UInt64 = 0
 
     deinit { texts.deallocate() }
 
     /// The head with which the bytes begin, if it is one of these.
     func head(of bytes: RawSpan) -> HTTPHead? {
         // The newest first.
-        for age in 0..<UInt32(4) {
+        for age in 0..<UInt64(4) {
             let slot = Int((serial &- age) & 3)
             guard heads[slot].serial != 0, let length = bodyLength(bytes, ifHeadIn: slot) else { continue }
             var head = heads[slot]
@@ -47,6 +48,9 @@ struct HeadMemory: ~Copyable {
         }
     }
 
+    /// Whether the head with this serial number is still remembered.
+    func contains(_ serial: UInt64) -> Bool { serial != 0 && heads[Int(serial & 3)].serial == serial }
+
     /// Forgets all heads. Their serial numbers are not used again.
     mutating func removeAll() { heads = .init(repeating: HTTPHead()) }
 
@@ -57,7 +61,7 @@ struct HeadMemory: ~Copyable {
         else {
             return
         }
-        serial = max(1, serial &+ 1)
+        serial += 1
         let slot = Int(serial & 3)
         heads[slot] = head
         heads[slot].serial = serial

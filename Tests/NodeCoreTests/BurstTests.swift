@@ -2,6 +2,7 @@ import CRDT
 import Gossip
 import Testing
 
+@testable import API
 @testable import Engine
 @testable import Events
 @testable import NodeCore
@@ -57,6 +58,16 @@ struct BurstTests {
         world.nodes[0].core.handle(
             .burst(.events(.post), by: Caller(), items), body.span.bytes, now: world.now, into: &effects)
         #expect(effects.list.count { if case .write = $0 { true } else { false } } == 1)
+    }
+
+    @Test("leave the lists readable if the log drops entries and all of them are refused")
+    func refusedAtFullLog() {
+        var world = NodeWorld(logBytes: 4 << 10)
+        Self.post((1...100).map { Self.event($0) }, in: &world)
+        Self.post(["{"], in: &world)
+        #expect(world.nodes[0].engine.cluster.log.start > 0)
+        let listed = world.ask(0, .events(.inScope("s", .init(limit: 1_000)))).list
+        #expect(listed.count == world.nodes[0].engine.entryCount)
     }
 
     @Test("all reach the peer's subscribers, even if the log keeps less than the burst")

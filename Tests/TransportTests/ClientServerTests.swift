@@ -66,6 +66,26 @@ struct ClientServerTests {
         #expect(world.handler.requests == (0..<50).map { "GET /\($0)" })
     }
 
+    @Test("A request whose head is forgotten while its body arrives waits for the answers before it")
+    func forgottenHead() throws {
+        let world = try ServerWorld()
+        (world.handler.isOrdered, world.handler.holds) = (true, true)
+        let peer = world.connect()
+        let head = "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n"
+        peer.send(head + "11" + head + "22" + head + "3")
+        world.world.turn { world.handler.held.count == 1 }
+        world.handler.answer(world.handler.held[0], "<1>")
+        world.world.turn { world.handler.held.count == 2 }
+        world.server.forgetHeads()
+        let before = world.server.counters.bytesIn
+        peer.send("3")
+        world.world.turn { world.server.counters.bytesIn > before }
+        #expect(world.handler.bodies == [2, 2])
+        world.handler.answer(world.handler.held[1], "<2>")
+        world.world.turn { world.handler.held.count == 3 }
+        #expect(world.handler.bodies == [2, 2, 2])
+    }
+
     @Test("A handler that answers in order gets requests with the same head together, and others after them")
     func ordered() throws {
         let world = try ServerWorld { $0.request.body = 100 }

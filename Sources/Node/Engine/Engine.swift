@@ -484,7 +484,11 @@ package struct Engine: ~Copyable, Sendable {
     }
 
     /// The requests until `endBurst` came together, and their entries go to the peers together.
-    package mutating func beginBurst() { cluster.beginBurst() }
+    package mutating func beginBurst() {
+        cluster.beginBurst()
+        // That may have dropped the oldest entries, which the index must forget before anything reads.
+        index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
+    }
 
     /// Sends the peers what the requests of a burst have written.
     package mutating func endBurst(_ reaction: inout Reaction) {

@@ -173,7 +173,7 @@ final class ClientSide: ClientHandler, Clients {
         posts.reuse(bodies)
     }
 
-    func resumed() { passPosts() }
+    func passedWaitingRequests() { passPosts() }
 
     @inline(never) private func route(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
         do throws(Refusal) {

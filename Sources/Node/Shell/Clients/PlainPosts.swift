@@ -15,16 +15,17 @@ struct PlainPosts {
     }
 
     /// By the lowest two bits of `HTTPHead.serial`; a serial of 0 stands for none.
-    private var heads: InlineArray<4, (serial: UInt32, label: UInt8)> = .init(repeating: (0, 0))
+    private var heads: InlineArray<4, (serial: UInt64, label: UInt8)> = .init(repeating: (0, 0))
+    /// Apart from `heads`, which are read for every post and need no reference counting.
     private var known: InlineArray<4, Known?> = .init(repeating: nil)
-    /// The burst that is being collected.
-    private var burst: Known?
-    private var serial: UInt32 = 0
+    /// The burst that is being collected: its route and caller, its head, and its posts.
+    private var route: Known?
+    private var serial: UInt64 = 0
     private var items: [NodeCore.BurstItem] = []
     private var bodies: [UInt8] = []
 
     /// Later requests with this head ask for the same, and come from the same caller. `label` names the route in metrics.
-    mutating func remember(head serial: UInt32, _ request: AnyRequest, by caller: Caller, label: UInt8) {
+    mutating func remember(head serial: UInt64, _ request: AnyRequest, by caller: Caller, label: UInt8) {
         heads[Int(serial & 3)] = (serial, label)
         known[Int(serial & 3)] = Known(request: request, caller: caller)
     }
@@ -33,20 +34,20 @@ struct PlainPosts {
     mutating func forgetHeads() { heads = .init(repeating: (0, 0)) }
 
     /// The label of a head that is remembered; nil for others.
-    func label(of serial: UInt32) -> UInt8? {
+    func label(of serial: UInt64) -> UInt8? {
         let head = heads[Int(serial & 3)]
         return serial != 0 && head.serial == serial ? head.label : nil
     }
 
     /// Whether a post with a remembered head can join those that were collected.
-    func fits(_ serial: UInt32, bodyBytes: Int) -> Bool {
+    func fits(_ serial: UInt64, bodyBytes: Int) -> Bool {
         (items.isEmpty || serial == self.serial) && items.count < Self.mostPosts
             && bodies.count + bodyBytes <= Self.mostBytes
     }
 
     /// Collects a post that fits, or the first one of a burst.
-    mutating func add(_ id: RequestID, head serial: UInt32, _ body: RawSpan) {
-        if items.isEmpty { (self.serial, burst) = (serial, known[Int(serial & 3)]) }
+    mutating func add(_ id: RequestID, head serial: UInt64, _ body: RawSpan) {
+        if items.isEmpty { (self.serial, route) = (serial, known[Int(serial & 3)]) }
         let start = bodies.count
         bodies.append(copying: body)
         items.append((id, start..<bodies.count))
@@ -54,10 +55,10 @@ struct PlainPosts {
 
     /// The input for the posts that were collected, and its bytes; nil if there are none.
     mutating func take() -> (NodeCore.Input, [UInt8])? {
-        guard let burst = burst.take() else { return nil }
+        guard let route = route.take() else { return nil }
         let items = exchange(&self.items, with: [])
         self.items.reserveCapacity(items.count)
-        return (.burst(burst.request, by: burst.caller, items), exchange(&bodies, with: []))
+        return (.burst(route.request, by: route.caller, items), exchange(&bodies, with: []))
     }
 
     /// Takes back the bytes of the last burst, to keep their memory.
