@@ -407,7 +407,7 @@ final class Shell {
     /// Takes over the settings that count without a restart.
     func apply(_ options: ServeCommand) {
         let gate = Self.gate(options)
-        clients.run { $0.gate = gate }
+        clients.run { $0.use(gate) }
         do throws(Problem) {
             let tokens = try WebTokens(options.webTokens)
             clients.run { $0.believe { $0.webTokens = tokens } }

@@ -38,7 +38,7 @@ final class ClientSide: ClientHandler, Clients {
     /// The certificates of those who sign for the cluster, as PEM.
     var authorities: [UInt8] = []
     /// Whom browsers may bring.
-    var gate: BrowserGate { didSet { routeAgain() } }
+    private var gate: BrowserGate
 
     /// Requests in the protocols of others.
     private(set) var exchanges: DoorExchanges!
@@ -72,6 +72,12 @@ final class ClientSide: ClientHandler, Clients {
     /// Changes whom it believes. What was found out about earlier requests counts no more.
     func believe(_ change: (inout Credentials) throws -> Void) rethrows {
         try change(&credentials)
+        routeAgain()
+    }
+
+    /// Changes whom browsers may bring.
+    func use(_ gate: BrowserGate) {
+        self.gate = gate
         routeAgain()
     }
 
