@@ -492,10 +492,12 @@ public final class Links: EventHandler, LoopPart {
     /// Frames of a busy link are collected for at most so many microseconds, and up to so many bytes.
     private static let batch = (microseconds: UInt64(1_000), bytes: 64 << 10)
 
-    /// One send costs the system and TLS as much as several frames. So a link with many frames collects them over several turns,
-    /// but only while the loop has other work.
+    /// One send costs the system and TLS as much as several frames. So a busy link collects frames over several turns, but only
+    /// while the loop has other work. A link is busy if four frames wait, or as many bytes as four small events take: the events of a
+    /// burst share one frame.
     private func waitsForMore(_ link: Link, now: UInt64) -> Bool {
-        !loop.isIdle && link.framesOut - link.lastFlush.framesOut >= 4 && link.output.count < Self.batch.bytes
+        let isBusy = link.framesOut - link.lastFlush.framesOut >= 4 || link.output.count >= 1_024
+        return !loop.isIdle && isBusy && link.output.count < Self.batch.bytes
             && now < link.lastFlush.at + Self.batch.microseconds && link.phase == .open && !link.isDoomed
     }
 

@@ -150,6 +150,21 @@ struct LinksTests {
         #expect(pair.b.frames.count == 9)
     }
 
+    @Test("A busy loop holds back one large frame, too: it may carry the events of many posts")
+    func batchesBursts() throws {
+        let pair = try Pair()
+        pair.connect()
+        let id = pair.a.opened[0].id
+        let waiting = [10, 2_000].map { size in
+            pair.a.write(id, String(repeating: "a", count: size))
+            pair.world.loop.waker.wake()
+            pair.world.loop.turn(waitingAtMost: 0)
+            return pair.a.links.unsentBytes(id)
+        }
+        #expect(waiting == [0, 2_004])
+        pair.world.turn { pair.b.frames.count == 2 }
+    }
+
     @Test("A frame cut anywhere is put together")
     func cuts() throws {
         let pair = try Pair()
