@@ -205,7 +205,9 @@ extension Cluster {
         // starts while its seed is stopped.
         let rememberedMs = options.forgetMs / (options.profile == .lan ? 1 : 10)
         let areOld = tally[.restarts] + tally[.joins] + tally[.clones] + tally[.pauses] == 0
-        if now / 1_000 < rememberedMs, areOld, let why = complaints.last, why.contains("never read") {
+        if now / 1_000 < rememberedMs, areOld, !wasCutAmongStrangers, let why = complaints.last,
+            why.contains("never read")
+        {
             fail("who was away for less than the others remember it does not rejoin", why)
         }
         node.replica = replica

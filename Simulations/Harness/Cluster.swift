@@ -28,6 +28,8 @@ final class Cluster {
     var tally = Tally()
     /// A node left while others could not hear it, and may have taken entries with it.
     var hasLeftUnheard = false
+    /// The network was cut before all nodes had heard of each other, so the sides may be two clusters.
+    private(set) var wasCutAmongStrangers = false
     var trace = Trace()
     /// The first promise that was broken.
     var violation: Violation?
@@ -351,6 +353,11 @@ final class Cluster {
     /// Cuts the network like this from now on, in place of what was cut before.
     func cut(_ cuts: [Cut]) {
         network.cuts = cuts
+        for node in running where !cuts.isEmpty {
+            for other in running where node.core?.engine.cluster.membership.member(other.replica) == nil {
+                wasCutAmongStrangers = true
+            }
+        }
         recorder?.note(.cut(cuts), at: now)
         trace.line(at: now, cuts.isEmpty ? "the network heals" : "the network is cut: \(cuts)")
         retransmitAll()
