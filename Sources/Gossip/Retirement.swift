@@ -69,8 +69,8 @@ extension ReplicatedLog {
         other.entries.allSatisfy { head(of: $0.replica, in: vector) >= $0.sequence }
     }
 
-    /// A new peer with this vector has to read the retirements, too, before they stand for their logs in what is collected.
-    /// Otherwise it would have to rejoin, only because this node has retired a log while it was alone.
+    /// Takes back "every member has read it" for each retirement that a new peer with this vector has not read.
+    /// Otherwise the peer would have to rejoin, only because this node retired a log while it was alone.
     mutating func reopenRetirements(unreadIn vector: VersionVector) {
         for (replica, retirement) in retirements where retirement.stableAt != nil && knownSlot(of: replica) != nil {
             if head(of: retirement.by.replica, in: vector) < retirement.by.sequence {

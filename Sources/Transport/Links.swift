@@ -493,8 +493,8 @@ public final class Links: EventHandler, LoopPart {
     private static let batch = (microseconds: UInt64(1_000), bytes: 64 << 10)
 
     /// One send costs the system and TLS as much as several frames. So a busy link collects frames over several turns, but only
-    /// while the loop has other work. A link is busy if four frames wait, or as many bytes as four small events take: the events of a
-    /// burst share one frame.
+    /// while the loop has other work. A link is busy if four frames or 1 KiB wait. Bytes count, too, because the events of a burst
+    /// share one frame.
     private func waitsForMore(_ link: Link, now: UInt64) -> Bool {
         let isBusy = link.framesOut - link.lastFlush.framesOut >= 4 || link.output.count >= 1_024
         return !loop.isIdle && isBusy && link.output.count < Self.batch.bytes
