@@ -120,7 +120,9 @@ extension Cluster {
     private mutating func learn(
         _ theirs: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        guard var secrets, secrets.ring.merge(theirs) else { return }
+        guard var secrets else { return }
+        let evicted = theirs.evicted.filter { !secrets.ring.evicted.contains($0) }
+        guard secrets.ring.merge(theirs) else { return }
         secrets.ring.prepareContents(secrets.cipher)
         guard !secrets.ring.live.isEmpty else {
             return effects.append(.log(.error, "a peer says that all keys of this node are dropped; ignored"))
@@ -129,11 +131,18 @@ extension Cluster {
         if secrets.ring[secrets.sealing]?.isDropped ?? true { self.secrets?.sealing = secrets.ring.live[0].id }
         let names = secrets.ring.live.map { "\($0.id)" }.joined(separator: ", ")
         effects.append(.log(.info, "the cluster's keys are now \(names)"))
-        // Links end with their keys, after what was written to them.
+        // Links end with their keys, after what was written to them. Until then their frames are read, so an evicted member
+        // could still add a key of its own: under its id, or under a new one on a link that has not said hello yet.
         for link in mesh.linkIDs {
-            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, into: &effects, &out) }
+            let peer = mesh.peer(on: link)
+            if peer.map(evicted.contains) ?? !evicted.isEmpty {
+                mesh.close(link, now: now, into: &meshEffects)
+            } else if let peer {
+                tellKeys(to: peer, on: link, into: &effects, &out)
+            }
         }
         chooseKey(into: &effects, hasChanged: true)
+        flush(now: now, into: &effects, &out)
     }
 
     /// Seals with the newest key that all linked peers have.

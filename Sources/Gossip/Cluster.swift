@@ -338,7 +338,7 @@ public struct Cluster: Sendable {
         schedule(into: &effects)
     }
 
-    private mutating func flush(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func flush(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         flushReplication(now: now, into: &effects, &out)
         flushMesh(now: now, into: &effects, &out)
         flushReplication(now: now, into: &effects, &out)
@@ -548,13 +548,13 @@ public struct Cluster: Sendable {
                 replication.linkDown(
                     link, clockMs: stampFloor(now).clockMs, now: now, into: &replicationEffects, &out)
                 effects.append(.linkLost(link))
-                if mesh.link(to: peer) == nil {
-                    clock.forget(peer)
-                    holders.keys[peer] = nil
-                    // The others may all have the newest one.
-                    chooseKey(into: &effects)
-                    unlinked(peer, into: &effects)
-                }
+                // Both ends may have dialled, and another link has taken its place.
+                guard mesh.link(to: peer) == nil else { break }
+                clock.forget(peer)
+                holders.keys[peer] = nil
+                // The others may all have the newest one.
+                chooseKey(into: &effects)
+                unlinked(peer, into: &effects)
                 effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") is gone"))
             case .log(let severity, let text): effects.append(.log(severity, text))
             }

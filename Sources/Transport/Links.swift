@@ -291,9 +291,7 @@ public final class Links: EventHandler, LoopPart {
     public func use(_ keys: [LinkKey], isOptional: Bool) {
         guard let security else { return }
         (security.keys, security.isOptional) = (keys, isOptional)
-        for case let link? in links {
-            if link.stream?.key.map({ !keys.contains($0) }) ?? !isOptional { hangUp(link.id, flush: true) }
-        }
+        for case let link? in links where !isAllowed(link) { hangUp(link.id, flush: true) }
     }
 
     /// Closes everything at once, without calls to the handler.
@@ -373,10 +371,10 @@ public final class Links: EventHandler, LoopPart {
             return doom(link)
         }
         tallies.open += 1
-        // After the last key comes the attempt without one, where that is allowed.
+        link.phase = .handshake
+        // After the last key comes the attempt without one. `open` refuses it unless keys are optional.
         let keys = keys(link)
         if let security, link.keysTried < keys.count {
-            link.phase = .handshake
             startTimer(link, milliseconds: settings.dialMs)
             link.stream = security.dial(link.descriptor, with: keys[link.keysTried])
             watch(link)
@@ -388,7 +386,15 @@ public final class Links: EventHandler, LoopPart {
         }
     }
 
+    /// Whether the key of a link is in use; for a link without one, whether none is needed.
+    private func isAllowed(_ link: Link) -> Bool {
+        guard let security else { return true }
+        return link.stream?.key.map(security.keys.contains) ?? security.isOptional
+    }
+
     private func open(_ link: Link) {
+        // The keys may have changed since the handshake began.
+        guard isAllowed(link) else { return doom(link) }
         if link.phase == .handshake, link.dialled == nil { handshakes -= 1 }
         link.phase = .open
         stopTimer(link)

@@ -36,6 +36,8 @@ struct LinkWorld {
     var hasNetwork = false
     /// With more nodes than this, those that are added have neighbours.
     var meshLimit = 128
+    /// The keys of the nodes that are added.
+    var secrets: Cluster.Secrets?
     /// Nodes between which and the others nothing passes.
     private var cutOff: Set<Int> = []
     /// Processes that have ended: nothing reaches them, and they do nothing.
@@ -110,7 +112,7 @@ struct LinkWorld {
         var settings = Cluster.Settings(
             me: me, name: "test", seeds: hasNetwork ? [Self.address(0)] : [], profile: profile,
             replication: replication, limits: limits)
-        settings.meshLimit = meshLimit
+        (settings.meshLimit, settings.secrets) = (meshLimit, secrets)
         return Cluster(
             settings,
             wallMs: wallMs ?? self.wallMs[i], now: now, dice: Dice(seed: replica.rawValue))
@@ -135,8 +137,8 @@ struct LinkWorld {
         let id = LinkID(nextLink)
         nextLink += 1
         links.append(Link(id: id, ends: [dialler, other]))
-        give(.linkOpened(id, dialled: Self.address(other)), to: dialler)
-        give(.linkOpened(id, dialled: nil), to: other)
+        give(.linkOpened(id, dialled: Self.address(other), isSealed: secrets != nil), to: dialler)
+        give(.linkOpened(id, dialled: nil, isSealed: secrets != nil), to: other)
         return id
     }
 
@@ -251,6 +253,13 @@ struct LinkWorld {
     mutating func ask(_ i: Int, for wanted: VersionVector, durableOnly: Bool) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].ask(for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
+        carryOut(effects, out, from: i)
+    }
+
+    /// The operator gives the node a new key.
+    mutating func rotate(_ i: Int, to key: ClusterKey, evicting member: ReplicaID? = nil) {
+        var (effects, out) = ([Cluster.Effect](), [UInt8]())
+        clusters[i].rotate(to: key, evicting: member, now: now, into: &effects, &out)
         carryOut(effects, out, from: i)
     }
 

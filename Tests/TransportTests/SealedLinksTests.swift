@@ -105,6 +105,41 @@ struct SealedLinksTests {
         #expect(pair.a.refused.count == 1)
     }
 
+    @Test(
+        "No link stays under a key that is dropped during the handshake",
+        arguments: 0...5, [false, true])
+    func droppedDuringHandshake(afterTurns turns: Int, atDialler: Bool) throws {
+        let pair = try SealedPair([key(1)], [key(1)])
+        let end = atDialler ? pair.a : pair.b
+        pair.a.links.dial(pair.address)
+        for _ in 0..<turns { pair.world.loop.turn(waitingAtMost: 1_000) }
+        end.links.use([key(2)], isOptional: false)
+        pair.world.turn { pair.a.closed.count + pair.a.refused.count == 1 && end.closed.count == end.opened.count }
+        #expect(pair.a.closed.count + pair.a.refused.count == 1)
+        #expect(end.closed.count == end.opened.count)
+    }
+
+    @Test("A dial that loses its next key does not go on without one", arguments: 0...5)
+    func keysShrink(afterTurns turns: Int) throws {
+        let pair = try SealedPair([key(1), key(2)], [key(3)], isOptional: (false, true))
+        pair.a.links.dial(pair.address)
+        for _ in 0..<turns { pair.world.loop.turn(waitingAtMost: 1_000) }
+        pair.a.links.use([key(1)], isOptional: false)
+        pair.world.turn { pair.a.refused.count + pair.a.opened.count == 1 }
+        #expect(pair.a.opened.isEmpty && pair.a.refused.count == 1)
+    }
+
+    @Test("A connection that has been silent since keys were optional needs one afterwards")
+    func silentSinceOptional() throws {
+        let pair = try SealedPair([], [key(1)], isOptional: (false, true))
+        pair.dial()
+        pair.world.turn { pair.b.links.counters.open == 1 }
+        pair.b.links.use([key(1)], isOptional: false)
+        pair.a.write(pair.a.opened[0].id, "hello")
+        pair.world.turn { pair.a.closed.count + pair.b.frames.count > 0 }
+        #expect(pair.b.opened.isEmpty && pair.b.frames.isEmpty)
+    }
+
     @Test("While a key is introduced, ends with and without one are linked; two ends with keys use them")
     func optional() throws {
         for (mine, theirs) in [([key(1)], []), ([], [key(1)])] as [([LinkKey], [LinkKey])] {
