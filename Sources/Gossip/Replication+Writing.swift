@@ -27,21 +27,26 @@ extension Replication {
         openRequests -= 1
         guard openRequests == 0 else { return false }
         let hasWritten = exchange(&hasWrittenInRequest, with: false)
-        guard bytesBeforeBurst == nil else { return false }
+        guard burst == nil else { return false }
         for i in links.indices where hasWritten || links[i].repair != nil {
             sendNews(i, now: now, into: &effects, &out)
         }
         return hasWritten || !effects.isEmpty
     }
 
-    mutating func beginBurst() { bytesBeforeBurst = log.heldBytes }
+    /// Requests whose entries are sent together.
+    struct Burst: Sendable {
+        /// A short log keeps the entries of a burst until they are sent, or until it holds so many bytes.
+        let mostHeldBytes: Int
+    }
 
-    /// A short log keeps the entries of a burst until they are sent. It grows by at most 1 MiB for that.
-    var postponesRetention: Bool { bytesBeforeBurst.map { log.heldBytes < $0 + 1 << 20 } ?? false }
+    mutating func beginBurst() { burst = Burst(mostHeldBytes: log.heldBytes + 1 << 20) }
+
+    var postponesRetention: Bool { burst.map { log.heldBytes < $0.mostHeldBytes } ?? false }
 
     /// Sends the entries of all requests of a burst.
     mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        bytesBeforeBurst = nil
+        burst = nil
         for i in links.indices { sendNews(i, now: now, into: &effects, &out) }
     }
 

@@ -244,8 +244,8 @@ public struct Replication: Sendable {
     var openRequests = 0
     /// Whether the outermost request has written an entry, which the next one joins.
     var hasWrittenInRequest = false
-    /// While own entries wait for the end of a burst, the bytes that the logs held when it began.
-    var bytesBeforeBurst: Int?
+    /// Set while own entries wait for the end of a burst.
+    var burst: Burst?
     /// The entries of the request that is being received. Empty between calls, and kept for its memory.
     var received: [ReceivedEntry] = []
     /// Retirements from a snapshot whose entries this node has not read yet.

@@ -402,15 +402,17 @@ package struct Engine: ~Copyable, Sendable {
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
         // Before the next one makes room for itself.
         noteEntries()
-        // Making room for it may have dropped the oldest entries, which the index must forget before anything reads.
-        index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
+        trimIndex()
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         return position
     }
 
+    /// The log may have dropped its oldest entries to make room. The index must forget them before anything reads.
+    private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
+
     /// Applies what was added to the log since the last call, in order.
     package mutating func applyNewEntries(_ reaction: inout Reaction) {
-        index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
+        trimIndex()
         while index.end < cluster.log.end {
             let position = index.end
             guard cluster.log.holds(position) else {
@@ -486,8 +488,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The requests until `endBurst` came together, and their entries go to the peers together.
     package mutating func beginBurst() {
         cluster.beginBurst()
-        // That may have dropped the oldest entries, which the index must forget before anything reads.
-        index.drop(held: cluster.log.start, remembered: cluster.log.remembered)
+        trimIndex()
     }
 
     /// Sends the peers what the requests of a burst have written.
