@@ -53,5 +53,19 @@ struct Budget: Equatable, Sendable {
         self.init(String(document[..<end].dropFirst(DocumentKind.budget.prefix.count)), documents)
     }
 
+    /// The budgets of all agents.
+    static func all(_ documents: borrowing DocumentMap) -> [Budget] {
+        var all: [Budget] = []
+        for field in documents.fields(of: "context/budgets", prefix: "key/") {
+            if let budget = Budget(field.name.dropping(bytes: 4), documents) { all.append(budget) }
+        }
+        return all
+    }
+
     func document(_ time: String) -> String { DocumentKind.budget.name("\(agent)@\(time)") }
+
+    /// The documents of the periods that today and tomorrow belong to.
+    func documents(_ nowMs: UInt64) -> [String] {
+        Set([period.name(nowMs), period.name(nowMs, days: 1)]).sorted().map(document)
+    }
 }

@@ -14,6 +14,8 @@ package struct Spending: Service {
     private static let maximumReservations = 10_000
     /// How long it may take to say what a question took, in milliseconds.
     private static let settleMs: UInt64 = 3_600_000
+    /// The repair delays between two searches for shares of members that have ended. Such a member is known for at least 60.
+    private static let takeOverDelays: UInt64 = 10
 
     private struct Question: Sendable {
         let budget: Budget
@@ -37,6 +39,8 @@ package struct Spending: Service {
     private var waiting = ShareWaits<Question>()
     private var reservations: [Int: Reservation] = [:]
     private var number = 0
+    /// Nil while there is no budget.
+    private var nextTakeOver: Instant?
     private var counters = (reserved: 0, refused: 0)
 
     package init() {}
@@ -47,12 +51,8 @@ package struct Spending: Service {
         switch request {
         case .summary: reaction.reply(call.id, Self.summary(engine))
         case .budgets:
-            let names = engine.documents.fields(of: "context/budgets", prefix: "key/").map {
-                $0.name.dropping(bytes: 4)
-            }
             let nowMs = engine.nowMs(reaction)
-            reaction.reply(call.id, list: names) { agent, out in
-                guard let budget = Budget(agent, engine.documents) else { return false }
+            reaction.reply(call.id, list: Budget.all(engine.documents)) { budget, out in
                 out += Self.view(of: budget, nowMs, engine).encoded()
                 return true
             }
@@ -137,9 +137,7 @@ package struct Spending: Service {
         guard budget.owner == engine.replica else { return }
         let nowMs = engine.nowMs(reaction)
         let others = engine.presentNodes.filter { $0 != engine.replica }.sorted()
-        for time in Set([budget.period.name(nowMs), budget.period.name(nowMs, days: 1)]).sorted() {
-            let document = budget.document(time)
-            guard !engine.documents.exists(document) else { continue }
+        for document in budget.documents(nowMs) where !engine.documents.exists(document) {
             let changes = budget.limits.sorted { $0.key.rawValue < $1.key.rawValue }.map { unit, limit in
                 var counter = BoundedCounter()
                 counter.add(limit, by: engine.replica)
@@ -148,7 +146,30 @@ package struct Spending: Service {
                 }
                 return counter.change(unit.rawValue, of: engine.replica)
             }
-            try engine.create(document, changes, &reaction)
+            try engine.create(document, changes + [BoundedCounter.strict], &reaction)
+        }
+    }
+
+    /// Records the shares that this node takes over. Once a member is forgotten, nobody knows that it has ended.
+    private mutating func takeOverShares(_ engine: inout Engine, _ reaction: inout Reaction) {
+        let budgets = Budget.all(engine.documents)
+        let pauseMs = engine.settings.profile.repairDelayMs * Self.takeOverDelays
+        nextTakeOver = budgets.isEmpty ? nil : reaction.now.advanced(milliseconds: pauseMs)
+        guard engine.canDecide else { return }
+        let (me, nowMs) = (engine.replica, engine.nowMs(reaction))
+        for document in budgets.flatMap({ $0.documents(nowMs) }) {
+            var changes: [DocumentMap.Change] = []
+            for name in Budget.Unit.allCases.map(\.rawValue) {
+                guard let counter = engine.counter(name, of: document),
+                    counter[me] != engine.documents.counter(name, of: document)?[me]
+                else { continue }
+                changes.append(counter.change(name, of: me))
+            }
+            do throws(NodeError) {
+                if !changes.isEmpty { try engine.put(document, changes, &reaction) }
+            } catch {
+                reaction.log(.warning, "a share of \(document) is not taken over yet: \(error.message)")
+            }
         }
     }
 
@@ -178,6 +199,7 @@ package struct Spending: Service {
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+        if nextTakeOver ?? reaction.now <= reaction.now { takeOverShares(&engine, &reaction) }
         for question in waiting.takeReady(engine, reaction.now) {
             do throws(NodeError) {
                 if let taken = try take(question.content, &engine, &reaction) {
@@ -212,7 +234,7 @@ package struct Spending: Service {
                 + "GET /api/budgets")
     }
 
-    package var wake: Instant? { waiting.wake }
+    package var wake: Instant? { .earliest(waiting.wake, nextTakeOver) }
 
     // MARK: - Settling
 

@@ -1,0 +1,58 @@
+import CRDT
+import Gossip
+import Testing
+
+@testable import Engine
+@testable import NodeCore
+@testable import Spending
+
+extension NodeWorld {
+    /// Reserves tokens at a node, 50 at a time, until it refuses or has given `most`. Returns how many it gave.
+    fileprivate mutating func spend(at i: Int, most: Int = 1_000) -> Int {
+        for spent in stride(from: 0, to: most, by: 50) {
+            forget(i, 7)
+            let body = Array(#"{"model":"m","promptTokens":50}"#.utf8)
+            give(.request(RequestID(7), .spending(.reserve("ada")), by: Caller()), body, to: i)
+            run(milliseconds: 1_600)
+            if answers(i).map(\.status) != [200] { return spent }
+        }
+        return most
+    }
+}
+
+@Suite("Budgets")
+struct BudgetTests {
+    /// Three nodes in memory, and a budget of 600 tokens. Node 0 has spent 50 of its 300; the others have 150 each.
+    private static func world() -> NodeWorld {
+        var world = NodeWorld(clocksAheadMs: [], profile: .fast)
+        world.hasNetwork = true
+        for _ in 0..<3 { world.add(profile: .fast) }
+        world.run(milliseconds: 2_000)
+        let budget = Array(#"{"value":{"tokens":600}}"#.utf8)
+        world.put("context/budgets", [.create, .set(field: "key/ada", value: budget)], at: 0)
+        #expect(world.spend(at: 0, most: 50) == 50)
+        return world
+    }
+
+    @Test("hold in a partition so long that the sides forget each other")
+    func longPartition() {
+        var world = Self.world()
+        #expect(world.spend(at: 2, most: 50) == 50)
+        world.cutOff = [2]
+        world.run(milliseconds: 45_000)
+        #expect(world.nodes[2].engine.cluster.membership.members.count == 1)
+        #expect([world.spend(at: 0), world.spend(at: 2)] == [400, 100])
+    }
+
+    @Test("keep the share of a node that has left, also once it is forgotten", arguments: [0, 50])
+    func left(afterSpending spent: Int) {
+        var world = Self.world()
+        #expect(world.spend(at: 2, most: spent) == spent)
+        world.give(.leave, [], to: 2)
+        world.run(milliseconds: 1_000)
+        world.cutOff = [2]
+        world.run(milliseconds: 15_000)
+        #expect(world.nodes[0].engine.cluster.membership.members.count == 2)
+        #expect(world.spend(at: 0) == 550 - spent)
+    }
+}
