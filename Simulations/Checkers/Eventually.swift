@@ -151,11 +151,12 @@ extension Cluster {
     /// Everybody trusts everybody, and has the same events, within bounds that docs/reference/limits.md allows; more where
     /// the network needs more merely to carry it all twice, or entries are stamped `aheadMs` ahead and wait for the clocks.
     func becomesWhole(trustMs: UInt64, eventsMs: UInt64, aheadMs: UInt64 = 0) throws(Violation) {
-        // Among neighbours, surveys follow the last write, and each of them waits for the clocks, too.
-        let moreMs = carryingMs + aheadMs * (hasSurveys ? 8 : 1)
         try eventually("everybody trusts everybody", withinMs: trustMs) { (cluster) throws(Violation) in
             try cluster.distrust()
         }
+        // Among neighbours, surveys follow the last write, and each of them waits for the clocks, too. Nodes have neighbours only
+        // once they know each other.
+        let moreMs = carryingMs + aheadMs * (hasSurveys ? 8 : 1)
         try eventually("everybody has the same events", withinMs: eventsMs + moreMs) {
             (cluster) throws(Violation) in
             try cluster.disagreement()

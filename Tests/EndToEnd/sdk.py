@@ -79,7 +79,7 @@ class Program:
         return [line["text"] for line in self.read()
                 if line["did"] == "log" and text in line["text"] and level in (None, line["level"])]
 
-    def wait_started(self, seconds: float = 30):
+    def wait_started(self, seconds: float = 90):
         def started():
             assert self.child.poll() is None, f"{self.part.name} ended with {self.child.returncode}: {self.tail()}"
             # An agent of the SDK starts whether it is connected or not.

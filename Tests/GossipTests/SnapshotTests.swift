@@ -70,9 +70,10 @@ struct SnapshotTests {
 
         // The reader asks the sender for a repair, and that request is slow.
         world.connect(reader, sender)
-        while !world.clusters[reader].replication.isRepairing {
+        for _ in 0..<100 where !world.clusters[reader].replication.isRepairing {
             if !world.deliver(sender, reader) { world.deliver(reader, sender) }
         }
+        #expect(world.clusters[reader].replication.isRepairing)
         world.stalled = [[reader, sender]]
         world.connect(reader, writer)
         world.settle()
