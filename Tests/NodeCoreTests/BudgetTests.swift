@@ -34,7 +34,7 @@ struct BudgetTests {
         return world
     }
 
-    @Test("hold in a partition so long that the sides forget each other")
+    @Test("hold in a partition so long that the sides forget each other, and after it")
     func longPartition() {
         var world = Self.world()
         #expect(world.spend(at: 2, most: 50) == 50)
@@ -42,9 +42,13 @@ struct BudgetTests {
         world.run(milliseconds: 45_000)
         #expect(world.nodes[2].engine.cluster.membership.members.count == 1)
         #expect([world.spend(at: 0), world.spend(at: 2)] == [400, 100])
+        world.cutOff = []
+        #expect(world.spend(at: 0) == 0)
+        world.run(milliseconds: 10_000)
+        #expect((0..<3).map { world.spend(at: $0) } == [0, 0, 0])
     }
 
-    @Test("keep the share of a node that has left, also once it is forgotten", arguments: [0, 50])
+    @Test("keep the share of a node that has left", arguments: [0, 50])
     func left(afterSpending spent: Int) {
         var world = Self.world()
         #expect(world.spend(at: 2, most: spent) == spent)

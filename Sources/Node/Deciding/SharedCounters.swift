@@ -31,7 +31,8 @@ extension DocumentMap {
 
 extension BoundedCounter {
     fileprivate static let strictField = "strict"
-    /// Marks a document whose counters may lose a share, but never spend it twice (`Engine.counter`).
+    /// Marks a document in whose counters no share is taken over. A node that seems gone may have spent its share on the other side
+    /// of a partition.
     package static var strict: DocumentMap.Change { .set(field: strictField, value: Array("true".utf8)) }
 
     /// Writes what a node has done to a counter of this name.
@@ -49,30 +50,20 @@ extension BoundedCounter {
 }
 
 extension Engine {
-    /// A counter of a document, with the shares of nodes that are gone: one node takes them over.
-    ///
-    /// A member that was forgotten may still run on the other side of a long partition, and spend its share there. So in a document
-    /// with `BoundedCounter.strict`, only the shares of members count that are known to have ended.
+    /// A counter of a document, with what nodes held of it that are gone for good: one node takes that over, unless the
+    /// document is `BoundedCounter.strict`.
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
         guard var counter = documents.counter(name, of: document) else { return nil }
-        let isStrict = documents.value(of: BoundedCounter.strictField, in: document) != nil
-        let holders = Set(counter.slots.keys).union(counter.slots.values.flatMap(\.given.keys))
-        let gone = holders.sorted().filter { node in
-            // An unknown node that has never written may be a new member.
+        let gone = counter.slots.keys.sorted().filter { node in
             node != replica && !isPresent(node) && cluster.log.hasEnded(node) && counter.share(of: node) > 0
-                && (hasEnded(member: node) || !isStrict && counter.slots[node] != nil) && knowsAll(of: node)
+                && knowsAll(of: node)
         }
-        guard !gone.isEmpty else { return counter }
+        guard !gone.isEmpty, documents.value(of: BoundedCounter.strictField, in: document) == nil else {
+            return counter
+        }
         let heir = coordinator(of: Array(document.utf8), preferred: nil)
         for node in gone { counter.inherit(from: node, by: heir) }
         return counter
-    }
-
-    /// Whether a member has left without a disk, was removed, or was replaced at its address. False once it is forgotten.
-    private func hasEnded(member node: ReplicaID) -> Bool {
-        guard let member = cluster.membership.member(node) else { return false }
-        return member.state == .removed || member.state == .left && !member.isDurable
-            || cluster.membership.members.contains { $0.isPresent && $0.gossip == member.gossip }
     }
 
     /// Whether nobody can know of a write of a node that this one has not read: everybody is here, and has read no more.

@@ -14,8 +14,6 @@ package struct Spending: Service {
     private static let maximumReservations = 10_000
     /// How long it may take to say what a question took, in milliseconds.
     private static let settleMs: UInt64 = 3_600_000
-    /// The repair delays between two searches for shares of members that have ended. Such a member is known for at least 60.
-    private static let takeOverDelays: UInt64 = 10
 
     private struct Question: Sendable {
         let budget: Budget
@@ -39,8 +37,6 @@ package struct Spending: Service {
     private var waiting = ShareWaits<Question>()
     private var reservations: [Int: Reservation] = [:]
     private var number = 0
-    /// Nil while there is no budget.
-    private var nextTakeOver: Instant?
     private var counters = (reserved: 0, refused: 0)
 
     package init() {}
@@ -150,25 +146,18 @@ package struct Spending: Service {
         }
     }
 
-    /// Records the shares that this node takes over. Once a member is forgotten, nobody knows that it has ended.
-    private mutating func takeOverShares(_ engine: inout Engine, _ reaction: inout Reaction) {
-        let budgets = Budget.all(engine.documents)
-        let pauseMs = engine.settings.profile.repairDelayMs * Self.takeOverDelays
-        nextTakeOver = budgets.isEmpty ? nil : reaction.now.advanced(milliseconds: pauseMs)
-        guard engine.canDecide else { return }
-        let (me, nowMs) = (engine.replica, engine.nowMs(reaction))
-        for document in budgets.flatMap({ $0.documents(nowMs) }) {
-            var changes: [DocumentMap.Change] = []
-            for name in Budget.Unit.allCases.map(\.rawValue) {
-                guard let counter = engine.counter(name, of: document),
-                    counter[me] != engine.documents.counter(name, of: document)?[me]
-                else { continue }
-                changes.append(counter.change(name, of: me))
-            }
-            do throws(NodeError) {
-                if !changes.isEmpty { try engine.put(document, changes, &reaction) }
-            } catch {
-                reaction.log(.warning, "a share of \(document) is not taken over yet: \(error.message)")
+    /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards.
+    private func handOver(_ engine: inout Engine, _ reaction: inout Reaction) {
+        guard let peer = engine.presentNodes.subtracting([engine.replica]).min() else { return }
+        let nowMs = engine.nowMs(reaction)
+        for budget in Budget.all(engine.documents) {
+            let everything = budget.limits.keys.map(\.rawValue).sorted().map { (name: $0, amount: UInt64.max) }
+            for document in budget.documents(nowMs) {
+                do throws(NodeError) {
+                    try engine.give(SharesWanted(document, everything), to: peer, &reaction)
+                } catch {
+                    reaction.log(.warning, "this node keeps its part of \(document): \(error.message)")
+                }
             }
         }
     }
@@ -190,6 +179,7 @@ package struct Spending: Service {
             }
         case .abandoned(let id): waiting.remove(id)
         case .stopping(let why):
+            handOver(&engine, &reaction)
             for question in waiting.takeAll() {
                 engine.refuseDeferred(
                     question.id, NodeError(status: 503, message: "\(why); ask another node"), &reaction)
@@ -199,7 +189,6 @@ package struct Spending: Service {
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        if nextTakeOver ?? reaction.now <= reaction.now { takeOverShares(&engine, &reaction) }
         for question in waiting.takeReady(engine, reaction.now) {
             do throws(NodeError) {
                 if let taken = try take(question.content, &engine, &reaction) {
@@ -234,7 +223,7 @@ package struct Spending: Service {
                 + "GET /api/budgets")
     }
 
-    package var wake: Instant? { .earliest(waiting.wake, nextTakeOver) }
+    package var wake: Instant? { waiting.wake }
 
     // MARK: - Settling
 
