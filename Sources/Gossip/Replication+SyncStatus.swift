@@ -105,10 +105,10 @@ extension Replication {
     /// Whether no other of these members can have more of the lost entries. That holds if all are linked, and each is
     /// empty, or has lost entries too and rejoins with this node.
     ///
-    /// In a large cluster, the neighbours speak for all, once this node has as many as it chooses. The first one alone may be
+    /// In a large cluster, the neighbours speak for all, once there are as many as this node `chooses`. The first one alone may be
     /// another damaged node.
-    func isBestCopy(among known: [ReplicaID]) -> Bool {
-        !links.isEmpty && links.count >= min(known.count, Mesh.choices(members: known.count + 1))
+    func isBestCopy(among known: [ReplicaID], chooses: Int) -> Bool {
+        !links.isEmpty && links.count >= min(known.count, chooses)
             && (isRelaying ? links.map(\.peer) : known).allSatisfy { peer in
                 links.contains { link in
                     guard link.peer == peer, let syncStatus = link.syncStatus else { return false }
