@@ -56,7 +56,7 @@ extension Cluster {
         wires[wire].ends[side].wasOpen = true
         if side == 0 { tally.add(.linksOpened) }
         let dialled = side == 0 ? wires[wire].address : nil
-        feed(node, .linkOpened(linkID(wire, side), dialled: dialled, isSealed: options.isSealed))
+        feed(node, .linkOpened(linkID(wire, side), dialled: dialled, key: wires[wire].key))
     }
 
     // MARK: Writing

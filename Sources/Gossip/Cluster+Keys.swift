@@ -28,8 +28,8 @@ extension Cluster {
     /// What linked peers have said to have.
     struct KeyHolders: Sendable {
         var keys: [ReplicaID: [ClusterKey.ID]] = [:]
-        /// Links that are not sealed. No key is sent over them.
-        var openLinks: Set<LinkID> = []
+        /// The key of each sealed link. Keys are exchanged over these links only.
+        var links: [LinkID: ClusterKey.ID] = [:]
         /// When keys that nobody needs any more are looked for.
         var nextCheck = Instant(microseconds: 0)
     }
@@ -77,9 +77,12 @@ extension Cluster {
         if let secrets = self.secrets { effects.append(.keys(secrets)) }
     }
 
+    /// Whether a link's key is one that nobody may use any more.
+    func isDropped(_ key: ClusterKey.ID?) -> Bool { key.flatMap { secrets?.ring[$0] }?.isDropped ?? false }
+
     /// Whether keys may be sent to a peer on a link.
     private func mayHaveKeys(_ peer: ReplicaID, on link: LinkID) -> Bool {
-        !holders.openLinks.contains(link) && secrets?.ring.evicted.contains(peer) == false
+        holders.links[link] != nil && secrets?.ring.evicted.contains(peer) == false
     }
 
     mutating func tellKeys(to peer: ReplicaID, on link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
@@ -96,7 +99,7 @@ extension Cluster {
         _ cursor: ByteCursor, _ bytes: RawSpan, from peer: ReplicaID, on link: LinkID, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) throws(DecodeError) {
-        guard let secrets, !holders.openLinks.contains(link) else { return }
+        guard let secrets, holders.links[link] != nil else { return }
         var cursor = cursor
         let salt = DatagramSalt(first: try cursor.u64(bytes), last: try cursor.u32(bytes))
         seal?.introduce(salt, after: try cursor.varint(bytes), now: now)
@@ -120,9 +123,7 @@ extension Cluster {
     private mutating func learn(
         _ theirs: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        guard var secrets else { return }
-        let evicted = theirs.evicted.filter { !secrets.ring.evicted.contains($0) }
-        guard secrets.ring.merge(theirs) else { return }
+        guard var secrets, secrets.ring.merge(theirs) else { return }
         secrets.ring.prepareContents(secrets.cipher)
         guard !secrets.ring.live.isEmpty else {
             return effects.append(.log(.error, "a peer says that all keys of this node are dropped; ignored"))
@@ -131,15 +132,10 @@ extension Cluster {
         if secrets.ring[secrets.sealing]?.isDropped ?? true { self.secrets?.sealing = secrets.ring.live[0].id }
         let names = secrets.ring.live.map { "\($0.id)" }.joined(separator: ", ")
         effects.append(.log(.info, "the cluster's keys are now \(names)"))
-        // Links end with their keys, after what was written to them. Until then their frames are read, so an evicted member
-        // could still add a key of its own: under its id, or under a new one on a link that has not said hello yet.
         for link in mesh.linkIDs {
-            let peer = mesh.peer(on: link)
-            if peer.map(evicted.contains) ?? !evicted.isEmpty {
-                mesh.close(link, now: now, into: &meshEffects)
-            } else if let peer {
-                tellKeys(to: peer, on: link, into: &effects, &out)
-            }
+            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, into: &effects, &out) }
+            // What was written to the link is still sent, but nothing more is read: an evicted member could add a key of its own.
+            if isDropped(holders.links[link]) { mesh.close(link, now: now, into: &meshEffects) }
         }
         chooseKey(into: &effects, hasChanged: true)
         flush(now: now, into: &effects, &out)

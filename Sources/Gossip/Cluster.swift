@@ -14,8 +14,8 @@ public struct Cluster: Sendable {
         case datagram(from: Address)
         /// A TCP connection to a peer is open. `dialled` is the address that this node dialled; nil if the peer
         /// dialled.
-        /// `isSealed`: the peer has proven that it has a cluster key, and nobody else can read the link.
-        case linkOpened(LinkID, dialled: Address?, isSealed: Bool = false)
+        /// `key` is the cluster key that the peer has proven to have; nil if anybody can read the link.
+        case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
         /// Peers reach this node at this address; needed while it listens on all addresses and knows none of its own.
         case reached(at: Address)
         /// A dial has failed. `isRefused`: somebody listens there who has none of this node's keys.
@@ -307,8 +307,12 @@ public struct Cluster: Sendable {
         case .datagram(let from): receiveDatagram(bytes, from: from, now: now, into: &effects, &out)
         case .reached(let address):
             tellMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
-        case .linkOpened(let link, let dialled, let isSealed):
-            if hasKeys, !isSealed { holders.openLinks.insert(link) }
+        case .linkOpened(let link, let dialled, let key) where isDropped(key):
+            // A durable node tells its transport of a dropped key only after the next commit.
+            if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
+            effects.append(.hangUp(link, flush: false))
+        case .linkOpened(let link, let dialled, let key):
+            holders.links[link] = key
             mesh.opened(
                 link, dialled: dialled, greeting: greeting(now), log: replication.log, now: now, into: &meshEffects,
                 &out)
@@ -320,7 +324,7 @@ public struct Cluster: Sendable {
             sentBytes[link] = 0
             replication.linkDrained(link, now: now, into: &replicationEffects, &out)
         case .linkClosed(let link):
-            holders.openLinks.remove(link)
+            holders.links[link] = nil
             sentBytes[link] = nil
             mesh.closed(link, now: now, into: &meshEffects)
         case .seeds(let addresses):

@@ -16,7 +16,7 @@ private func key(_ number: UInt8) -> ClusterKey {
     ClusterKey(random: [UInt8](repeating: number, count: 36), createdMs: UInt64(number))
 }
 
-/// Links stay open here when their key is dropped, as real ones do until their last frames are sent.
+/// The transport of these tests accepts dropped keys, as a real one does until it is told of them.
 @Suite("Eviction")
 struct EvictionTests {
     /// Nodes 0 to 2 are linked. Node 3 has the key, too.
@@ -39,7 +39,18 @@ struct EvictionTests {
         world.write(2, "forged")
         world.settle()
         for i in 0...1 { #expect(world.clusters[i].keys.map(\.key.id) == [key(2).id]) }
-        #expect(world.states[...2] == [["secret"], ["secret"], ["forged"]])
+        #expect(world.states[...2] == [["secret"], [], ["forged"]])
+    }
+
+    @Test("A link that opens under a dropped key is closed before its hello", arguments: [(0, 3), (3, 0)])
+    func lateLink(dialler: Int, other: Int) {
+        var world = Self.world()
+        world.rotate(0, to: key(2), evicting: ReplicaID(3))
+        world.rotate(3, to: key(3))
+        world.connect(dialler, other)
+        world.settle()
+        #expect(!world.isLinked(0, 3) && !world.isLinked(3, 0))
+        #expect(world.clusters[0].keys.map(\.key.id) == [key(2).id])
     }
 
     @Test("A link that holds back its hello until after an eviction neither gets the new key nor adds one")

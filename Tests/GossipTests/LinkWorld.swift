@@ -36,7 +36,7 @@ struct LinkWorld {
     var hasNetwork = false
     /// With more nodes than this, those that are added have neighbours.
     var meshLimit = 128
-    /// The keys of the nodes that are added.
+    /// The keys of the nodes that are added. All links are made under the one for sealing.
     var secrets: Cluster.Secrets?
     /// Nodes between which and the others nothing passes.
     private var cutOff: Set<Int> = []
@@ -137,8 +137,8 @@ struct LinkWorld {
         let id = LinkID(nextLink)
         nextLink += 1
         links.append(Link(id: id, ends: [dialler, other]))
-        give(.linkOpened(id, dialled: Self.address(other), isSealed: secrets != nil), to: dialler)
-        give(.linkOpened(id, dialled: nil, isSealed: secrets != nil), to: other)
+        give(.linkOpened(id, dialled: Self.address(other), key: secrets?.sealing), to: dialler)
+        give(.linkOpened(id, dialled: nil, key: secrets?.sealing), to: other)
         return id
     }
 

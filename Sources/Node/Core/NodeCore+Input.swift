@@ -41,8 +41,8 @@ extension NodeCore {
         case datagram(from: Address)
         /// A TCP connection to a peer stands. `dialled` is the address of the `Effect.dial` it answers, nil if the
         /// other side dialled.
-        /// `isSealed`: both ends have proven that they have a key of the cluster.
-        case linkOpened(LinkID, dialled: Address?, isSealed: Bool = false)
+        /// `key` is the cluster key that both ends have proven to have; nil for a link without.
+        case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
         /// Peers reach this node at this address; needed while it listens on all addresses and knows none of its own.
         case reached(at: Address)
         /// `Effect.dial` came to nothing. `isRefused`: somebody listens there who has none of this node's keys.

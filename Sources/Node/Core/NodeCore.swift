@@ -116,8 +116,8 @@ package struct NodeCore: ~Copyable, Sendable {
         case .tick: engine.tick(&reaction)
         case .datagram(let from): engine.receive(.datagram(from: from), bytes, &reaction)
         case .reached(let address): engine.receive(.reached(at: address), bytes, &reaction)
-        case .linkOpened(let link, let dialled, let isSealed):
-            engine.receive(.linkOpened(link, dialled: dialled, isSealed: isSealed), bytes, &reaction)
+        case .linkOpened(let link, let dialled, let key):
+            engine.receive(.linkOpened(link, dialled: dialled, key: key), bytes, &reaction)
         case .dialFailed(let address, let isRefused):
             engine.receive(.dialFailed(address, isRefused: isRefused), bytes, &reaction)
         case .linkFrame(let link): engine.receive(.linkFrame(link), bytes, &reaction)

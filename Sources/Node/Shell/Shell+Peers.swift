@@ -11,8 +11,9 @@ extension Shell: LinksHandler, DatagramHandler {
         if !(tenant ?? own).core.engine.cluster.membership.me.gossip.isSpecific, let local = links.localAddress(link) {
             feed(.reached(at: Address(local)), to: tenant)
         }
-        feed(
-            .linkOpened(LinkID(link.rawValue), dialled: dialled.map { Address($0) }, isSealed: key != nil), to: tenant)
+        // The name of a link's key ends with the id of the cluster key (`linkKeys`).
+        let id = key?.name.split(separator: "/").last.flatMap { ClusterKey.ID(String($0)) }
+        feed(.linkOpened(LinkID(link.rawValue), dialled: dialled.map { Address($0) }, key: id), to: tenant)
     }
 
     func dialFailed(_ address: SocketAddress, realm: String, isRefused: Bool) {
