@@ -51,11 +51,11 @@ extension Cluster {
         guard options.isSocial else { return }
         try run(milliseconds: UInt64(Society.leaseMs) + 2_000)
         // A turn that was given before the rules were known lasts a minute.
-        let waitedMs = try eventually(
+        try eventually(
             "a turn ends with its time, and the next agent gets it", withinMs: 65_000 + clockSpreadMs
         ) { $0.openTurn() }
-        // Not all clocks say so at once.
-        if waitedMs > 0 { try run(milliseconds: clockSpreadMs + 1_000) }
+        // Not all clocks say so at once, and the turn may have ended just now.
+        try run(milliseconds: clockSpreadMs + 1_000)
         if let problem = try distrust() { throw Violation("once it is calm nobody is called dead", problem) }
     }
 

@@ -101,6 +101,8 @@ extension Engine {
         }
         try checkMayListen(filters, sessions[session]?.agent)
         let cursor = try Self.cursor(message, bytes)
+        // The entries of a snapshot that are still to come are not shown, and a later cursor would cover them.
+        guard cursor == .none || snapshotVector == nil else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {
             guard sessions[session]?.filters?.isEmpty ?? true else {
