@@ -29,7 +29,7 @@ extension Cluster {
     struct KeyHolders: Sendable {
         var keys: [ReplicaID: [ClusterKey.ID]] = [:]
         /// The key of each sealed link. Keys are exchanged over these links only.
-        var links: [LinkID: ClusterKey.ID] = [:]
+        var linkKeys: [LinkID: ClusterKey.ID] = [:]
         /// When keys that nobody needs any more are looked for.
         var nextCheck = Instant(microseconds: 0)
     }
@@ -77,12 +77,12 @@ extension Cluster {
         if let secrets = self.secrets { effects.append(.keys(secrets)) }
     }
 
-    /// Whether a link's key is one that nobody may use any more.
+    /// Whether the key of a link was dropped. False for a link without a key.
     func isDropped(_ key: ClusterKey.ID?) -> Bool { key.flatMap { secrets?.ring[$0] }?.isDropped ?? false }
 
     /// Whether keys may be sent to a peer on a link.
     private func mayHaveKeys(_ peer: ReplicaID, on link: LinkID) -> Bool {
-        holders.links[link] != nil && secrets?.ring.evicted.contains(peer) == false
+        holders.linkKeys[link] != nil && secrets?.ring.evicted.contains(peer) == false
     }
 
     mutating func tellKeys(to peer: ReplicaID, on link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
@@ -99,7 +99,7 @@ extension Cluster {
         _ cursor: ByteCursor, _ bytes: RawSpan, from peer: ReplicaID, on link: LinkID, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) throws(DecodeError) {
-        guard let secrets, holders.links[link] != nil else { return }
+        guard let secrets, holders.linkKeys[link] != nil else { return }
         var cursor = cursor
         let salt = DatagramSalt(first: try cursor.u64(bytes), last: try cursor.u32(bytes))
         seal?.introduce(salt, after: try cursor.varint(bytes), now: now)
@@ -135,7 +135,7 @@ extension Cluster {
         for link in mesh.linkIDs {
             if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, into: &effects, &out) }
             // What was written to the link is still sent, but nothing more is read: an evicted member could add a key of its own.
-            if isDropped(holders.links[link]) { mesh.close(link, now: now, into: &meshEffects) }
+            if isDropped(holders.linkKeys[link]) { mesh.close(link, now: now, into: &meshEffects) }
         }
         chooseKey(into: &effects, hasChanged: true)
         flush(now: now, into: &effects, &out)

@@ -90,7 +90,8 @@ extension Cluster {
 
     /// Whether no known member can have the entries that this node has lost.
     public var isBestCopy: Bool {
-        replication.isBestCopy(among: membership.others.known, chooses: Mesh.choices(members: membership.presentCount))
+        replication.isBestCopy(
+            among: membership.others.known, wantedNeighbours: Mesh.choices(members: membership.presentCount))
     }
 
     /// Sets whether this node reads entries of peers. It must not while the disk takes none.

@@ -312,7 +312,7 @@ public struct Cluster: Sendable {
             if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
             effects.append(.hangUp(link, flush: false))
         case .linkOpened(let link, let dialled, let key):
-            holders.links[link] = key
+            holders.linkKeys[link] = key
             mesh.opened(
                 link, dialled: dialled, greeting: greeting(now), log: replication.log, now: now, into: &meshEffects,
                 &out)
@@ -324,7 +324,7 @@ public struct Cluster: Sendable {
             sentBytes[link] = 0
             replication.linkDrained(link, now: now, into: &replicationEffects, &out)
         case .linkClosed(let link):
-            holders.links[link] = nil
+            holders.linkKeys[link] = nil
             sentBytes[link] = nil
             mesh.closed(link, now: now, into: &meshEffects)
         case .seeds(let addresses):

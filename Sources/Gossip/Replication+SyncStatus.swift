@@ -105,10 +105,10 @@ extension Replication {
     /// Whether no other of these members can have more of the lost entries. That holds if all are linked, and each is
     /// empty, or has lost entries too and rejoins with this node.
     ///
-    /// In a large cluster, the neighbours speak for all, once there are as many as this node `chooses`. The first one alone may be
-    /// another damaged node.
-    func isBestCopy(among known: [ReplicaID], chooses: Int) -> Bool {
-        !links.isEmpty && links.count >= min(known.count, chooses)
+    /// In a large cluster, only the neighbours are asked. The node waits for `wantedNeighbours` of them, because the first one
+    /// may be damaged, too.
+    func isBestCopy(among known: [ReplicaID], wantedNeighbours: Int) -> Bool {
+        !links.isEmpty && links.count >= min(known.count, wantedNeighbours)
             && (isRelaying ? links.map(\.peer) : known).allSatisfy { peer in
                 links.contains { link in
                     guard link.peer == peer, let syncStatus = link.syncStatus else { return false }

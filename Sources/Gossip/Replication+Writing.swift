@@ -36,12 +36,13 @@ extension Replication {
 
     /// Requests whose entries are sent together.
     struct Burst: Sendable {
-        /// A short log keeps the entries of a burst until they are sent, or until it holds so many bytes.
+        /// The retention applies again once the logs hold this many bytes: 1 MiB more than when the burst began.
         let mostHeldBytes: Int
     }
 
     mutating func beginBurst() { burst = Burst(mostHeldBytes: log.heldBytes + 1 << 20) }
 
+    /// Whether the retention waits, so that a short log keeps the entries of a burst until they are sent.
     var postponesRetention: Bool { burst.map { log.heldBytes < $0.mostHeldBytes } ?? false }
 
     /// Sends the entries of all requests of a burst.

@@ -26,7 +26,10 @@ struct FilterIndexTests {
     private static func filter(_ dice: inout Dice) throws -> Filter {
         var filter = Filter()
         filter.kind = dice.below(2) == 0 ? .semp : .bus
-        if dice.below(8) > 0 { filter.address = AddressPattern(Array(text(&dice, wild: true).utf8)) }
+        if dice.below(8) > 0 {
+            let pattern: AddressPattern = try #require(AddressPattern(Array(text(&dice, wild: true).utf8)))
+            filter.address = pattern
+        }
         func some(_ prefix: String, _ dice: inout Dice) -> [[UInt8]] {
             Set((0...dice.below(3)).map { _ in "\(prefix)\(dice.below(4))" }).sorted().map { Array($0.utf8) }
         }

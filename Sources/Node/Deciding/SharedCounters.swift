@@ -30,10 +30,10 @@ extension DocumentMap {
 }
 
 extension BoundedCounter {
-    fileprivate static let strictField = "strict"
-    /// Marks a document in whose counters no share is taken over. A node that seems gone may have spent its share on the other side
-    /// of a partition.
-    package static var strict: DocumentMap.Change { .set(field: strictField, value: Array("true".utf8)) }
+    fileprivate static let noTakeOverField = "strict"
+    /// Forbids nodes to take over shares in the counters of a document. A node that seems gone may have spent its share on the
+    /// other side of a partition.
+    package static var noTakeOver: DocumentMap.Change { .set(field: noTakeOverField, value: Array("true".utf8)) }
 
     /// Writes what a node has done to a counter of this name.
     package func change(_ name: String, of node: ReplicaID) -> DocumentMap.Change {
@@ -50,15 +50,15 @@ extension BoundedCounter {
 }
 
 extension Engine {
-    /// A counter of a document, with what nodes held of it that are gone for good: one node takes that over, unless the
-    /// document is `BoundedCounter.strict`.
+    /// A counter of a document. One node takes over the shares of nodes that are gone for good, unless the document forbids
+    /// that (`BoundedCounter.noTakeOver`).
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
         guard var counter = documents.counter(name, of: document) else { return nil }
         let gone = counter.slots.keys.sorted().filter { node in
             node != replica && !isPresent(node) && cluster.log.hasEnded(node) && counter.share(of: node) > 0
                 && knowsAll(of: node)
         }
-        guard !gone.isEmpty, documents.value(of: BoundedCounter.strictField, in: document) == nil else {
+        guard !gone.isEmpty, documents.value(of: BoundedCounter.noTakeOverField, in: document) == nil else {
             return counter
         }
         let heir = coordinator(of: Array(document.utf8), preferred: nil)

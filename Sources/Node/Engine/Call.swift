@@ -75,7 +75,7 @@ package struct RequestTraits: Sendable {
         (self.kind, self.isList, self.needsState, self.isSoorma) = (kind, isList, needsState, isSoorma)
     }
 
-    /// Other modules ask this, because they would compare kinds through a generic call for each request.
+    /// The same as `kind == .write`, which costs more instructions outside this module.
     package var isWrite: Bool { kind == .write }
 
     package static let read = RequestTraits(.read)

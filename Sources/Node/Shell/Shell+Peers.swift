@@ -11,8 +11,7 @@ extension Shell: LinksHandler, DatagramHandler {
         if !(tenant ?? own).core.engine.cluster.membership.me.gossip.isSpecific, let local = links.localAddress(link) {
             feed(.reached(at: Address(local)), to: tenant)
         }
-        // The name of a link's key ends with the id of the cluster key (`linkKeys`).
-        let id = key?.name.split(separator: "/").last.flatMap { ClusterKey.ID(String($0)) }
+        let id = key.flatMap(Self.clusterKeyID)
         feed(.linkOpened(LinkID(link.rawValue), dialled: dialled.map { Address($0) }, key: id), to: tenant)
     }
 

@@ -247,6 +247,11 @@ final class Shell {
         }
     }
 
+    /// The cluster key from which `linkKeys` has made a key.
+    static func clusterKeyID(of key: LinkKey) -> ClusterKey.ID? {
+        key.name.split(separator: "/").last.flatMap { ClusterKey.ID(String($0)) }
+    }
+
     private static func operatorTokens(_ secrets: Cluster.Secrets?) -> [String] {
         (secrets?.ring.live ?? []).compactMap { try? OperatorToken.make(from: $0.text) }
     }

@@ -101,7 +101,7 @@ extension Engine {
         }
         try checkMayListen(filters, sessions[session]?.agent)
         let cursor = try Self.cursor(message, bytes)
-        // The entries of a snapshot that are still to come are not shown, and a later cursor would cover them.
+        // Clients are not shown the entries that follow a snapshot. A client with a cursor would skip them without knowing.
         guard cursor == .none || snapshotVector == nil else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {

@@ -142,11 +142,12 @@ package struct Spending: Service {
                 }
                 return counter.change(unit.rawValue, of: engine.replica)
             }
-            try engine.create(document, changes + [BoundedCounter.strict], &reaction)
+            try engine.create(document, changes + [BoundedCounter.noTakeOver], &reaction)
         }
     }
 
-    /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards.
+    /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards. A node that
+    /// rejoins gives nothing, because it has forgotten its state by now.
     private func handOver(_ engine: inout Engine, _ reaction: inout Reaction) {
         guard let peer = engine.presentNodes.subtracting([engine.replica]).min() else { return }
         let nowMs = engine.nowMs(reaction)

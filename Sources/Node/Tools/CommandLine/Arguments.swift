@@ -110,8 +110,9 @@ package struct ArgumentReader {
     /// The last value given for a flag so far.
     package func text(of name: String) -> Given? { given[name]?.last }
 
-    /// Turns every text into a value, and checks that they go together. The attributes keep the compiler from making a copy of this
-    /// function for each command, which takes it longer than the copies save.
+    /// Turns every text into a value, and checks that they go together.
+    ///
+    /// The attributes shorten the build: without them, this function is compiled once for each command.
     @_semantics("optimize.sil.specialize.generic.never") @inline(never)
     package func settings<Settings: Command>() throws(UsageError) -> Settings {
         guard rest.isEmpty else { throw fail("unexpected arguments after '--': \(rest.joined(separator: " "))") }
