@@ -165,7 +165,7 @@ public struct Membership: Sendable {
 
     /// How this node came to know a member.
     public enum Finding: String, Sendable {
-        /// Its address is one of the seeds.
+        /// It has the address of a seed, or has answered there.
         case join
         /// It answered a question to the whole network.
         case discovery
@@ -412,8 +412,12 @@ extension Membership {
         records.all(at: address).contains { $0.member.isPresent }
     }
 
-    /// How this node came to know a member; nil for itself.
-    public func finding(_ replica: ReplicaID) -> Finding? { index(of: replica).map { records[$0].finding } }
+    /// How this node came to know a member; nil for itself. A seed counts as `join` even if it was first heard of otherwise.
+    public func finding(_ replica: ReplicaID) -> Finding? {
+        guard let record = index(of: replica).map({ records[$0] }) else { return nil }
+        let isSeed = seeds.contains { $0.address == record.member.gossip || $0.answeredBy == replica }
+        return isSeed ? .join : record.finding
+    }
 
     /// Whether a member has answered at its address.
     func isProven(_ replica: ReplicaID) -> Bool { index(of: replica).map { records[$0].isProven } ?? false }

@@ -79,11 +79,6 @@ extension Membership {
         let known = seeds
         seeds = Self.seeds(at: addresses, limits).map { seed in known.first { $0.address == seed.address } ?? seed }
         if seeds.contains(where: { seed in !known.contains { $0.address == seed.address } }) { nextAnnounce = now }
-        // A seed may have introduced itself before its name was resolved.
-        for at in records.indices where records[at].finding == .itself && addresses.contains(records[at].member.gossip)
-        {
-            records[at].finding = .join
-        }
     }
 
     func isPresent(_ replica: ReplicaID?) -> Bool { replica.flatMap { member($0)?.isPresent } ?? false }

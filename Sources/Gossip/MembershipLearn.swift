@@ -62,8 +62,7 @@ extension Membership {
         }
         let suspected = claim.state == .suspect
         if suspected { claim.state = .alive }
-        records.insert(
-            Record(member: claim, finding: finding(claim, source, now), accuser: rumor.accuser, forgetAt: now))
+        records.insert(Record(member: claim, finding: finding(by: source), accuser: rumor.accuser, forgetAt: now))
         applyState(claim.replica, wasPresent: false, ageMs: rumor.ageMs, now: now)
         learnCookie(of: rumor)
         effects.list.append(.changed(claim, was: nil))
@@ -87,8 +86,7 @@ extension Membership {
         records[at].cookie = rumor.cookie
     }
 
-    private func finding(_ claim: Member, _ source: Source, _ now: Instant) -> Finding {
-        if seeds.contains(where: { $0.address == claim.gossip || $0.address == answering?.from }) { return .join }
+    private func finding(by source: Source) -> Finding {
         guard source == .handshake || source == .firsthand else { return .gossip }
         return searches > 0 ? .discovery : .itself
     }

@@ -46,6 +46,18 @@ struct MembershipRuleTests {
         #expect(world.nodes[0].membership.finding(seed) == .join)
     }
 
+    @Test("A seed that advertises another of its addresses counts as found by --join once it has answered")
+    func seedWithTwoAddresses() {
+        var world = MembershipWorld()
+        world.add(seeds: [])
+        let seed = world.add(seeds: [MembershipWorld.address(0)], advertise: MembershipWorld.address(9))
+        world.run(milliseconds: 50)
+        #expect(world.nodes[0].membership.finding(seed) == .itself)
+        world.give(.seeds([MembershipWorld.address(1)]), [], to: 0)
+        world.run(milliseconds: 50)
+        #expect(world.nodes[0].membership.finding(seed) == .join)
+    }
+
     @Test("Every claim overrides exactly those below it, in whatever order three of them come")
     func supersede() {
         let base = peer(7)
