@@ -48,6 +48,22 @@ struct BudgetTests {
         #expect((0..<3).map { world.spend(at: $0) } == [0, 0, 0])
     }
 
+    @Test("say which node holds the rest, and name none once everything is spent")
+    func refusal() {
+        var world = Self.world()
+        let name = world.nodes[2].engine.settings.name
+        world.cutOff = [2]
+        world.run(milliseconds: 4_000)
+        #expect(world.spend(at: 0, most: 400) == 400)
+        #expect(world.spend(at: 0) == 0)
+        let held = [name, "\(world.nodes[2].engine.replica)"].map { "the rest is held by \($0)," }
+        #expect(held.contains { world.answers(0).first?.text.contains($0) ?? false })
+
+        world = Self.world()
+        #expect(world.spend(at: 0) == 550)
+        #expect(world.answers(0).first?.text.contains("used up for now") == true)
+    }
+
     @Test("keep the share of a node that has left", arguments: [0, 50])
     func left(afterSpending spent: Int) {
         var world = Self.world()

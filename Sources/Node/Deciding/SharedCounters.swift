@@ -35,6 +35,11 @@ extension BoundedCounter {
     /// other side of a partition.
     package static var noTakeOver: DocumentMap.Change { .set(field: noTakeOverField, value: Array("true".utf8)) }
 
+    /// The nodes that have a share, by id.
+    package var holders: [ReplicaID] {
+        Set(slots.keys).union(slots.values.flatMap(\.given.keys)).sorted().filter { share(of: $0) > 0 }
+    }
+
     /// Writes what a node has done to a counter of this name.
     package func change(_ name: String, of node: ReplicaID) -> DocumentMap.Change {
         func object(_ amounts: [ReplicaID: UInt64]) -> JSONValue {
@@ -64,6 +69,11 @@ extension Engine {
         let heir = coordinator(of: Array(document.utf8), preferred: nil)
         for node in gone { counter.inherit(from: node, by: heir) }
         return counter
+    }
+
+    /// The names of the first three of these nodes, for a message.
+    package func shownNames(_ nodes: [ReplicaID]) -> String {
+        nodes.prefix(3).map { shownName($0).shown }.joined(separator: ", ")
     }
 
     /// Whether nobody can know of a write of a node that this one has not read: everybody is here, and has read no more.

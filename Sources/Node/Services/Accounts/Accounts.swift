@@ -322,8 +322,7 @@ package struct Accounts: Service {
     /// An account has enough, but nodes hold it that do not answer.
     package static func unreachable(_ amount: Int, of agent: String, _ engine: borrowing Engine) -> NodeError {
         let counter = engine.counter("credits", of: DocumentKind.account.name(agent)) ?? BoundedCounter()
-        let holders = counter.slots.keys.sorted().filter { $0 != engine.replica && counter.share(of: $0) > 0 }
-        let names = holders.prefix(3).map { engine.shownName($0).shown }.joined(separator: ", ")
+        let names = engine.shownNames(counter.holders.filter { $0 != engine.replica })
         return .conflict(
             "of the \(counter.value) credits of \(agent.shown), this side of the cluster may spend "
                 + "\(counter.share(of: engine.replica)), and this takes \(amount); the others are held by \(names), which is not "

@@ -209,19 +209,32 @@ package struct Spending: Service {
 
     private func refusal(_ question: Question, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError
     {
-        let budget = question.budget
-        guard engine.documents.exists(question.wanted(engine.nowMs(reaction)).document) else {
+        let (budget, wanted) = (question.budget, question.wanted(engine.nowMs(reaction)))
+        guard engine.documents.exists(wanted.document) else {
             return NodeError(
                 status: 429,
                 message:
                     "the budget of \(budget.agent.shown) begins at the node where it was set, which is not reachable; set it "
                     + "again here if that node is gone for good")
         }
+        var absent: Set<ReplicaID> = []
+        for (name, amount) in wanted.amounts {
+            guard let counter = engine.counter(name, of: wanted.document), counter.value >= amount else {
+                absent = []
+                break
+            }
+            absent.formUnion(counter.holders.filter { $0 != engine.replica && !engine.isPresent($0) })
+        }
+        guard !absent.isEmpty else {
+            return NodeError(
+                status: 429, message: "the budget of \(budget.agent.shown) is used up for now; see GET /api/budgets")
+        }
         return NodeError(
             status: 429,
             message:
-                "the budget of \(budget.agent.shown) is used up for now, or what is left is on the other side of a partition; see "
-                + "GET /api/budgets")
+                "the budget of \(budget.agent.shown) is used up here, and the rest is held by "
+                + "\(engine.shownNames(absent.sorted())), which is not reachable; ask there or wait for it: no other node "
+                + "may spend its part")
     }
 
     package var wake: Instant? { waiting.wake }
