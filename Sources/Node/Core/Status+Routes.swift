@@ -155,7 +155,8 @@ extension StatusRequest {
                     "keys",
                     .array(
                         .object([
-                            .required("id", .text()), .required("created_at", .time),
+                            .required("id", .text()),
+                            .orNull("created_at", .time, "Null for a key that was given to every node by hand."),
                             .required("in_use", .boolean(), "The asked node seals with it."),
                             .required("members", .array(.text()), "Linked members that have it."),
                             .required("missing", .array(.text()), "Members that have not said so."),

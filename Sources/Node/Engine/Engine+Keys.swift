@@ -69,7 +69,7 @@ extension Engine {
         let others = cluster.membership.members.filter { $0.isPresent && $0.replica != replica }.map(\.replica)
         let keys = cluster.keys.map { key, holders in
             JSONValue.object([
-                ("id", .string("\(key.id)")), ("created_at", .string(ISOTime.text(milliseconds: key.createdMs))),
+                ("id", .string("\(key.id)")), ("created_at", key.createdMs == 0 ? .null : .time(key.createdMs)),
                 ("in_use", .bool(key.id == cluster.secrets?.sealing)),
                 ("members", .array([.string(settings.name)] + holders.map(name))),
                 ("missing", .array(others.filter { !holders.contains($0) }.map(name))),

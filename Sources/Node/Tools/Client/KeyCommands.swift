@@ -22,7 +22,8 @@ struct KeyListCommand: Command {
                 (key[member]?.elements ?? []).map(\.plain).joined(separator: " ")
             }
             table.add([
-                key["id"]?.plain ?? "", key["created_at"]?.plain ?? "", key["in_use"]?.plain == "true" ? "yes" : "",
+                key["id"]?.plain ?? "", key["created_at"]?.string ?? "unknown",
+                key["in_use"]?.plain == "true" ? "yes" : "",
                 names("members"), names("missing"),
             ])
         }
