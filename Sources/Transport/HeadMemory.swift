@@ -3,18 +3,23 @@ import Glibc
 /// The heads that were read last. A client sends the same head again and again, but for the length of the body; so most heads
 /// need not be read, only compared.
 ///
-/// The pointer is safe: only this value has the memory, and each head stays within its `slotBytes` of it.
+/// The pointers are safe: only this value has the memory, slots are numbers below 4, and each text stays within its `slotBytes`.
 struct HeadMemory: ~Copyable {
     /// Longer heads are read each time.
     private static var slotBytes: Int { 2_048 }
 
-    /// A serial of 0 marks a free slot.
-    private var heads: InlineArray<4, HTTPHead> = .init(repeating: HTTPHead())
+    /// A serial of 0 marks a free slot. Not an inline array, which would be copied whole for every request.
+    private let heads = UnsafeMutablePointer<HTTPHead>.allocate(capacity: 4)
     private let texts = UnsafeMutableRawPointer.allocate(byteCount: 4 * slotBytes, alignment: 16)
     /// Too wide to wrap around: a handler takes equal numbers for equal heads, and so for the same caller.
     private var serial: UInt64 = 0
 
-    deinit { texts.deallocate() }
+    init() { heads.initialize(repeating: HTTPHead(), count: 4) }
+
+    deinit {
+        heads.deallocate()
+        texts.deallocate()
+    }
 
     /// The head with which the bytes begin, if it is one of these.
     func head(of bytes: RawSpan) -> HTTPHead? {
@@ -52,7 +57,7 @@ struct HeadMemory: ~Copyable {
     func contains(_ serial: UInt64) -> Bool { serial != 0 && heads[Int(serial & 3)].serial == serial }
 
     /// Forgets all heads. Their serial numbers are not used again.
-    mutating func removeAll() { heads = .init(repeating: HTTPHead()) }
+    mutating func removeAll() { heads.update(repeating: HTTPHead(), count: 4) }
 
     /// Remembers a head that was read from the start of these bytes, in place of the oldest one.
     mutating func note(_ head: HTTPHead, _ bytes: RawSpan) {

@@ -118,6 +118,43 @@ struct EventViewTests {
         for text in ["", "[]", "{", "7"] { #expect(EventView(Array(text.utf8).span.bytes) == nil) }
     }
 
+    @Test("has its fields where a scan that expects no order finds them, whichever byte is changed or ends the text")
+    func expectedKeys() {
+        let stored = SEMPFields.Name.allCases.map { name in
+            let values: [SEMPFields.Name: String] = [.parentIDs: #"["p"]"#, .payload: #"{"v":1}"#, .seq: "7"]
+            return "\"\(name.word)\":\(values[name] ?? #""x""#)"
+        }
+        for separator in [",", ", "] {
+            let whole = Array("{\(stored.joined(separator: separator))}".utf8)
+            for at in whole.indices {
+                Self.compareScans(Array(whole[..<at]))
+                for byte in #" ",:}\x"#.utf8 { Self.compareScans(whole[..<at] + [byte] + whole[(at + 1)...]) }
+            }
+        }
+        for member in stored {
+            let twice = Array("{\(stored.joined(separator: ",")),\(member)}".utf8)
+            #expect(throws: NodeError.self) { _ = try SEMPFields(twice.span.bytes) }
+        }
+    }
+
+    private static func compareScans(_ text: [UInt8]) {
+        var (expected, found) = ([String: JSONScanner.Value](), [String: JSONScanner.Value]())
+        var (expectedError, foundError) = ("", "")
+        do throws(NodeError) {
+            var members: [String: JSONScanner.Value] = [:]
+            try JSONScanner.oneObject(text.span.bytes, "an event") { (scanner, key) throws(JSONError) in
+                members[JSONText.text(key, text.span.bytes)] = try scanner.value(text.span.bytes)
+            }
+            expected = members
+        } catch { expectedError = error.message }
+        do throws(NodeError) {
+            let fields = try SEMPFields(text.span.bytes)
+            for name in SEMPFields.Name.allCases { found["\(name.word)"] = fields[name] }
+            for (key, value) in fields.extras { found[JSONText.text(key, text.span.bytes)] = value }
+        } catch { foundError = error.message }
+        #expect(found == expected && foundError == expectedError, "\(String(decoding: text, as: UTF8.self))")
+    }
+
     @Test("never ends a node, in whatever order its members stand")
     func anyOrder() {
         var dice = Dice(seed: 9)

@@ -396,10 +396,12 @@ package struct Engine: ~Copyable, Sendable {
     /// Writes an own entry under a stamp just given out; the body is `scratch`. Returns its position.
     package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
         precondition(rehearsal == nil, "a rehearsal writes nothing")
-        let body = scratch
+        // Moved out and back, which counts no references.
+        let body = exchange(&scratch, with: [])
         let position = cluster.write(
             kind, time: time, body: body.span.bytes, by: caller.isProven ? caller.rights?.subject ?? "" : "",
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        scratch = consume body
         // Before the next one makes room for itself.
         noteEntries()
         trimIndex()

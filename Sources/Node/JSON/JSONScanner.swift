@@ -142,12 +142,21 @@ public struct JSONScanner {
         _ bytes: RawSpan, _ subject: StaticString,
         _ visit: (inout JSONScanner, _ key: Value) throws(JSONError) -> Void
     ) throws(NodeError) {
+        try oneObject(
+            bytes, subject, scannedBy: { (scanner) throws(JSONError) in _ = try scanner.object(bytes, visit) })
+    }
+
+    /// The same; `scan` must scan the whole object.
+    @inlinable @inline(__always)
+    public static func oneObject(
+        _ bytes: RawSpan, _ subject: StaticString, scannedBy scan: (inout JSONScanner) throws(JSONError) -> Void
+    ) throws(NodeError) {
         var kind = Kind.object
         do throws(JSONError) {
             var scanner = JSONScanner(bytes)
             kind = try scanner.peek(bytes)
             if kind == .object {
-                _ = try scanner.object(bytes, visit)
+                try scan(&scanner)
                 try scanner.finish(bytes)
             } else {
                 _ = try scanner.document(bytes)
@@ -182,6 +191,15 @@ public struct JSONScanner {
         return Value(kind: .array, range: start..<at, isLoose: skipped > before)
     }
 
+    /// Calls `body` with each string of an array that was scanned before.
+    @inlinable public static func eachString(in array: Range<Int>, _ bytes: RawSpan, _ body: (Value) -> Void) {
+        var scanner = JSONScanner(array)
+        _ = try? scanner.array(bytes) { (scanner) throws(JSONError) in
+            let value = try scanner.value(bytes)
+            if value.kind == .string { body(value) }
+        }
+    }
+
     /// Passes the brace of an object that `peek` has seen.
     @inlinable public mutating func enterObject(_ bytes: RawSpan) throws(JSONError) {
         try enter()
@@ -206,7 +224,31 @@ public struct JSONScanner {
             isFirst = false
             return key
         }
-        return try anyKey(bytes)
+        guard at < end, byte(bytes) == UInt8(ascii: "}") else { return try anyKey(bytes) }
+        leave()
+        return nil
+    }
+
+    /// Passes the next member's key and colon if the key is this word, and returns where the key starts. Nil also if it is
+    /// written with escapes or with more white space than one blank before it; `nextKey` reads those.
+    ///
+    /// With a constant word, the compiler makes a few comparisons of this.
+    @inlinable @inline(__always) public mutating func skip(key word: StaticString, _ bytes: RawSpan) -> Int? {
+        func has(_ letter: Unicode.Scalar, at offset: Int) -> Bool {
+            bytes.unsafeLoad(fromUncheckedByteOffset: offset, as: UInt8.self) == UInt8(ascii: letter)
+        }
+        // A comma, a blank, two quotes and a colon.
+        guard at &+ word.utf8CodeUnitCount &+ 5 <= end, isFirst || has(",", at: at) else { return nil }
+        var start = isFirst ? at : at &+ 1
+        let hasBlank = has(" ", at: start)
+        if hasBlank { start &+= 1 }
+        let colon = start &+ word.utf8CodeUnitCount &+ 2
+        guard JSONText.has(word, at: start &+ 1, bytes), has("\"", at: start), has("\"", at: colon &- 1),
+            has(":", at: colon)
+        else { return nil }
+        if hasBlank { skipped &+= 1 }
+        (at, isFirst) = (colon &+ 1, false)
+        return start
     }
 
     @usableFromInline mutating func anyKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
@@ -239,15 +281,15 @@ public struct JSONScanner {
         at &+= 1
     }
 
+    @inlinable @inline(__always) mutating func leave() { (at, depth, isFirst) = (at &+ 1, depth &- 1, false) }
+
     @inlinable @inline(__always) mutating func step(
         _ close: UInt8, _ expected: StaticString, _ bytes: RawSpan
     ) throws(JSONError) -> Bool {
         skipSpace(bytes)
         guard at < end else { throw JSONError(offset: at, reason: "the text ends inside an object or array") }
         if byte(bytes) == close {
-            at &+= 1
-            depth -= 1
-            isFirst = false
+            leave()
             return false
         }
         if !isFirst {

@@ -12,10 +12,14 @@ extension JSONText {
         _ string: JSONScanner.Value, _ word: StaticString, _ bytes: RawSpan
     ) -> Bool {
         guard !string.isLoose else { return means(string, word, bytes) }
-        let (range, count) = (string.inner, word.utf8CodeUnitCount)
-        guard range.count == count else { return false }
+        return string.inner.count == word.utf8CodeUnitCount && has(word, at: string.inner.lowerBound, bytes)
+    }
+
+    /// Whether a word stands at an offset. The bytes must reach to its end.
+    @inlinable @inline(__always) static func has(_ word: StaticString, at start: Int, _ bytes: RawSpan) -> Bool {
+        let count = word.utf8CodeUnitCount
         func isSame<T: BitwiseCopyable & FixedWidthInteger>(_ type: T.Type, at offset: Int) -> Bool {
-            bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: range.lowerBound + offset, as: type)
+            bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: start &+ offset, as: type)
                 == UnsafeRawPointer(word.utf8Start).loadUnaligned(fromByteOffset: offset, as: type)
         }
         // The last comparison may look at some bytes again.
@@ -30,7 +34,7 @@ extension JSONText {
         return count == 0 || isSame(UInt8.self, at: 0)
     }
 
-    /// The same for a string with escapes.
+    /// `matches` for a string with escapes.
     @usableFromInline static func means(_ string: JSONScanner.Value, _ word: StaticString, _ bytes: RawSpan)
         -> Bool
     {

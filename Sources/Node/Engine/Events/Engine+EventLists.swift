@@ -151,7 +151,7 @@ extension Engine {
             drafts.findsSignals = true
         } else if draft.type.isJudgement {
             drafts.takesSignals = true
-            if !draft.parents.isEmpty || JSONText.withCanonical(draft.scope, event, { signals.has(scope: $0) }) {
+            if draft.parents != nil || JSONText.withCanonical(draft.scope, event, { signals.has(scope: $0) }) {
                 drafts.findsSignals = true
             }
         }
@@ -168,20 +168,21 @@ extension Engine {
     ) throws(NodeError) {
         let (isBus, index, range) = drafts.order[number]
         let event = bytes.extracting(range)
-        let result =
+        let status =
             isBus ? try accept(drafts.bus[index], event, &reaction) : try accept(drafts.semp[index], event, &reaction)
-        guard let id = result.id else { return }
+        guard rehearsal == nil else { return }
         out.append(atMost: 64) { out in
-            Self.beginResult(result.status, &out)
-            out.append(constant: ",\"id\":\"")
-            id.write(into: &out)
-            out.append(constant: "\"}")
+            Self.beginResult(status, &out)
+            out.append(UInt8(ascii: ","))
+            // The member `id`, without the brace before it.
+            out.append(copying: scratch.span.bytes.extracting(1..<EventView.contentStart))
+            out.append(UInt8(ascii: "}"))
         }
     }
 
     private static func beginResult(_ status: UInt16, _ out: inout ByteRoom) {
         if out.count > 0 { out.append(UInt8(ascii: ",")) }
         out.append(constant: "{\"status\":")
-        out.append(json: UInt64(status))
+        if status == 201 { out.append(constant: "201") } else { out.append(json: UInt64(status)) }
     }
 }

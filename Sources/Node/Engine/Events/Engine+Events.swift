@@ -41,7 +41,7 @@ extension Engine {
     }
 
     /// An event that names a topic and no scope is a bus event.
-    func isBus(_ fields: borrowing SEMPFields, _ bytes: RawSpan) -> Bool {
+    @inline(__always) func isBus(_ fields: borrowing SEMPFields, _ bytes: RawSpan) -> Bool {
         guard fields[.scope] == nil else { return false }
         return fields.extras.contains { JSONText.matches($0.key, "topic", bytes) }
     }
@@ -59,19 +59,18 @@ extension Engine {
         return draft
     }
 
-    /// The same as `postEvent`, for an event that was read. The id is nil in a rehearsal.
-    mutating func accept(
-        _ draft: SEMPDraft, _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> (status: UInt16, id: UUID?) {
-        if try isRepeated(draft, bytes, &reaction) { return (200, draft.id) }
-        return (201, try add(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction))
+    /// The same as `postEvent`, for an event that was read. Returns the status. Unless this is a rehearsal, `scratch` then
+    /// begins with the event's id.
+    mutating func accept(_ draft: SEMPDraft, _ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> UInt16 {
+        if try isRepeated(draft, bytes, &reaction) { return 200 }
+        try add(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction)
+        return 201
     }
 
-    mutating func accept(
-        _ draft: BusDraft, _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> (status: UInt16, id: UUID?) {
-        if try isRepeated(draft, bytes, &reaction) { return (200, draft.id) }
-        return (201, try add(draft, bytes, [], &reaction))
+    mutating func accept(_ draft: BusDraft, _ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> UInt16 {
+        if try isRepeated(draft, bytes, &reaction) { return 200 }
+        try add(draft, bytes, [], &reaction)
+        return 201
     }
 
     /// Whether the event is here already, for an answer that does not show it.
@@ -83,13 +82,14 @@ extension Engine {
         return true
     }
 
-    private mutating func add(
+    /// Writes an event that a client has sent, and counts it. Returns false in a rehearsal.
+    @discardableResult private mutating func add(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
-    ) throws(NodeError) -> UUID? {
+    ) throws(NodeError) -> Bool {
         let id = draft.id ?? newID()
-        guard try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction) != nil else { return nil }
+        guard try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction) != nil else { return false }
         counters.accepted += 1
-        return id
+        return true
     }
 
     /// Accepts one event of any kind, or answers its repetition.
@@ -100,11 +100,11 @@ extension Engine {
         return (201, try write(draft, bytes, [], &reaction))
     }
 
-    /// Writes an event that a client has sent. Returns where its JSON lies in the reaction's bytes.
+    /// The same as `add`, for an answer that shows the event. Returns where its JSON lies in the reaction's bytes.
     private mutating func write(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> Range<Int> {
-        guard try add(draft, bytes, patterns, &reaction) != nil else { return 0..<0 }
+        guard try add(draft, bytes, patterns, &reaction) else { return 0..<0 }
         let start = reaction.bytes.count
         reaction.bytes.append(copying: scratch.span.bytes)
         return start..<reaction.bytes.count
@@ -125,7 +125,7 @@ extension Engine {
             return nil
         }
         var acceptance = nextAcceptance(signals: patterns, reaction)
-        acceptance.alpha = draft.ownAlpha(bytes, signals, atMs: acceptance.stamp.milliseconds)
+        if !patterns.isEmpty { acceptance.alpha = draft.ownAlpha(bytes, signals, atMs: acceptance.stamp.milliseconds) }
         let view = draft.render(bytes, id: id, accepted: acceptance, into: &scratch)
         return write(view, isNew: draft.id == nil, at: acceptance.stamp, &reaction)
     }
@@ -146,10 +146,16 @@ extension Engine {
     ) -> Int {
         let position = write(view.kind.entryKind, time: stamp.time, &reaction)
         // The body ends the entry.
-        let end = Int(cluster.log.record(at: position).length)
-        let json = scratch
-        let outcome = index.insert(
-            view, json.span.bytes, jsonOffset: end - scratch.count, isNew: isNew, stamp: stamp, log: cluster.log)
+        let record = cluster.log.record(at: position)
+        let json = exchange(&scratch, with: [])
+        let offset = Int(record.length) - json.count
+        var outcome: EventIndex.Outcome?
+        if isNew {
+            index.append(view, json.span.bytes, jsonOffset: offset, record)
+        } else {
+            outcome = index.insert(view, json.span.bytes, jsonOffset: offset, stamp: stamp, log: cluster.log)
+        }
+        scratch = consume json
         apply(view, at: position, outcome, &reaction)
         return position
     }
@@ -221,8 +227,8 @@ extension Engine {
     }
 
     private func otherPatterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
-        guard draft.parents.isEmpty else {
-            let inherited = patterns(ofAncestors: draft.parentIDs(bytes))
+        if let parents = draft.parents {
+            let inherited = patterns(ofAncestors: SEMPFields.ids(in: parents, bytes))
             // Earlier events of the request may be the ancestors that are missing.
             return rehearsal != nil && inherited.isEmpty ? Self.mostPatterns : inherited
         }
@@ -266,7 +272,7 @@ extension Engine {
                         let text = pattern.withUnsafeBytes { Array($0) }
                         if found.count < Self.maximumPatterns, !found.contains(text) { found.append(text) }
                     }
-                    next += fields.parents.map { UUID(json.extracting($0.inner)) }
+                    if let parents = fields.parents { next += SEMPFields.ids(in: parents, json) }
                 }
             }
             if !found.isEmpty { return found }
@@ -294,9 +300,10 @@ extension Engine {
         } else if view.signals.count > 2 {
             fold(position, view)
         }
-        let event = AppliedEvent(position: position, view: view, isLive: outcome?.sibling == nil)
-        if event.isLive, !view.kind.isForMembers { deliver(event, &reaction) }
-        if !event.isLive || followed.contains(EventKinds(view.kind)) { note(.event(event)) }
+        let isLive = outcome?.sibling == nil
+        var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
+        if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(event, &reaction) }
+        if !isLive || followed.contains(EventKinds(view.kind)) { note(.event(event)) }
         if partitions.isWatching, view.kind == .bus { noteHealed(position, view) }
     }
 

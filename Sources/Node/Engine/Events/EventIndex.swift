@@ -85,31 +85,30 @@ package struct EventIndex: Sendable {
     /// Notes a position that holds no event.
     package mutating func skip() { add(Record()) }
 
-    /// Notes an event at the next position. Returns nil where its id is new, which is nearly always; with `isNew` the caller
-    /// knows that.
+    /// Notes an event at the next position. Returns nil where its id is new, which is nearly always.
     package mutating func insert(
-        _ event: EventView, _ json: RawSpan, jsonOffset: Int, isNew: Bool = false, stamp: HybridTimestamp,
-        log: borrowing ReplicatedLog
+        _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: borrowing ReplicatedLog
     ) -> Outcome? {
-        let (position, id) = (records.end, event.id)
-        let others = isNew ? [] : copies(of: id, besides: stamp, log: log)
+        let (position, others) = (records.end, copies(of: event.id, besides: stamp, log: log))
+        append(event, json, jsonOffset: jsonOffset, log.record(at: position), isFirstCopy: others.isEmpty)
+        return others.isEmpty ? nil : settle(others + [position], new: position, log: log)
+    }
+
+    /// Notes an event at the next position without looking for other copies of its id. `entry` is its record in the log.
+    mutating func append(
+        _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true
+    ) {
         let address = json.extracting(event.address)
         let hash = Self.hash(event.kind, address)
-        var record = Record(
-            idHigh: id.high, idLow: id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
-            traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
-            json: UInt32(jsonOffset))
-        record.kind = event.kind
         if !event.kind.isForMembers { addresses.note(hash, event.kind, address) }
-        record.isCanonical = others.isEmpty
-        add(record)
         // The lists by stamp of other kinds are their own.
-        if event.kind == .semp { order.append(position, slot: Int(log.record(at: position).slot), time: stamp.time) }
-        guard !others.isEmpty else {
-            eventCount += 1
-            return nil
-        }
-        return settle(others + [position], new: position, log: log)
+        if event.kind == .semp { order.append(records.end, slot: Int(entry.slot), time: entry.time) }
+        if isFirstCopy { eventCount += 1 }
+        add(
+            Record(
+                idHigh: event.id.high, idLow: event.id.low, scopeHash: UInt32(truncatingIfNeeded: hash),
+                traceHash: Self.hash(json.extracting(event.kind == .semp ? event.trace : event.correlation)),
+                json: UInt32(jsonOffset), isCanonical: isFirstCopy, kind: event.kind))
     }
 
     /// The other copies of an id. One with the same stamp is the entry itself, of which a peer's state told: now that it

@@ -134,11 +134,7 @@ package struct EventView: Equatable {
     /// Calls `body` with the canonical text of each pattern, in order.
     package func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {
         guard signals.count > 2 else { return }
-        var scanner = JSONScanner(signals)
-        _ = try? scanner.array(json) { (scanner) throws(JSONError) in
-            let value = try scanner.value(json)
-            if value.kind == .string { body(json.extracting(value.inner)) }
-        }
+        JSONScanner.eachString(in: signals, json) { body(json.extracting($0.inner)) }
     }
 }
 

@@ -1,14 +1,16 @@
 import CRDT
 import JSON
 
-/// A SEMP event as a client sent it.
+/// A SEMP event as a client sent it. Holds no arrays, so that copying it counts no references.
 struct SEMPDraft: EventDraft {
     static let kind = EventKind.semp
     /// The most entries of `parent_ids`.
     static let maximumParents = 1_024
 
-    let parents: [JSONScanner.Value]
-    let extras: [(key: JSONScanner.Value, value: JSONScanner.Value)]
+    /// The list `parent_ids`, unless it is empty.
+    let parents: JSONScanner.Value?
+    /// Whether it has members that nobody here knows.
+    let hasExtras: Bool
     let details: SEMPFields.Payload
     let id: UUID?
     let type: SEMPType
@@ -30,7 +32,7 @@ struct SEMPDraft: EventDraft {
             throw .invalid(field: "payload", "expected an object, found \(payload.kind.phrase)")
         }
         self.payload = payload
-        id = try JSONText.id(fields[.id], bytes)
+        id = fields[.id] == nil ? nil : try JSONText.id(fields[.id], bytes)
         try Self.checkParents(fields)
 
         let details = fields.payload
@@ -53,7 +55,7 @@ struct SEMPDraft: EventDraft {
                 field: "payload",
                 "a signal's own alpha is from 0.001 to 1000, and its lambda from 0.001 to \(Signal.maximumLambda)")
         }
-        (parents, extras, self.details) = (fields.parents, fields.extras, details)
+        (parents, hasExtras, self.details) = (fields.parents, !fields.extras.isEmpty, details)
     }
 
     private static func type(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> SEMPType {
@@ -67,8 +69,9 @@ struct SEMPDraft: EventDraft {
     }
 
     /// What may name a signal. A payload is the client's own: what is no name there, as null or an object, names none.
-    private static func name(_ value: JSONScanner.Value?, _ field: StaticString) throws(NodeError) -> JSONScanner.Value?
-    {
+    @inline(__always) private static func name(
+        _ value: JSONScanner.Value?, _ field: StaticString
+    ) throws(NodeError) -> JSONScanner.Value? {
         guard let value, value.kind == .string, !value.inner.isEmpty else { return nil }
         return try JSONText.nonEmpty(value, field)
     }
@@ -78,16 +81,13 @@ struct SEMPDraft: EventDraft {
         guard list.kind == .array else {
             throw .invalid(field: "parent_ids", "expected an array of event ids, found \(list.kind.phrase)")
         }
-        guard !fields.hasForeignParent, fields.parents.allSatisfy({ !$0.inner.isEmpty && $0.inner.count <= 256 }) else {
+        guard !fields.hasBadParent else {
             throw .invalid(field: "parent_ids", "every entry must be an event id, a string of 1 to 256 bytes")
         }
-        guard fields.parents.count <= maximumParents else {
+        guard fields.parentCount <= maximumParents else {
             throw .invalid(field: "parent_ids", "more than \(maximumParents) entries")
         }
     }
-
-    /// The parents that can be ids of events.
-    func parentIDs(_ bytes: RawSpan) -> [UUID?] { parents.map { UUID(bytes.extracting($0.inner)) } }
 
     /// The signals that the event itself names; nil if it names none and is to take those of others.
     func ownPatterns(_ bytes: RawSpan) -> [[UInt8]]? {
@@ -125,15 +125,25 @@ struct SEMPDraft: EventDraft {
             out.append(constant: "\",\"agent_id\":\"")
             view.agent = out.append(canonical: agent, bytes)
             out.append(constant: "\",\"parent_ids\":[")
-            for i in parents.indices {
-                out.append(constant: i == 0 ? "\"" : ",\"")
-                out.append(canonical: parents[i], bytes)
-                out.append(UInt8(ascii: "\""))
-            }
+            if let parents { Self.append(parents: parents, bytes, to: &out) }
             out.append(constant: "],\"payload\":")
             out.append(compact: payload, bytes)
-            if !extras.isEmpty { out.append(extras: extras, bytes) }
+            if hasExtras { Self.appendExtras(bytes, to: &out) }
         }
         return view
+    }
+
+    @inline(never) private static func append(parents: JSONScanner.Value, _ bytes: RawSpan, to out: inout ByteRoom) {
+        let start = out.count
+        JSONScanner.eachString(in: parents.range, bytes) { parent in
+            out.append(constant: out.count == start ? "\"" : ",\"")
+            out.append(canonical: parent, bytes)
+            out.append(UInt8(ascii: "\""))
+        }
+    }
+
+    /// Scans the event again. Few events have such members, and keeping them in the draft would cost all others.
+    @inline(never) private static func appendExtras(_ bytes: RawSpan, to out: inout ByteRoom) {
+        if let fields = try? SEMPFields(bytes) { out.append(extras: fields.extras, bytes) }
     }
 }

@@ -46,7 +46,7 @@ package struct SEMPFields: ~Copyable {
         /// The factor of the signal's own, where a reward names none.
         case alpha
 
-        package var word: StaticString {
+        @inline(__always) package var word: StaticString {
             switch self {
             case .id: "id"
             case .type: "type"
@@ -109,9 +109,9 @@ package struct SEMPFields: ~Copyable {
     /// Where the key `timestamp` starts: the end of what the client said, in an event that this node wrote.
     package private(set) var timestampKey = 0
     package private(set) var payload = Payload()
-    /// Strings of `parent_ids`, if all of them are.
-    package private(set) var parents: [JSONScanner.Value] = []
-    package private(set) var hasForeignParent = false
+    /// The entries of `parent_ids`, and whether one of them is no string of 1 to 256 bytes.
+    private(set) var parentCount = 0
+    private(set) var hasBadParent = false
     /// Members that are kept though nobody here knows them.
     package private(set) var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
 
@@ -123,29 +123,65 @@ package struct SEMPFields: ~Copyable {
     /// No fields yet.
     init() {}
 
+    /// The list `parent_ids`; nil if it is missing or empty.
+    var parents: JSONScanner.Value? { parentCount > 0 ? self[.parentIDs] : nil }
+
+    /// The ids in a list of parents, with nil for each string that is no id.
+    static func ids(in parents: JSONScanner.Value, _ bytes: RawSpan) -> [UUID?] {
+        var ids: [UUID?] = []
+        JSONScanner.eachString(in: parents.range, bytes) { ids.append(UUID(bytes.extracting($0.inner))) }
+        return ids
+    }
+
     // Apart from the initialiser, where a closure would work on a copy.
     private mutating func read(_ bytes: RawSpan) throws(NodeError) {
-        try JSONScanner.oneObject(bytes, "an event") { (scanner, key) throws(JSONError) in
-            try member(key, &scanner, bytes)
-        }
+        try JSONScanner.oneObject(bytes, "an event") { (scanner) throws(JSONError) in try read(&scanner, bytes) }
     }
 
     /// Scans the object at which the scanner stands.
-    mutating func read(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError) {
+    @inline(never) mutating func read(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError) {
         try scanner.enterObject(bytes)
-        while let key = try scanner.nextKey(bytes) { try member(key, &scanner, bytes) }
+        // Nodes write the members in this order, and so do most clients. Expecting a key is cheaper than looking it up.
+        try expect(.id, &scanner, bytes)
+        try expect(.type, &scanner, bytes)
+        try expect(.scope, &scanner, bytes)
+        try expect(.traceID, &scanner, bytes)
+        try expect(.agentID, &scanner, bytes)
+        try expect(.parentIDs, &scanner, bytes)
+        try expect(.payload, &scanner, bytes)
+        try expect(.timestamp, &scanner, bytes)
+        if self[.timestamp] != nil {
+            try expect(.origin, &scanner, bytes)
+            try expect(.replica, &scanner, bytes)
+            try expect(.seq, &scanner, bytes)
+            try expect(.stamp, &scanner, bytes)
+            try expect(.signals, &scanner, bytes)
+        }
+        while let key = try scanner.nextKey(bytes) {
+            guard let name = Self.name(key, bytes) else {
+                try extra(key, &scanner, bytes)
+                continue
+            }
+            guard case .none = known[name.rawValue] else { throw JSONError.twice(key) }
+            try readValue(name, keyStart: key.range.lowerBound, &scanner, bytes)
+        }
     }
 
-    @inline(__always) private mutating func member(
-        _ key: JSONScanner.Value, _ scanner: inout JSONScanner, _ bytes: RawSpan
+    /// Scans the next member if it has this name. Transparent, because the compiler has to see the name as a constant.
+    @_transparent private mutating func expect(
+        _ name: Name, _ scanner: inout JSONScanner, _ bytes: RawSpan
     ) throws(JSONError) {
-        guard let name = Self.name(key, bytes) else { return try extra(key, &scanner, bytes) }
-        guard case .none = known[name.rawValue] else { throw JSONError.twice(key) }
+        if let start = scanner.skip(key: name.word, bytes) { try readValue(name, keyStart: start, &scanner, bytes) }
+    }
+
+    @_transparent private mutating func readValue(
+        _ name: Name, keyStart: Int, _ scanner: inout JSONScanner, _ bytes: RawSpan
+    ) throws(JSONError) {
         switch name {
         case .payload: known[name.rawValue] = try readPayload(&scanner, bytes)
         case .parentIDs: known[name.rawValue] = try readParents(&scanner, bytes)
         default:
-            if case .timestamp = name { timestampKey = key.range.lowerBound }
+            if case .timestamp = name { timestampKey = keyStart }
             known[name.rawValue] = try scanner.value(bytes)
         }
     }
@@ -166,7 +202,8 @@ package struct SEMPFields: ~Copyable {
         guard try scanner.peek(bytes) == .array else { return try scanner.value(bytes) }
         return try scanner.array(bytes) { (scanner) throws(JSONError) in
             let parent = try scanner.value(bytes)
-            if parent.kind == .string { parents.append(parent) } else { hasForeignParent = true }
+            parentCount += 1
+            if parent.kind != .string || !(1...256).contains(parent.inner.count) { hasBadParent = true }
         }
     }
 

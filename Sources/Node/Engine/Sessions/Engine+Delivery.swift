@@ -10,7 +10,7 @@ extension Engine {
 
     /// Sends an event that was just applied to the subscribers who want it. Services show events of private kinds.
     mutating func deliver(_ event: AppliedEvent, _ reaction: inout Reaction) {
-        guard !sessions.isSilent, cluster.log.holds(event.position) else { return }
+        guard cluster.log.holds(event.position) else { return }
         var channels: [ChannelID] = []
         swap(&channels, &channelScratch)
         readEvent(at: event.position) { json in
