@@ -106,7 +106,9 @@ public final class EventLoop {
             _ = close(epoll)
             throw error
         }
-        try register(waker.descriptor, for: .read, handler: WakeReader(self))
+        // Edge-triggered, each write to an eventfd is reported, so nobody has to read it.
+        let edges = Readiness(rawValue: EPOLLIN.rawValue | EPOLLET.rawValue)
+        try register(waker.descriptor, for: edges, handler: WakeHandler(self))
     }
 
     deinit {
@@ -215,15 +217,11 @@ public final class EventLoop {
         onTurnMeasured?(took)
     }
 
-    private final class WakeReader: EventHandler {
+    private final class WakeHandler: EventHandler {
         unowned let loop: EventLoop
         init(_ loop: EventLoop) { self.loop = loop }
 
-        func ready(_ token: UInt32, _ readiness: Readiness) {
-            var count: UInt64 = 0
-            _ = read(loop.waker.descriptor, &count, 8)
-            loop.onWake?()
-        }
+        func ready(_ token: UInt32, _ readiness: Readiness) { loop.onWake?() }
     }
 }
 

@@ -121,6 +121,22 @@ struct EventLoopTests {
         #expect(woken == 1)
     }
 
+    @Test("A wake-up is reported once, also one that is asked for while another is reported")
+    func wakeAgain() throws {
+        let loop = try EventLoop()
+        var woken = 0
+        loop.onWake = {
+            woken += 1
+            if woken < 3 { loop.waker.wake() }
+        }
+        loop.waker.wake()
+        loop.waker.wake()
+        for expected in [1, 2, 3, 3] {
+            loop.turn(waitingAtMost: 0)
+            #expect(woken == expected)
+        }
+    }
+
     @Test("Signals come as events")
     func signals() throws {
         let loop = try EventLoop()
