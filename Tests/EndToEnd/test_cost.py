@@ -16,7 +16,7 @@ import pytest
 from cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 
 # Instructions of the whole node per event, with Swift 6.3 on x86-64.
-EXPECTED = {"posts": 13_700, "lists of 100": 10_000, "bus events": 12_700}
+EXPECTED = {"posts": 11_900, "lists of 100": 8_150, "bus events": 12_150}
 
 
 def event(number: int) -> dict:
