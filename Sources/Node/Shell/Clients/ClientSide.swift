@@ -26,6 +26,8 @@ final class ClientSide: ClientHandler, Clients {
     let loop: EventLoop
     /// Hands the core an input. The bytes are lent for the call.
     var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
+    /// The most posts that reach the core as one input.
+    var postsPerBurst = 256
     /// After `drain`, the last client has gone.
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes, whose pages may use this one.
@@ -165,6 +167,7 @@ final class ClientSide: ClientHandler, Clients {
         if let label = posts.label(of: head.serial), server.answersInOrder(connection, head, label: label) {
             if !posts.fits(head.serial, bodyBytes: body.byteCount) { passPosts() }
             posts.add(RequestID(connection.rawValue), head: head.serial, body)
+            if posts.count == postsPerBurst { passPosts() }
         } else {
             // Posts of the same connection may be among them, and their answers come first.
             passPosts()

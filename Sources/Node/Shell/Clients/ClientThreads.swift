@@ -7,8 +7,9 @@ import Transport
 
 /// Threads that each have some of the clients: their sockets, HTTP and frames. The core stays on the thread of the node's loop.
 ///
-/// What goes either way is collected during a turn and handed over at its end, so that busy threads wake each other seldom.
-/// The order of all that concerns one client is kept.
+/// What goes either way is handed over in batches, so that busy threads wake each other seldom. The batches are small, and the core
+/// takes only some in each turn: if all requests moved together, the core and the threads would take turns instead of working at
+/// the same time. The order of all that concerns one client is kept.
 final class ClientThreads: Clients, LoopPart {
     /// While a thread has more bytes to send than this, the core waits for it.
     private static let mostUnsentBytes = 64 << 20
@@ -41,32 +42,35 @@ final class ClientThreads: Clients, LoopPart {
     private var current: [[Effect]]
     private var outgoing: [[Task]]
     private let onDrained: () -> Void
+    private let waker: EventLoop.Waker
 
-    /// Starts a thread for each side. Those listen already; `waker` is that of the node's loop, `loop`.
+    /// Starts a thread for each side. Those listen already; `loop` is the node's.
     init(_ sides: [ClientSide], _ loop: EventLoop, onDrained: @escaping () -> Void) {
         exchanges = sides.map { _ in Exchange() }
         threads = zip(sides, exchanges).map { ClientThread($0, $1, loop.waker) }
         current = sides.map { _ in [] }
         outgoing = sides.map { _ in [] }
-        self.onDrained = onDrained
+        (self.onDrained, waker) = (onDrained, loop.waker)
         loop.add(self)
         for thread in threads { thread.start() }
     }
 
-    /// Passes on what clients have sent, in batches. Called after the node's loop was woken.
+    /// Passes on the older half of what clients have sent, and asks for another turn for the rest. Called after the node's loop
+    /// was woken.
     func takeInputs(_ feed: (NodeCore.Input, RawSpan) -> Void) {
-        var isDrained = true
+        var (isDrained, hasMore) = (true, false)
         for exchange in exchanges {
             let inputs = exchange.state.withLock { state in
-                let inputs = state.inputs
-                state.inputs = []
-                state.inputBytes = 0
+                let inputs = Array(state.inputs.prefix((state.inputs.count + 1) / 2))
+                state.inputs.removeFirst(inputs.count)
+                for batch in inputs { state.inputBytes -= batch.bytes.count }
+                hasMore = hasMore || !state.inputs.isEmpty
                 isDrained = isDrained && state.isDrained
                 return inputs
             }
             for batch in inputs { batch.pass(to: feed) }
         }
-        if isDrained { onDrained() }
+        if hasMore { waker.wake() } else if isDrained { onDrained() }
     }
 
     func perform(_ effect: Effect, _ bytes: RawSpan) {
@@ -146,14 +150,14 @@ extension Array {
     }
 }
 
-/// What clients have sent in one turn, in order.
+/// A batch of what clients have sent, in order.
 struct ClientInputs: Sendable {
     private var list: [(input: NodeCore.Input, body: Range<Int>)] = []
     private(set) var bytes: [UInt8] = []
     /// Whether somebody asks how the node is, metrics included.
     private(set) var askForStatus = false
 
-    /// `last` is what the turn before brought: the next one is likely to bring as much.
+    /// `last` is the batch before: this one is likely to be as large.
     init(after last: ClientInputs? = nil) {
         guard let last else { return }
         list = Array(likelySize: last.list.count)
@@ -178,6 +182,8 @@ struct ClientInputs: Sendable {
 private final class ClientThread: LoopPart {
     /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
     private static let mostUnreadBytes = 16 << 20
+    /// So many posts go to the core at once, without waiting for the end of the turn.
+    private static let postsPerBatch = 16
 
     private let side: ClientSide
     private let exchange: ClientThreads.Exchange
@@ -188,10 +194,16 @@ private final class ClientThread: LoopPart {
     private var toldAt: UInt64 = 0
     /// There were turns since then.
     private var hasMore = false
+    /// What the core had still to read when this thread last looked.
+    private var unreadBytes = 0
 
     init(_ side: ClientSide, _ exchange: ClientThreads.Exchange, _ node: EventLoop.Waker) {
         (self.side, self.exchange, self.node, waker) = (side, exchange, node, side.loop.waker)
-        side.feed = { [unowned self] input, bytes in inputs.append(input, bytes) }
+        side.postsPerBurst = Self.postsPerBatch
+        side.feed = { [unowned self] input, bytes in
+            inputs.append(input, bytes)
+            if case .burst(_, _, let posts) = input, posts.count == Self.postsPerBatch { handOver() }
+        }
         side.loop.onTurnEnd = { [unowned side] _ in side.passPosts() }
         side.onDrained = { [unowned self] in
             self.exchange.state.withLock { $0.isDrained = true }
@@ -234,26 +246,35 @@ private final class ClientThread: LoopPart {
 
     var deadline: UInt64 { !inputs.isEmpty ? 0 : hasMore ? toldAt + 1_000_000 : .max }
 
-    /// Hands over what this turn has brought.
+    /// Hands over the rest of what this turn has brought, and waits while the core is far behind.
     func endTurn(now: UInt64) {
-        let metrics = now >= toldAt + 1_000_000 || inputs.askForStatus ? side.metrics : nil
-        hasMore = metrics == nil
-        guard !inputs.isEmpty || metrics != nil else { return }
-        if metrics != nil { toldAt = now }
-        var unread = exchange.state.withLock { state in
-            if let metrics { state.metrics = metrics }
-            if !inputs.isEmpty { state.inputs.append(inputs) }
-            state.inputBytes += inputs.bytes.count
-            return state.inputBytes
-        }
-        if !inputs.isEmpty {
-            inputs = ClientInputs(after: inputs)
-            node.wake()
-        }
-        while unread > Self.mostUnreadBytes {
+        hasMore = now < toldAt + 1_000_000
+        if !hasMore { tellMetrics() }
+        if !inputs.isEmpty { handOver() }
+        while unreadBytes > Self.mostUnreadBytes {
             usleep(200)
             doTasks()
-            unread = exchange.state.withLock { $0.inputBytes }
+            unreadBytes = exchange.state.withLock { $0.inputBytes }
         }
+    }
+
+    private func tellMetrics() {
+        let metrics = side.metrics
+        exchange.state.withLock { $0.metrics = metrics }
+        toldAt = side.loop.now
+    }
+
+    private func handOver() {
+        if inputs.askForStatus { tellMetrics() }
+        let batch = inputs
+        inputs = ClientInputs(after: batch)
+        let isFirst = exchange.state.withLock { state in
+            state.inputs.append(batch)
+            state.inputBytes += batch.bytes.count
+            unreadBytes = state.inputBytes
+            return state.inputs.count == 1
+        }
+        // While it has other batches to take, the core's loop wakes itself.
+        if isFirst { node.wake() }
     }
 }

@@ -4,9 +4,8 @@ import NodeCore
 
 /// Posts of events whose head was seen before. They need no routing, and those of one turn of the loop reach the core as one burst.
 struct PlainPosts {
-    /// Posts beyond so many bytes of bodies, or beyond this number, begin the next burst.
+    /// Posts beyond so many bytes of bodies begin the next burst.
     private static let mostBytes = 64 << 10
-    private static let mostPosts = 256
 
     /// What routing has found for a head.
     private struct Known {
@@ -41,9 +40,11 @@ struct PlainPosts {
 
     /// Whether a post with a remembered head can join those that were collected.
     func fits(_ serial: UInt64, bodyBytes: Int) -> Bool {
-        (items.isEmpty || serial == self.serial) && items.count < Self.mostPosts
-            && bodies.count + bodyBytes <= Self.mostBytes
+        (items.isEmpty || serial == self.serial) && bodies.count + bodyBytes <= Self.mostBytes
     }
+
+    /// How many posts were collected.
+    var count: Int { items.count }
 
     /// Collects a post that fits, or the first one of a burst.
     mutating func add(_ id: RequestID, head serial: UInt64, _ body: RawSpan) {
