@@ -183,6 +183,9 @@ public struct Membership: Sendable {
     struct Seed: Sendable {
         let address: Address
         var answeredBy: ReplicaID?
+        /// Who last answered there without this node's cookie, as a member does at an address that it does not advertise.
+        /// Anybody may have sent that, so only `finding` uses it.
+        var claimedBy: ReplicaID?
         /// Whether the seed is this node itself.
         var isMe = false
     }
@@ -415,7 +418,7 @@ extension Membership {
     /// How this node came to know a member; nil for itself. A seed counts as `join` even if it was first heard of otherwise.
     public func finding(_ replica: ReplicaID) -> Finding? {
         guard let record = index(of: replica).map({ records[$0] }) else { return nil }
-        let isSeed = seeds.contains { $0.address == record.member.gossip || $0.answeredBy == replica }
+        let isSeed = seeds.contains { $0.address == record.member.gossip || ($0.answeredBy ?? $0.claimedBy) == replica }
         return isSeed ? .join : record.finding
     }
 

@@ -173,6 +173,7 @@ extension Membership {
             send(.welcome(you: from, summary), to: from, first: myRumor, now: now, into: &effects)
             fallthrough
         case .welcome:
+            for i in seeds.indices where seeds[i].address == from { seeds[i].claimedBy = datagram.sender }
             // The node with the lower id opens the link, so that there is one.
             if !isLinked, me.replica < datagram.sender { effects.list.append(.meet(from)) }
         case .ping, .ask, .nack, .gossip: counters.stale += 1

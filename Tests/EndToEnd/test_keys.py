@@ -155,7 +155,8 @@ def test_two_commands_make_a_cluster_whose_wire_tells_nothing(machines):
     for member in cluster[0].members().values():
         replica = int(member["replica"], 16)
         assert replica.to_bytes(8, "little") not in everything and member["replica"].encode() not in everything
-    assert cluster[1].members()["m0"]["found"] in ("join", "discovery")
+    # The seed may advertise the address of its other card.
+    poll(lambda: cluster[1].members()["m0"]["found"] == "join", 20, "the seed is listed as found by --join")
 
     # A machine without the key, and one with another key, get nothing and slow nobody down.
     other = subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True).stdout.strip()
