@@ -183,8 +183,8 @@ public struct Membership: Sendable {
     struct Seed: Sendable {
         let address: Address
         var answeredBy: ReplicaID?
-        /// Who last answered there without this node's cookie, as a member does at an address that it does not advertise.
-        /// Anybody may have sent that, so only `finding` uses it.
+        /// The sender of the last answer from there that had no cookie. A seed answers that way if it advertises another
+        /// address. Such an answer can be forged, so only `finding` uses this.
         var claimedBy: ReplicaID?
         /// Whether the seed is this node itself.
         var isMe = false

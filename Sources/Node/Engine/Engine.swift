@@ -396,7 +396,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Writes an own entry under a stamp just given out; the body is `scratch`. Returns its position.
     package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
         precondition(rehearsal == nil, "a rehearsal writes nothing")
-        // Moved out and back, which counts no references.
+        // Moving the buffer out and back avoids a retain and a release.
         let body = exchange(&scratch, with: [])
         let position = cluster.write(
             kind, time: time, body: body.span.bytes, by: caller.isProven ? caller.rights?.subject ?? "" : "",

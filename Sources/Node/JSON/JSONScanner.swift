@@ -229,8 +229,8 @@ public struct JSONScanner {
         return nil
     }
 
-    /// Passes the next member's key and colon if the key is this word, and returns where the key starts. Nil also if it is
-    /// written with escapes or with more white space than one blank before it; `nextKey` reads those.
+    /// Passes the next member's key and colon if the key is this word, and returns where the key starts. Otherwise returns nil
+    /// and does not move. Knows only the plain form: no escapes, and no white space but one blank before the key.
     ///
     /// With a constant word, the compiler makes a few comparisons of this.
     @inlinable @inline(__always) public mutating func skip(key word: StaticString, _ bytes: RawSpan) -> Int? {

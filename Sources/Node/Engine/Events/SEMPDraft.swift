@@ -1,7 +1,7 @@
 import CRDT
 import JSON
 
-/// A SEMP event as a client sent it. Holds no arrays, so that copying it counts no references.
+/// A SEMP event as a client sent it. Holds no arrays, so a copy needs no reference counting.
 struct SEMPDraft: EventDraft {
     static let kind = EventKind.semp
     /// The most entries of `parent_ids`.

@@ -182,7 +182,7 @@ struct ClientInputs: Sendable {
 private final class ClientThread: LoopPart {
     /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
     private static let mostUnreadBytes = 16 << 20
-    /// So many posts go to the core at once, without waiting for the end of the turn.
+    /// Once this many posts have arrived, they go to the core without waiting for the end of the turn.
     private static let postsPerBatch = 16
 
     private let side: ClientSide
