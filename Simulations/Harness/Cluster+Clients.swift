@@ -57,7 +57,7 @@ extension Cluster {
         // Whoever asks for all that is kept, and was shown nothing yet, begins again.
         if client.cursor == nil && client.wantsAll || client.startedAt == nil { client.startedAt = now }
         if let cursor = client.cursor { noteResume(cursor, client) }
-        feed(node, .sessionOpened(id))
+        feed(node, .sessionOpened(id, by: .local))
         let filters = client.interests.map(\.json).joined(separator: ",")
         let cursor = client.cursor ?? (client.wantsAll ? "earliest" : "")
         feed(

@@ -112,21 +112,23 @@ extension Cluster {
         switch crowd.calls[call].errand {
         case .event(let place, let other):
             feed(
-                node, .request(id, .events(.post), after: clock, ack: level),
+                node, .request(id, .events(.post), by: .local, after: clock, ack: level),
                 other ? ledger[place].otherBody! : ledger[place].body)
         case .graph(let place):
             let write = ledger.graph.writes[place]
-            feed(node, .request(id, AnyRequest(write), after: clock, ack: level), write.body(place))
+            feed(node, .request(id, AnyRequest(write), by: .local, after: clock, ack: level), write.body(place))
         case .social(let place):
             let act = society.ask(place)
             if trace.isWritten { trace.line(at: now, "request \(call + 1) is to \(act.what)") }
             if case .take(let agent, _) = act.what { society.mail.begin(call, agent, at: now) }
             watched(act.what, call, at: node) {
-                feed(node, .request(id, act.request, by: act.caller, after: clock, ack: level), act.body(place))
+                let claim = act.needsOperator ? node.operatorClaim : .local
+                feed(node, .request(id, act.request, by: claim, after: clock, ack: level), act.body(place))
             }
         case .read(.event(let place)):
-            feed(node, .request(id, .events(.event(id: ledger[place].key.text)), after: clock))
-        case .read(.graph(let graphNode, _)): feed(node, .request(id, .graph(.node(id: graphNode)), after: clock))
+            feed(node, .request(id, .events(.event(id: ledger[place].key.text)), by: .local, after: clock))
+        case .read(.graph(let graphNode, _)):
+            feed(node, .request(id, .graph(.node(id: graphNode)), by: .local, after: clock))
         }
     }
 

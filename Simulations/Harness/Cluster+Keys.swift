@@ -41,7 +41,7 @@ extension Cluster {
         let random = (0..<36).map { _ in UInt8(truncatingIfNeeded: faults.next()) }
         feed(
             node,
-            .request(RequestID(1 << 42), .status(.rotateKey(random: random, evict: name)), by: Caller(credential: .key))
+            .request(RequestID(1 << 42), .status(.rotateKey(random: random, evict: name)), by: node.operatorClaim)
         )
     }
 
@@ -143,4 +143,9 @@ final class ToyCipher: DatagramCipher, @unchecked Sendable {
             return all[DatagramSeal.headBytes..<end].map { $0 ^ UInt8(truncatingIfNeeded: seed ^ counter) }
         }
     }
+}
+
+extension Node {
+    /// The claim of an operator at this node: with its newest key, if it has one.
+    var operatorClaim: Claim { secrets?.ring.live.first.map { Claim(nil, .key($0.id)) } ?? .local }
 }

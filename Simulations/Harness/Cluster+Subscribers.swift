@@ -14,7 +14,7 @@ extension Cluster {
         session.missesHistory = node.snapshots > 0 || node.missesHistory
         sessions.append(session)
         node.sessions.append(session)
-        feed(node, .sessionOpened(id))
+        feed(node, .sessionOpened(id, by: .local))
         if let filter {
             feed(node, .sessionText(id), Array("{\"type\":\"subscribe\",\"filter\":{\"scope\":\"\(filter)\"}}".utf8))
         }

@@ -64,9 +64,9 @@ extension Cluster {
         if isStream {
             let request = SoormaEventsRequest.stream(
                 topics: ["action-requests"], agentID: "digger-\(number)", agentName: "digger")
-            return feed(node, .request(RequestID(id.rawValue), .soormaEvents(request)))
+            return feed(node, .request(RequestID(id.rawValue), .soormaEvents(request), by: .local))
         }
-        feed(node, .sessionOpened(id))
+        feed(node, .sessionOpened(id, by: .local))
         let subscription =
             "{\"type\":\"subscribe\",\"group\":\"\(Crew.name)\",\"filter\":\(Crew.jobs.json),\"max_attempts\":100,"
             + "\"ack_deadline_ms\":\(Crew.deadlineMs),\"max_in_flight\":\(Crew.mostHeld)}"

@@ -332,7 +332,7 @@ final class Cluster {
     /// Asks a node on behalf of the checkers, without a network between. It answers at once, but for what a durable node
     /// may not tell before its disk has it: for that the world goes on a little.
     func ask(
-        _ node: Node, _ request: AnyRequest, by caller: Caller = Caller(), _ body: [UInt8] = []
+        _ node: Node, _ request: AnyRequest, by caller: Claim = .local, _ body: [UInt8] = []
     ) throws(Violation) -> (status: UInt16, body: [UInt8]) {
         queries += 1
         queryAnswer = nil

@@ -10,7 +10,7 @@ extension NodeCore.Input {
         case .tick: 1
         case .request(let id, _, _, _, _): 2 ^ id.rawValue << 32
         case .burst(_, _, let items): 43 ^ UInt64(items.count) << 32
-        case .sessionOpened(let id, _, _): 3 ^ id.rawValue << 32
+        case .sessionOpened(let id, _): 3 ^ id.rawValue << 32
         case .sessionAuthenticated(let id, _, _): 21 ^ id.rawValue << 32
         case .sessionText(let id): 4 ^ id.rawValue << 32
         case .sessionClosed(let id): 5 ^ id.rawValue << 32
@@ -24,6 +24,8 @@ extension NodeCore.Input {
         case .seeds: 18
         case .settings: 19
         case .keys: 22
+        case .signers: 44
+        case .authenticationFailed: 45
         case .leave: 12
         case .requestAbandoned(let id): 13 ^ id.rawValue << 32
         case .requestClosing(let id): 41 ^ id.rawValue << 32
@@ -41,7 +43,7 @@ extension NodeCore.Input {
         case .tick: "tick"
         case .request(let id, let request, _, _, _): "request \(id.rawValue) \(request)"
         case .burst(let request, _, let items): "requests \(items.map(\.id.rawValue)) \(request)"
-        case .sessionOpened(let id, _, _): "session \(id.rawValue) opens"
+        case .sessionOpened(let id, _): "session \(id.rawValue) opens"
         case .sessionAuthenticated(let id, _, _): "session \(id.rawValue) proves who it is"
         case .sessionText(let id): "session \(id.rawValue) says"
         case .sessionClosed(let id): "session \(id.rawValue) closes"
@@ -57,6 +59,8 @@ extension NodeCore.Input {
         case .seeds(let addresses): "seeds at \(addresses)"
         case .settings: "new settings"
         case .keys(let ring): "\(ring.live.count) keys"
+        case .signers(_, let signers): "\(signers.count) signers"
+        case .authenticationFailed: "failed authentication"
         case .leave: "leave"
         case .requestAbandoned(let id): "request \(id.rawValue) is abandoned"
         case .requestClosing(let id): "the client of request \(id.rawValue) may be gone"

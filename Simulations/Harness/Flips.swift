@@ -78,7 +78,7 @@ struct Flips {
             return [
                 AnyRequest.events(.newest(.init(limit: 100_000))), .graph(.nodes(limit: 10_000)),
                 .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: at)),
-            ].map { give(.request(RequestID(1), $0)) }
+            ].map { give(.request(RequestID(1), $0, by: .local)) }
         }
     }
 

@@ -91,7 +91,7 @@ struct SocialAct: Sendable {
     }
 
     /// Only whoever has the cluster's key grants credits.
-    var caller: Caller { if case .grant = what { Caller(credential: .key) } else { Caller() } }
+    var needsOperator: Bool { if case .grant = what { true } else { false } }
 
     /// The request's body at this place of the ledger.
     func body(_ place: Int) -> [UInt8] {

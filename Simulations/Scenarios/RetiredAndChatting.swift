@@ -31,13 +31,16 @@ struct RetiredAndChatting: Scenario {
         let messages = AnyRequest.chats(.messages(chat: "lab", after: nil, before: nil, limit: 100))
         func find(_ id: String, _ list: JSON) -> JSON? { list.array?.first { $0["id"]?.text == id } }
         for reader in [nil, SocialAct.name(0)] {
-            try cluster.everywhere("what was said after a removal is kept and tagged", messages, by: Caller(reader)) {
+            try cluster.everywhere(
+                "what was said after a removal is kept and tagged", messages, by: Claim(reader, .loopback)
+            ) {
                 _, list in
                 find(after, list)?["after_removal"] == .bool(true)
                     && find(before, list).map { $0["after_removal"] != .bool(true) } ?? false
             }
         }
-        try cluster.everywhere("and hidden from whoever is no admin", messages, by: Caller(SocialAct.name(2))) {
+        try cluster.everywhere("and hidden from whoever is no admin", messages, by: Claim(SocialAct.name(2), .loopback))
+        {
             status, list in
             status == 200 && find(after, list) == nil && find(before, list) != nil
         }

@@ -16,12 +16,12 @@ struct RevokedOnOneSide: Scenario {
         let minority = cluster.drawMinority()
         let (one, other) = Cluster.ends(minority, of: cluster.nodes.count)
         func status(_ node: Node) throws(Violation) -> UInt16 {
-            let caller = Caller(credential: .token("t1", digest: digest))
+            let caller = Claim(nil, .token("t1", digest: digest))
             return try cluster.ask(node, .access(.me), by: caller).status
         }
         func operate(_ request: AccessRequest, _ wanted: UInt16, _ body: String = "") throws(Violation) {
             let answer = try cluster.ask(
-                cluster.nodes[one], .access(request), by: Caller(credential: .key), Array(body.utf8))
+                cluster.nodes[one], .access(request), by: cluster.nodes[one].operatorClaim, Array(body.utf8))
             guard answer.status == wanted else {
                 throw Violation("a valid request is accepted", "\(request): \(answer.status)")
             }

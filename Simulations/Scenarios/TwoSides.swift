@@ -45,7 +45,7 @@ extension Cluster {
 
     /// Asks a node whatever it is.
     func answer(
-        _ request: AnyRequest, by caller: Caller = Caller(), _ body: [UInt8] = [], at node: Int
+        _ request: AnyRequest, by caller: Claim = .local, _ body: [UInt8] = [], at node: Int
     ) throws(Violation) -> (Int, JSON) {
         let (status, bytes) = try ask(nodes[node], request, by: caller, body)
         return (Int(status), (try? JSONReader.parse(bytes)) ?? .null)
@@ -53,7 +53,7 @@ extension Cluster {
 
     /// Every node answers a request so.
     func everywhere(
-        _ promise: String, _ request: AnyRequest, by caller: Caller = Caller(), _ isRight: (Int, JSON) -> Bool
+        _ promise: String, _ request: AnyRequest, by caller: Claim = .local, _ isRight: (Int, JSON) -> Bool
     ) throws(Violation) {
         for node in running {
             let (status, json) = try answer(request, by: caller, at: node.index)

@@ -95,8 +95,9 @@ public final class ClientServer: EventHandler, LoopPart {
     ///
     /// Gives the request its number for `onAnswers`, too. Does nothing and returns false for a connection that is spare or has TLS:
     /// there, the head alone does not say what becomes of a request.
-    public func answersInOrder(_ id: ConnectionID, _ head: HTTPHead, label: UInt8) -> Bool {
-        guard let connection = connection(id), !connection.isSpare, !connection.isSecured else { return false }
+    public func answersInOrder(_ id: ConnectionID, _ head: HTTPHead, label: UInt8, isLocal: Bool) -> Bool {
+        guard let connection = connection(id), !connection.isSpare, !connection.isSecured, connection.isLocal == isLocal
+        else { return false }
         // What is wrong with a body in chunks shows too late.
         connection.orderedHead = head.flags.contains(.chunked) ? 0 : head.serial
         connection.route = label
@@ -232,6 +233,9 @@ public final class ClientServer: EventHandler, LoopPart {
 
     /// Whether a connection came through TLS, from wherever.
     public func isSecured(_ id: ConnectionID) -> Bool { front != nil && connection(id)?.isSecured ?? false }
+
+    /// Whether a client is on this machine and speaks no TLS.
+    public func isLocal(_ id: ConnectionID) -> Bool { connection(id)?.isLocal ?? false }
 
     /// Whom the client's certificate names, if it has one.
     public func peer(_ id: ConnectionID) -> TLSPeer? { connection(id)?.peer }

@@ -229,6 +229,8 @@ final class ClientConnection {
     /// The client speaks TLS.
     var isSecured = false
     var remote: SocketAddress?
+    /// The client is on this machine and speaks no TLS.
+    var isLocal: Bool { !isSecured && remote?.isLoopback == true }
     var peer: TLSPeer?
     /// Header lines that let a page of another origin read the next answer; mostly empty.
     var originLines: [UInt8] = []

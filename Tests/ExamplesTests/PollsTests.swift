@@ -17,7 +17,7 @@ struct PollsTests {
         func ask(_ request: Polls.Request, by agent: String? = nil, _ body: String = "") throws -> String {
             var effects = Effects()
             var reaction = Reaction(now: now, taking: &effects)
-            let call = Call(id: RequestID(1), caller: Caller(agent))
+            let call = Call(id: RequestID(1), caller: .node(as: agent))
             try Polls().answer(request, call, Array(body.utf8).span.bytes, &engine, &reaction)
             guard case .reply(_, _, let answer)? = reaction.effects.last else { return "no reply" }
             return String(decoding: reaction.bytes[answer], as: UTF8.self)

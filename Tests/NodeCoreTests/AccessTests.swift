@@ -72,7 +72,7 @@ struct AccessTests {
     )
         -> Answer
     {
-        world.give(.request(RequestID(1), request, by: Caller(agent, credential: token)), Array(body.utf8), to: i)!
+        world.give(.request(RequestID(1), request, by: Claim(agent, token)), Array(body.utf8), to: i)!
     }
 
     private func event(_ topic: String, by source: String) -> String {
@@ -104,7 +104,7 @@ struct AccessTests {
         let until = NodeWorld.startMs + 10_000
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"],"expires_at":\#(until)}"#).status == 201)
         func reason(_ credential: Credential) -> String {
-            world.give(.request(RequestID(1), .access(.me), by: Caller(credential: credential)), [], to: 0)!.message
+            world.give(.request(RequestID(1), .access(.me), by: Claim(nil, credential)), [], to: 0)!.message
         }
         #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is false"))
         #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown here"))
@@ -119,7 +119,7 @@ struct AccessTests {
             &world, at: 0,
             #"{"subject":"eve","grants":["read topic >","read context >","not read context pay","not read topic x.>"]}"#
         )
-        world.give(.sessionOpened(SessionID(5), credential: token), [], to: 0)
+        world.give(.sessionOpened(SessionID(5), by: Claim(nil, token)), [], to: 0)
         world.say(5, #"{"type":"subscribe","filter":{"topic":">"}}"#, to: 0)
         for topic in ["a", "x.b"] { _ = world.ask(0, .events(.post), event(topic, by: "bob")) }
         for namespace in ["pay", "open"] {

@@ -17,7 +17,7 @@ extension NodeWorld {
         _ i: Int, as request: UInt64 = 7, _ what: AnyRequest, _ ack: String, after clock: CompactVector? = nil,
         _ body: String
     ) -> Answer? {
-        give(.request(RequestID(request), what, after: clock, ack: AckLevel(ack)!), Array(body.utf8), to: i)
+        give(.request(RequestID(request), what, by: .local, after: clock, ack: AckLevel(ack)!), Array(body.utf8), to: i)
     }
 
     /// Posts an event and asks for a level; nil while the write waits.

@@ -172,8 +172,8 @@ struct AgentTests {
         world.link(0, 1)
         _ = introduce(0, "a")
         for i in 0...1 {
-            world.give(.sessionOpened(SessionID(5), agent: "a"), [], to: i)
-            world.give(.sessionOpened(SessionID(6), agent: "b"), [], to: i)
+            world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: i)
+            world.give(.sessionOpened(SessionID(6), by: Claim("b", .loopback)), [], to: i)
         }
         world.deliver()
         #expect(world.ask(1, .retire("a")).status == 204)
@@ -185,7 +185,7 @@ struct AgentTests {
         // Whoever is introduced again may connect again.
         _ = introduce(0, "a")
         world.deliver()
-        world.give(.sessionOpened(SessionID(7), agent: "a"), [], to: 1)
+        world.give(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
         #expect(world.ask(0, .patch("a"), #"{"status":"idle"}"#).status == 200)
         world.deliver()
         #expect(world.closedSessions[1].count == 1)
@@ -200,8 +200,8 @@ struct AgentTests {
             return [manifest["online_status"] as? String, manifest["last_seen"] as? String]
         }
         #expect(status(&world, 0) == ["offline", nil])
-        world.give(.sessionOpened(SessionID(5), agent: "a"), [], to: 1)
-        world.give(.sessionOpened(SessionID(5), agent: "a"), [], to: 0)
+        world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 1)
+        world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 0)
         world.deliver()
         for i in 0...1 { #expect(status(&world, i) == ["online", nil]) }
         world.close(5, at: 1)
@@ -215,13 +215,13 @@ struct AgentTests {
         let entries = world.nodes[0].engine.cluster.log.end
         for (laterMs, isWritten) in [(9_999, false), (1, true)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
-            world.give(.sessionOpened(SessionID(8), agent: "a"), [], to: 0)
+            world.give(.sessionOpened(SessionID(8), by: Claim("a", .loopback)), [], to: 0)
             world.close(8, at: 0)
             world.deliver()
             #expect((status(&world, 1)[1] != seen) == isWritten)
         }
         // Of whom nobody has introduced, nothing is written but that it has a mailbox.
-        world.give(.sessionOpened(SessionID(9), agent: "stranger"), [], to: 0)
+        world.give(.sessionOpened(SessionID(9), by: Claim("stranger", .loopback)), [], to: 0)
         let strangers = world.nodes[0].engine.cluster.log.end
         world.close(9, at: 0)
         #expect(world.nodes[0].engine.cluster.log.end == strangers && strangers > entries)
@@ -234,7 +234,7 @@ struct AgentTests {
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
         _ = world.ask(0, .introduce("a"), "{}")
-        world.give(.sessionOpened(SessionID(5), agent: "a"), [], to: 2)
+        world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 2)
         world.run(milliseconds: 500)
         #expect(world.ask(0, .manifest("a")).text.contains(#""online_status":"online""#))
         world.cutOff = [2]

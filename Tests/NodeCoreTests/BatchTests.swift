@@ -279,7 +279,8 @@ struct BatchTests {
                     busEvent(count * 2), #"{"node":{"id":"\#(id(count * 2 + 1))","type":"t"}}"#, set("\(count)"),
                     set("k", in: "n\(count)"),
                 ]
-                handle(Int(dice.below(3)), .request(RequestID(1), .batch(.write)), Array(batch(writes).utf8))
+                handle(
+                    Int(dice.below(3)), .request(RequestID(1), .batch(.write), by: .local), Array(batch(writes).utf8))
             } else {
                 let (link, to) = (Int(dice.below(3)), Int(dice.below(3)))
                 guard !queues[link][to].isEmpty else { continue }

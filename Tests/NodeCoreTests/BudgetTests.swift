@@ -12,7 +12,7 @@ extension NodeWorld {
         for spent in stride(from: 0, to: most, by: 50) {
             forget(i, 7)
             let body = Array(#"{"model":"m","promptTokens":50}"#.utf8)
-            give(.request(RequestID(7), .spending(.reserve("ada")), by: Caller()), body, to: i)
+            give(.request(RequestID(7), .spending(.reserve("ada")), by: .local), body, to: i)
             run(milliseconds: 1_600)
             if answers(i).map(\.status) != [200] { return spent }
         }

@@ -25,7 +25,7 @@ struct BurstTests {
             bytes += body.utf8
             return (id: RequestID(7), body: bytes.count - body.utf8.count..<bytes.count)
         }
-        world.give(.burst(.events(.post), by: Caller(), items), bytes, to: 0)
+        world.give(.burst(.events(.post), by: .local, items), bytes, to: 0)
     }
 
     private static func pair(logBytes: Int = 1 << 30) -> NodeWorld {
@@ -38,7 +38,9 @@ struct BurstTests {
     @Test("are answered, shown and replicated as if they had come one by one")
     func likeSingles() {
         var (single, burst) = (Self.pair(), Self.pair())
-        for body in Self.bodies { single.give(.request(RequestID(7), .events(.post)), Array(body.utf8), to: 0) }
+        for body in Self.bodies {
+            single.give(.request(RequestID(7), .events(.post), by: .local), Array(body.utf8), to: 0)
+        }
         Self.post(Self.bodies, in: &burst)
         single.deliver()
         burst.deliver()
@@ -56,7 +58,7 @@ struct BurstTests {
         let body = Array(#"{"topic":"a","type":"t","source":"s"}"#.utf8)
         let items = Array(repeating: (id: RequestID(7), body: body.indices), count: 20)
         world.nodes[0].core.handle(
-            .burst(.events(.post), by: Caller(), items), body.span.bytes, now: world.now, into: &effects)
+            .burst(.events(.post), by: .local, items), body.span.bytes, now: world.now, into: &effects)
         #expect(effects.list.count { if case .write = $0 { true } else { false } } == 1)
     }
 

@@ -353,7 +353,7 @@ struct DismissalTests {
         world.hasNetwork = true
         world.link(0, 1)
         world.open(1, at: 0)
-        let streaming = world.give(.request(RequestID(9), .events(.stream(.init()))), [], to: 0)
+        let streaming = world.give(.request(RequestID(9), .events(.stream(.init())), by: .local), [], to: 0)
         #expect(streaming == nil && world.streams[0] == [9])
         _ = world.post(0, "test", "{}")
         world.give(.leave, [], to: 0)
@@ -364,7 +364,7 @@ struct DismissalTests {
             #expect((message["cursor"] as? String)?.isEmpty == false)
         }
         #expect(world.closedSessions[0].map(\.code) == [1_001, 1_001])
-        #expect(world.give(.request(RequestID(10), .events(.stream(.init()))), [], to: 0) == nil)
+        #expect(world.give(.request(RequestID(10), .events(.stream(.init())), by: .local), [], to: 0) == nil)
         #expect(world.heard[0][SessionID(10)]?.last?.hasPrefix("retry: 1000\nevent: unavailable\n") == true)
         #expect(world.closedSessions[0].last?.code == 1_013, "a browser tries again")
     }
@@ -377,7 +377,7 @@ struct EventStreamTests {
     private mutating func stream(_ id: UInt64, _ change: (inout StreamRequest) -> Void) -> Answer? {
         var wish = StreamRequest()
         change(&wish)
-        return world.give(.request(RequestID(id), .events(.stream(wish))), [], to: 0)
+        return world.give(.request(RequestID(id), .events(.stream(wish)), by: .local), [], to: 0)
     }
 
     @Test("shows events with their cursors as ids, and begins with one")

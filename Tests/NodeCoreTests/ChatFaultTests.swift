@@ -186,7 +186,9 @@ struct ChatFaultTests {
             var world = try StoreWorld(segmentBytes: withSnapshot ? 4_096 : nil)
             func ask(_ request: ChatRequest, _ agent: String? = nil, _ body: String = "") -> String {
                 world.give(
-                    .request(RequestID(UInt64(world.replies.count) + 100), .chats(request), by: Caller(agent)), body)
+                    .request(
+                        RequestID(UInt64(world.replies.count) + 100), .chats(request), by: Claim(agent, .loopback)),
+                    body)
                 world.give(.turnEnded)
                 return world.replies.last?.text ?? ""
             }

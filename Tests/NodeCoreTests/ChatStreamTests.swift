@@ -28,7 +28,7 @@ struct ChatStreamTests {
         _ world: inout NodeWorld, _ session: UInt64, at i: Int, as agent: String?, _ filter: String = wish,
         cursor: String? = nil
     ) {
-        world.give(.sessionOpened(SessionID(session), agent: agent), [], to: i)
+        world.give(.sessionOpened(SessionID(session), by: Claim(agent, .loopback)), [], to: i)
         let cursor = cursor.map { #","cursor":"\#($0)""# } ?? ""
         world.say(session, #"{"type":"subscribe","ref":1,"filter":\#(filter)\#(cursor)}"#, to: i)
     }
@@ -38,7 +38,7 @@ struct ChatStreamTests {
         var world = Self.world()
         Self.listen(&world, 1, at: 0, as: "b")
         Self.listen(&world, 2, at: 1, as: "c", cursor: "")
-        world.give(.request(RequestID(9), .events(.stream(wishFor("a")))), [], to: 1)
+        world.give(.request(RequestID(9), .events(.stream(wishFor("a"))), by: .local), [], to: 1)
         let posted = world.speak(0, "a", 1, #","to":"b","langchain_context":{"k":1}"#).object
         world.deliver()
         for (session, node) in [(UInt64(1), 0), (2, 1), (9, 1)] {
@@ -104,7 +104,7 @@ struct ChatStreamTests {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: nil)
         #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains("say who you are") } ?? false)
-        world.give(.request(RequestID(9), .events(.stream(wishFor(nil)))), [], to: 0)
+        world.give(.request(RequestID(9), .events(.stream(wishFor(nil))), by: .local), [], to: 0)
         #expect(world.answers(0, to: 9).last?.status == 403)
         world.say(1, #"{"type":"identify","agent":"a"}"#, to: 0)
         for (wish, part) in [
@@ -179,7 +179,7 @@ struct ChatStreamTests {
         // All that is kept, on an event stream.
         var wish = wishFor("b")
         wish.cursor = "earliest"
-        world.give(.request(RequestID(9), .events(.stream(wish))), [], to: 1)
+        world.give(.request(RequestID(9), .events(.stream(wish)), by: .local), [], to: 1)
         world.deliver()
         let all = world.messages(9, at: 1).compactMap { $0["topic"] == nil ? nil : $0["id"] as? String }
         #expect(all.count == 6 && Set(all) == Set([1, 2, 3, 5, 6, 8].map(id)))

@@ -27,7 +27,7 @@ extension NodeWorld {
         _ i: Int, as request: UInt64 = 7, _ what: AnyRequest = anyEvents, after clock: CompactVector?,
         _ body: String = ""
     ) -> Answer? {
-        give(.request(RequestID(request), what, after: clock), Array(body.utf8), to: i)
+        give(.request(RequestID(request), what, by: .local, after: clock), Array(body.utf8), to: i)
     }
 }
 

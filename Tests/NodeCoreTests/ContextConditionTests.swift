@@ -11,7 +11,7 @@ extension NodeWorld {
     /// Asks a node, and waits for the node that decides.
     fileprivate mutating func decided(_ i: Int, _ request: ContextRequest, _ body: String = "") -> Answer {
         forget(i, 7)
-        give(.request(RequestID(7), .context(request)), Array(body.utf8), to: i)
+        give(.request(RequestID(7), .context(request), by: .local), Array(body.utf8), to: i)
         for _ in 0..<400 where answers(i).isEmpty { run(milliseconds: 20) }
         return answers(i).last ?? Answer(status: 0, text: "no answer", tick: nil)
     }

@@ -143,7 +143,7 @@ struct ContextTests {
     mutating func watching() {
         var wish = StreamRequest()
         wish.topic = Contexts.topic(of: "team.alpha")
-        world.give(.request(RequestID(50), .events(.stream(wish))), [], to: 1)
+        world.give(.request(RequestID(50), .events(.stream(wish)), by: .local), [], to: 1)
         #expect(world.streams[1] == [50])
         world.open(7, at: 1)
         world.say(7, #"{"type":"subscribe","filter":{"topic":"ContextEvents.>"}}"#, to: 1)

@@ -49,7 +49,7 @@ extension NodeWorld {
 
     /// Asks about tasks; nil while the answer waits.
     mutating func task(_ i: Int, _ request: TaskRequest, _ body: String = "", as number: UInt64 = 7) -> Answer? {
-        give(.request(RequestID(number), .tasks(request)), Array(body.utf8), to: i)
+        give(.request(RequestID(number), .tasks(request), by: .local), Array(body.utf8), to: i)
     }
 
     /// Asks about tasks and lets the nodes talk until there is an answer.
@@ -203,7 +203,7 @@ struct ForwardTests {
         // n0 believes that n1 decides.
         let command = TaskCommand(.claim, "t")
         world.receive(
-            .ask(77, command, Caller(), body: Array(claim("ada").utf8), read: VersionVector()), at: 1,
+            .ask(77, command, .node, body: Array(claim("ada").utf8), read: VersionVector()), at: 1,
             from: world.nodes[0].engine.replica)
         world.deliver()
         #expect(world.metric(1, "forward_turned_away_total") == 1 && world.metric(1, "forwards_total") == 0)
@@ -256,7 +256,7 @@ struct ForwardTests {
         var commands = ForwardedCommands<TaskCommand>()
         let now = Instant(milliseconds: 0)
         func add(_ body: [UInt8] = []) -> UInt64 {
-            let call = Call(id: RequestID(0), caller: Caller())
+            let call = Call(id: RequestID(0), caller: .node)
             return commands.questions.add(
                 .init(call: call, command: TaskCommand(.claim, "t"), body: body, read: VersionVector()), now: now,
                 deadline: now, firstNumber: 0
@@ -306,9 +306,9 @@ struct ForwardTests {
         var read = VersionVector()
         read.advance(ReplicaID(9), to: 4)
         let stamp = HybridTimestamp(milliseconds: 5, counter: 6, replica: ReplicaID(7))
-        var frames = commands.map { CommandFrame.ask(1, $0, Caller("é"), body: [1, 2], read: read) }
+        var frames = commands.map { CommandFrame.ask(1, $0, .node(as: "é"), body: [1, 2], read: read) }
         frames += [
-            .ask(1 << 40, commands[0], Caller(), body: [], read: VersionVector()),
+            .ask(1 << 40, commands[0], .node, body: [], read: VersionVector()),
             .answer(3, Decision(status: 409, body: [7], stamp: nil), head: 0),
             .answer(3, Decision(status: 200, body: [], stamp: stamp), head: 12), .notNow(5),
         ]

@@ -10,7 +10,7 @@ import Testing
 @Suite("A queue group of a durable node")
 struct GroupStoreTests {
     private func consume(_ world: inout StoreWorld, _ session: UInt64) {
-        world.give(.sessionOpened(SessionID(session)))
+        world.give(.sessionOpened(SessionID(session), by: .local))
         world.give(.sessionText(SessionID(session)), #"{"type":"subscribe","group":"g","filter":{"topic":"a"}}"#)
         world.give(.turnEnded)
     }
@@ -60,7 +60,8 @@ struct GroupStoreTests {
         consume(&world, 1)
         world.isPrompt = false
         world.give(
-            .request(RequestID(77), .events(.post)), #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s"}"#)
+            .request(RequestID(77), .events(.post), by: .local),
+            #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s"}"#)
         world.give(.turnEnded)
         #expect(got(world, 1).isEmpty)
         while !world.jobs.isEmpty { world.work() }

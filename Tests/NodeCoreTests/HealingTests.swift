@@ -88,7 +88,7 @@ import Testing
         for id in ["t1", "t2"] { #expect(world.ask(side, .access(.revokeToken(id))).status == 204) }
         world.run(milliseconds: 100)
         for (id, name) in [("t1", "ada"), ("t3", "bob")] {
-            let caller = Caller(credential: .token(id, digest: digest))
+            let caller = Claim(nil, .token(id, digest: digest))
             let body = #"{"topic":"jobs","type":"t","source":"\#(name)"}"#
             let answer = world.give(.request(RequestID(1), .events(.post), by: caller), Array(body.utf8), to: 2 - side)
             #expect(answer?.status == 201)

@@ -98,7 +98,9 @@ struct MailboxFaultTests {
         world.deliver()
         world.silent = [1]
         #expect(
-            world.give(.request(RequestID(5), .mailboxes(.take(agent: agent, type: nil, most: 9))), [], to: 0) == nil)
+            world.give(
+                .request(RequestID(5), .mailboxes(.take(agent: agent, type: nil, most: 9)), by: .local), [], to: 0)
+                == nil)
         world.deliver()
         for _ in 0..<6 { world.tick(0, afterMs: 1_000) }
         let answer = world.answers(0, to: 5).first
@@ -118,7 +120,7 @@ struct MailboxFaultTests {
         }!
         _ = world.send(0, message(1, to: agent))
         world.deliver()
-        world.give(.request(RequestID(5), .mailboxes(.take(agent: agent, type: nil, most: 9))), [], to: 0)
+        world.give(.request(RequestID(5), .mailboxes(.take(agent: agent, type: nil, most: 9)), by: .local), [], to: 0)
         world.give(.requestAbandoned(RequestID(5)), [], to: 0)
         world.deliver()
         #expect(world.answers(0, to: 5).isEmpty && world.metric(0, "takes_waiting") == 0)

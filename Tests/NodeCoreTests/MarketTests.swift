@@ -105,7 +105,7 @@ struct MarketTests {
         world.deliver()
         let body = Array("{\"to\":\"bob\",\"amount\":3,\"id\":\"\(id(1))\"}".utf8)
         for request: UInt64 in [50, 51] {
-            world.give(.request(RequestID(request), .accounts(.transfer("ada"))), body, to: 0)
+            world.give(.request(RequestID(request), .accounts(.transfer("ada")), by: .local), body, to: 0)
         }
         #expect(world.answers(0, to: 50).isEmpty, "it has to ask the other node")
         world.run(milliseconds: 3_000)

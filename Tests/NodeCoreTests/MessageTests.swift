@@ -31,7 +31,8 @@ extension NodeWorld {
     /// Takes messages, and lets the world go on until the answer is there.
     mutating func take(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> Answer {
         let request = 1_000 + UInt64(replies[i].count)
-        give(.request(RequestID(request), .mailboxes(.take(agent: agent, type: type, most: max))), [], to: i)
+        give(
+            .request(RequestID(request), .mailboxes(.take(agent: agent, type: type, most: max)), by: .local), [], to: i)
         for _ in 0..<200 where answers(i, to: request).isEmpty {
             deliver()
             if answers(i, to: request).isEmpty { run(milliseconds: 50) }
@@ -183,7 +184,7 @@ struct MessageTests {
         _ = world.send(0, message(1, to: "bob"))
         world.deliver()
         #expect(world.taken(1, "eve") == [], "taking opens a mailbox")
-        world.give(.sessionOpened(SessionID(5), agent: "ada"), [], to: 2)
+        world.give(.sessionOpened(SessionID(5), by: Claim("ada", .loopback)), [], to: 2)
         world.deliver()
         #expect(world.send(2, message(2, to: "broadcast", type: "broadcast")).status == 201)
         world.deliver()
@@ -255,7 +256,7 @@ struct MessageTests {
     @Test("reach connected agents at once and stay until taken")
     func live() {
         var world = NodeWorld.linked(2)
-        world.give(.sessionOpened(SessionID(1), agent: "bob"), [], to: 1)
+        world.give(.sessionOpened(SessionID(1), by: Claim("bob", .loopback)), [], to: 1)
         world.open(2, at: 1)
         world.deliver()
         let posted = world.send(0, message(1))

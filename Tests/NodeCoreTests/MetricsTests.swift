@@ -78,7 +78,7 @@ struct MetricsTests {
         world.link(0, 1)
         world.deliver()
         let linked = shown(world.ask(0, .status(.metrics(everything(world.nodes[0].engine.cluster.mesh.linkIDs)))).text)
-        store.give(.request(RequestID(900), .status(.metrics(everything([])))))
+        store.give(.request(RequestID(900), .status(.metrics(everything([]))), by: .local))
         let durable = shown(try #require(store.replies.last?.text))
         let byPeer = Dictionary(uniqueKeysWithValues: linked.map { ($0.name, $0.labels) })
         let families = durable.map { Family(name: $0.name, kind: $0.kind, labels: byPeer[$0.name] ?? $0.labels) }
@@ -182,7 +182,7 @@ struct MetricsTests {
     func commits() throws {
         var store = try StoreWorld()
         store.isPrompt = false
-        store.give(.request(RequestID(1), .events(.post)), anyEvent)
+        store.give(.request(RequestID(1), .events(.post), by: .local), anyEvent)
         store.give(.turnEnded)
         let before = try #require(store.node.engine.journal?.counters)
         store.now = store.now.advanced(milliseconds: 7)
@@ -219,7 +219,7 @@ struct MetricsTests {
         world.silent = [0]
         let clock = CompactVector(world.nodes[0].engine.replica, sequence: 1)
         _ = world.post(0, anyEvent)
-        world.give(.request(RequestID(7), .events(.newest(.init(limit: 1))), after: clock), [], to: 1)
+        world.give(.request(RequestID(7), .events(.newest(.init(limit: 1))), by: .local, after: clock), [], to: 1)
         #expect(world.answers(1).isEmpty)
         world.now = world.now.advanced(milliseconds: 40)
         world.silent = []

@@ -196,7 +196,7 @@ struct NodeWorld {
     mutating func forget(_ i: Int, _ request: UInt64) { replies[i].removeAll { $0.request == request } }
 
     mutating func ask(_ i: Int, _ request: AnyRequest, by agent: String? = nil, _ body: [UInt8]) -> Answer {
-        give(.request(RequestID(1), request, by: Caller(agent)), body, to: i)!
+        give(.request(RequestID(1), request, by: Claim(agent, .loopback)), body, to: i)!
     }
 
     mutating func ask(_ i: Int, _ request: AnyRequest, by agent: String? = nil, _ body: String = "") -> Answer {
@@ -230,7 +230,7 @@ struct NodeWorld {
         return strengths
     }
 
-    mutating func open(_ session: UInt64, at i: Int) { give(.sessionOpened(SessionID(session)), [], to: i) }
+    mutating func open(_ session: UInt64, at i: Int) { give(.sessionOpened(SessionID(session), by: .local), [], to: i) }
     mutating func say(_ session: UInt64, _ text: String, to i: Int) {
         give(.sessionText(SessionID(session)), Array(text.utf8), to: i)
     }

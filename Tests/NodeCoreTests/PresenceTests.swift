@@ -140,7 +140,7 @@ struct PresenceTests {
     @Test("Who is connected is seen at every node, until its node is dead and the grace is over")
     func cluster() {
         var it = GroupWorld(nodes: 3)
-        it.world.give(.sessionOpened(SessionID(1), agent: "ada"), [], to: 0)
+        it.world.give(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
         it.world.open(2, at: 1)
         it.world.say(2, #"{"type":"identify","agent":"ada"}"#, to: 1)
         it.world.open(3, at: 1)

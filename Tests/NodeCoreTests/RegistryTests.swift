@@ -104,7 +104,7 @@ struct RegistryTests {
     mutating func connected() {
         world.link(0, 1)
         _ = register(0, #"{"name":"w"}"#)
-        world.give(.sessionOpened(SessionID(5), agent: "w"), [], to: 0)
+        world.give(.sessionOpened(SessionID(5), by: Claim("w", .loopback)), [], to: 0)
         world.deliver()
         world.pass(milliseconds: 400_000)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }

@@ -26,7 +26,8 @@ struct ReplyTests {
         _ world: inout NodeWorld, _ i: Int, as request: UInt64, _ event: String, timeoutMs: Int? = nil
     ) -> Answer? {
         world.give(
-            .request(RequestID(request), .replies(.request(timeoutMs: timeoutMs))), Array(event.utf8), to: i)
+            .request(RequestID(request), .replies(.request(timeoutMs: timeoutMs)), by: .local), Array(event.utf8), to: i
+        )
     }
 
     @Test("The first event on the topic with the correlation id answers, wherever it is accepted")

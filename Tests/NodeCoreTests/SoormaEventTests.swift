@@ -48,7 +48,7 @@ private struct EnvelopeWorld {
     ) -> Answer? {
         let request = SoormaEventsRequest.stream(
             topics: topics, agentID: agent ?? "\(name)-\(session)", agentName: name)
-        let answer = world.give(.request(RequestID(session), .soormaEvents(request)), [], to: node)
+        let answer = world.give(.request(RequestID(session), .soormaEvents(request), by: .local), [], to: node)
         run(50)
         return answer
     }
@@ -361,7 +361,7 @@ struct SoormaEventTests {
         for n in 0..<(Queues.maximumGroups / 8) {
             let session = UInt64(n) + 10
             let request = SoormaEventsRequest.stream(topics: ["*"], agentID: "run-\(n)", agentName: nil)
-            it.world.give(.request(RequestID(session), .soormaEvents(request)), [], to: 0)
+            it.world.give(.request(RequestID(session), .soormaEvents(request), by: .local), [], to: 0)
             it.world.close(session, at: 0)
         }
         it.world.deliver()

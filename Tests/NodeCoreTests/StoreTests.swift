@@ -36,14 +36,16 @@ import Testing
         var world = try StoreWorld()
         world.isPrompt = false
         let before = world.replies.count
-        for i in 1...3 { world.give(.request(RequestID(UInt64(900 + i)), .events(.post)), StoreWorld.event(i)) }
+        for i in 1...3 {
+            world.give(.request(RequestID(UInt64(900 + i)), .events(.post), by: .local), StoreWorld.event(i))
+        }
         world.give(.turnEnded)
         #expect(world.replies.count == before)
         #expect(world.jobs.count == 1)
         // While the disk is busy, more piles up for the next commit; a read waits for what it has seen.
-        world.give(.request(RequestID(910), .events(.post)), StoreWorld.event(4))
-        world.give(.request(RequestID(911), .events(.newest(.init(limit: 10)))))
-        world.give(.request(RequestID(912), .status(.health(.init()))))
+        world.give(.request(RequestID(910), .events(.post), by: .local), StoreWorld.event(4))
+        world.give(.request(RequestID(911), .events(.newest(.init(limit: 10))), by: .local))
+        world.give(.request(RequestID(912), .status(.health(.init())), by: .local))
         world.give(.turnEnded)
         #expect(world.jobs.count == 1)
         #expect(world.replies.map(\.request).last == 912)
@@ -60,7 +62,7 @@ import Testing
         var world = try StoreWorld()
         world.isPrompt = false
         func post(_ connection: UInt64, _ body: String) {
-            world.give(.request(RequestID(connection), .events(.post)), body)
+            world.give(.request(RequestID(connection), .events(.post), by: .local), body)
         }
         func statuses(_ connection: UInt64) -> [UInt16] {
             world.replies.filter { $0.request == connection }.map(\.status)

@@ -154,7 +154,7 @@ struct StoreWorld {
     )? {
         requests += 1
         let id = requests
-        give(.request(RequestID(id), request, ack: ack), body)
+        give(.request(RequestID(id), request, by: .local, ack: ack), body)
         give(.turnEnded)
         return replies.last { $0.request == id }.map { ($0.status, $0.text) }
     }

@@ -13,7 +13,7 @@ extension NodeWorld {
         var settings = SubjectClient()
         (settings.name, settings.wantsHeaders, settings.wantsNoResponders) = ("c\(session)", true, true)
         change(&settings)
-        give(.subjects(.opened(SessionID(session), settings, credential: nil)), [], to: i)
+        give(.subjects(.opened(SessionID(session), settings, credential: .loopback)), [], to: i)
     }
 
     mutating func subscribe(_ session: UInt64, _ subject: String, queue: String = "", as number: UInt32 = 1, at i: Int)

@@ -19,7 +19,7 @@ struct TaskTalkTests {
     }
 
     private mutating func wait(_ request: AnyRequest, as id: UInt64, at i: Int) {
-        world.give(.request(RequestID(id), request), [], to: i)
+        world.give(.request(RequestID(id), request, by: .local), [], to: i)
     }
 
     private mutating func say(_ verb: WorkflowRequest.Verb, _ members: String, at i: Int) -> Answer {
@@ -43,7 +43,8 @@ struct TaskTalkTests {
         for text in ["one ", "two ", "three"] { _ = say(.output, "\"text\":\"\(text)\"", at: 2) }
         world.forget(2, 7)
         world.give(
-            .request(RequestID(7), .tasks(.complete("t"))), Array("{\"agent_id\":\"ada\",\"token\":\(token)}".utf8),
+            .request(RequestID(7), .tasks(.complete("t")), by: .local),
+            Array("{\"agent_id\":\"ada\",\"token\":\(token)}".utf8),
             to: 2)
         world.run(milliseconds: 100)
         #expect(world.answers(0, to: 51).first?.object["result"] as? String == "one two three")
@@ -71,13 +72,15 @@ struct TaskTalkTests {
     @Test("Who closes its side of the connection is given nothing that others could have")
     mutating func gone() {
         world.give(
-            .request(RequestID(50), .workflows(.claim)), Array("{\"agent_id\":\"ada\",\"wait_ms\":60000}".utf8), to: 2)
+            .request(RequestID(50), .workflows(.claim), by: .local),
+            Array("{\"agent_id\":\"ada\",\"wait_ms\":60000}".utf8), to: 2)
         wait(.mailboxes(.take(agent: "ada", type: nil, most: 10, waitMs: 60_000)), as: 51, at: 2)
         world.run(milliseconds: 100)
         // The task that was posted before has been given to it.
         #expect(world.answers(2, to: 50).first?.list.count == 1)
         world.give(
-            .request(RequestID(52), .workflows(.claim)), Array("{\"agent_id\":\"ada\",\"wait_ms\":60000}".utf8), to: 2)
+            .request(RequestID(52), .workflows(.claim), by: .local),
+            Array("{\"agent_id\":\"ada\",\"wait_ms\":60000}".utf8), to: 2)
         for id: UInt64 in [51, 52] { world.give(.requestClosing(RequestID(id)), [], to: 2) }
         world.run(milliseconds: 10)
         #expect(world.answers(2, to: 51).first?.text == "[]" && world.answers(2, to: 52).first?.text == "[]")

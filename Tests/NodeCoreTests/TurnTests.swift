@@ -19,7 +19,9 @@ extension NodeWorld {
         _ i: Int, _ request: TurnRequest, as agent: String? = nil, _ body: String = ""
     ) -> Answer {
         forget(i, 7)
-        if let answer = give(.request(RequestID(7), .turns(request), by: Caller(agent)), Array(body.utf8), to: i) {
+        if let answer = give(
+            .request(RequestID(7), .turns(request), by: Claim(agent, .loopback)), Array(body.utf8), to: i)
+        {
             deliver()
             return answer
         }

@@ -13,17 +13,16 @@ extension NodeCore {
         case tick
         /// A client asks; the bytes are the request's body. `after` is the client's causal token: the request is answered once
         /// this node has read as far, or cannot wait any longer. A write is answered once it has reached `ack`.
-        case request(
-            RequestID, AnyRequest, by: Caller = Caller(), after: CompactVector? = nil, ack: AckLevel = .local)
+        case request(RequestID, AnyRequest, by: Claim, after: CompactVector? = nil, ack: AckLevel = .local)
         /// Several clients ask for the same write at once, or one does so several times. Each gets the answer that a `request`
         /// without a token or a level would get, in order. The rest of an input's work is done once for all of them.
-        case burst(AnyRequest, by: Caller, [BurstItem])
+        case burst(AnyRequest, by: Claim, [BurstItem])
         /// The client that made a request is gone; ignored if it was answered.
         case requestAbandoned(RequestID)
         /// The client that made a request sends no more, and may be gone. It can still read.
         case requestClosing(RequestID)
-        /// A client connected to `/ws`, and said which agent it is if it did.
-        case sessionOpened(SessionID, agent: String? = nil, credential: Credential? = nil)
+        /// A client connected to `/ws`. If the core refuses it, the session stays unknown and its input is dropped.
+        case sessionOpened(SessionID, by: Claim)
         /// A client on `/ws` has proven anew who it is. `ref` stands in the answer, as JSON.
         case sessionAuthenticated(SessionID, Credential, ref: [UInt8]? = nil)
         /// What clients of NATS do; ranges point into the bytes.
@@ -59,6 +58,10 @@ extension NodeCore {
         case settings(clusterSize: Int, clockWaitMs: UInt64, ackTimeoutMs: UInt64, isKeyOptional: Bool)
         /// The keys have changed from which those of this core are derived: a tenant's.
         case keys(KeyRing)
+        /// These are now the fingerprints of the trusted keys from one source. Connections are checked again.
+        case signers(SignerSource, Set<String>)
+        /// The shell has refused a false credential from this host, for this reason.
+        case authenticationFailed(host: String, reason: String)
         /// Leave the cluster in good order, then emit `Effect.left`.
         case leave
         /// All inputs of this turn of the loop were given: what they wrote may go to the disk together. Only a durable

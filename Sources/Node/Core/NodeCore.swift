@@ -19,11 +19,14 @@ package struct NodeCore: ~Copyable, Sendable {
     private var changes: [Change] = []
     private var occurrences: [Occurrence] = []
 
+    /// The steps of background work in the current turn. All inputs with the same `now` belong to one turn.
+    private var background = (turn: Instant(microseconds: 0), steps: 0)
+
     private static let maximumEarlyStreams = 4_096
 
     private struct Waiting: Sendable {
         let request: AnyRequest
-        let caller: Caller
+        let claim: Claim
         let ack: AckLevel
         let body: [UInt8]
     }
@@ -76,10 +79,10 @@ package struct NodeCore: ~Copyable, Sendable {
         case .disk(let result):
             engine.receive(result, &reaction)
             engine.finish(services.wake, &reaction)
-        case .request(let id, let request, let caller, _, _) where request.isAboutNode:
+        case .request(let id, let request, let claim, _, _) where request.isAboutNode:
             // How the node is does not depend on what it has written, and a stuck disk must not hide it. Nothing else happens:
             // neither a client that is being resumed nor a peer may get anything before what is held back.
-            answer(id, request, request.traits, caller, .local, Engine.UnmetToken(), bytes, &reaction)
+            answer(id, request, request.traits, claim, .local, Engine.UnmetToken(), bytes, &reaction)
         default:
             var cutOff: SessionID?
             if case .sessionOverran(let session, _) = input { cutOff = session }
@@ -95,17 +98,17 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// What an input leads to, whether or not any of it may leave yet.
     private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        engine.meter.begin(allowing: Meter.stepsPerUnit)
         switch input {
-        case .request(let id, let request, let caller, let token, let ack):
-            admit(id, request, caller, after: token, ack, bytes, &reaction)
-        case .burst(let request, let caller, let items): answer(request, by: caller, items, bytes, &reaction)
+        case .request(let id, let request, let claim, let token, let ack):
+            admit(id, request, claim, after: token, ack, bytes, &reaction)
+        case .burst(let request, let claim, let items): answer(request, by: claim, items, bytes, &reaction)
         case .requestAbandoned(let id):
             waiting[id] = nil
             earlyStreams.removeAll { $0 == id }
             engine.abandoned(id, &reaction)
         case .requestClosing(let id): engine.noteClosing(id)
-        case .sessionOpened(let session, let agent, let credential):
-            open(session, Caller(agent, credential: credential), &reaction)
+        case .sessionOpened(let session, let claim): open(session, claim, &reaction)
         case .sessionAuthenticated(let session, let credential, let ref):
             authenticate(session, credential, ref, &reaction)
         case .sessionText(let session): perform(session, bytes, &reaction)
@@ -132,9 +135,16 @@ package struct NodeCore: ~Copyable, Sendable {
             engine.setKeyOptional(isKeyOptional, &reaction)
             engine.settings.clusterSize = clusterSize
             (engine.settings.clockWaitMs, engine.settings.ackTimeoutMs) = (clockWaitMs, ackTimeoutMs)
+        case .signers(let source, let signers): services.trust(signers, from: source, &engine, &reaction)
+        case .authenticationFailed(let host, let reason):
+            services.noteFailedAuthentication(from: host, reason, reaction.now)
         // Only a durable node has a disk.
         case .turnEnded, .disk: return
         }
+        if background.turn != reaction.now { background = (reaction.now, 0) }
+        let before = engine.meter.total
+        defer { background.steps += engine.meter.total - before }
+        engine.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
         follow(&reaction)
         answerWaiters(&reaction)
         if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
@@ -196,28 +206,36 @@ package struct NodeCore: ~Copyable, Sendable {
     // MARK: - Requests
 
     private mutating func admit(
-        _ id: RequestID, _ request: AnyRequest, _ caller: Caller, after token: CompactVector?, _ ack: AckLevel,
+        _ id: RequestID, _ request: AnyRequest, _ claim: Claim, after token: CompactVector?, _ ack: AckLevel,
         _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let traits = request.traits
         // A client may ask for a level with whatever it sends; a read has nothing to be acknowledged.
         let ack = traits.isWrite ? ack : .local
+        guard token != nil else {
+            return answer(id, request, traits, claim, ack, Engine.UnmetToken(), bytes, &reaction)
+        }
+        // Only a request that is authorised may take a place among those that wait. It is checked again afterwards.
+        do throws(NodeError) {
+            defer { engine.caller = .nobody }
+            try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
+        } catch {
+            return engine.refuse(id, error, isSoorma: traits.isSoorma, &reaction)
+        }
         switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
-        case .answer(let unmet): answer(id, request, traits, caller, ack, unmet, bytes, &reaction)
-        case .wait:
-            waiting[id] = Waiting(
-                request: request, caller: caller, ack: ack, body: bytes.withUnsafeBytes { Array($0) })
+        case .answer(let unmet): answer(id, request, traits, claim, ack, unmet, isCharged: true, bytes, &reaction)
+        case .wait: waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
         case .refused: return
         }
     }
 
     private mutating func answer(
-        _ request: AnyRequest, by caller: Caller, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
+        _ request: AnyRequest, by claim: Claim, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
         engine.beginBurst()
         for (id, body) in items {
-            answer(id, request, traits, caller, .local, unmet, bytes.extracting(body), &reaction)
+            answer(id, request, traits, claim, .local, unmet, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)
     }
@@ -235,32 +253,37 @@ package struct NodeCore: ~Copyable, Sendable {
         _ kept: Waiting, _ id: RequestID, _ unmet: Engine.UnmetToken, _ reaction: inout Reaction
     ) {
         answer(
-            id, kept.request, kept.request.traits, kept.caller, kept.ack, unmet, kept.body.span.bytes, &reaction)
+            id, kept.request, kept.request.traits, kept.claim, kept.ack, unmet, isCharged: true, kept.body.span.bytes,
+            &reaction)
     }
 
+    /// Answers a request. `isCharged` says that it has waited, and was counted against its caller's limits before.
     private mutating func answer(
-        _ id: RequestID, _ request: AnyRequest, _ traits: RequestTraits, _ caller: Caller, _ ack: AckLevel,
-        _ unmet: Engine.UnmetToken, _ bytes: RawSpan, _ reaction: inout Reaction
+        _ id: RequestID, _ request: AnyRequest, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
+        _ unmet: Engine.UnmetToken, isCharged: Bool = false, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let before = engine.ownHead
         var goal: AckWaits.Goal?
         let isWrite = traits.isWrite
         if isWrite { engine.beginRequest() }
-        defer { engine.caller = Caller() }
+        let work = engine.meter.beginRequest()
+        defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
-            try services.admit(caller, request, bodyBytes: bytes.byteCount, &engine, reaction)
+            try services.admit(claim, request, bodyBytes: isCharged ? nil : bytes.byteCount, &engine, reaction)
             goal = try engine.goal(of: ack)
             if traits.needsState, engine.isCatchingUp { throw .catchingUp }
             engine.isAnswering = !traits.frees
             defer { engine.isAnswering = false }
-            try services.answer(request, Call(id: id, caller: engine.caller), bytes, &engine, &reaction)
+            do throws(NodeError) {
+                try services.answer(request, Call(id: id, caller: engine.caller), bytes, &engine, &reaction)
+            } catch {
+                throw services.denied(error, engine, reaction)
+            }
         } catch {
-            services.noteRefusal(error, engine, reaction)
             if traits.kind == .stream, error.status == 503, !traits.isSoorma {
                 if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarlyStreams {
                     earlyStreams.append(id)
-                    waiting[id] = Waiting(
-                        request: request, caller: caller, ack: ack, body: bytes.withUnsafeBytes { Array($0) })
+                    waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
                 } else {
                     engine.postpone(id, error, &reaction)
                 }
@@ -277,12 +300,12 @@ package struct NodeCore: ~Copyable, Sendable {
         _ session: SessionID, _ credential: Credential, _ ref: [UInt8]?, _ reaction: inout Reaction
     ) {
         guard let old = engine.sessions[session]?.caller else { return }
-        defer { engine.caller = Caller() }
+        defer { engine.caller = .nobody }
         do throws(NodeError) {
-            try services.admit(Caller(old.agent, credential: credential), &engine, reaction)
+            try services.admit(Claim(old.agent, credential), &engine, reaction)
             let new = engine.caller
             guard engine.change(session, to: new, &reaction) else { return }
-            let name = engine.caller.rights?.subject ?? ""
+            let name = new.rights.subject
             engine.send("authenticated", to: session, ref: ref, &reaction) { out in
                 out.append(constant: ",\"subject\":")
                 out.append(json: name)
@@ -297,11 +320,11 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// A client connected to `/ws`.
-    private mutating func open(_ session: SessionID, _ caller: Caller, _ reaction: inout Reaction) {
-        defer { engine.caller = Caller() }
+    private mutating func open(_ session: SessionID, _ claim: Claim, _ reaction: inout Reaction) {
+        defer { engine.caller = .nobody }
         do throws(NodeError) {
-            try services.admit(caller, &engine, reaction)
-            engine.opened(session, .webSocket, agent: caller.agent, &reaction)
+            try services.admit(claim, &engine, reaction)
+            engine.opened(session, .webSocket, agent: claim.agent, &reaction)
         } catch {
             engine.counters.refused += 1
             reaction.effects.append(.close(session, code: 1_008, reason: String(error.message.prefix(120))))
@@ -316,7 +339,10 @@ package struct NodeCore: ~Copyable, Sendable {
         }
         var effects = Effects()
         var reaction = Reaction(now: now, taking: &effects)
-        let call = Call(id: RequestID(.max), caller: Caller())
+        let call = Call(id: RequestID(.max), caller: .node)
+        engine.caller = .node
+        let work = engine.meter.beginRequest()
+        defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
             try services.answer(request, call, RawSpan(), &engine, &reaction)
         } catch {
@@ -330,17 +356,20 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Answers a command on `/ws`.
     private mutating func perform(_ session: SessionID, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        // A client can send frames before the shell has closed a session that the core refused or ended.
+        guard let caller = engine.sessions[session]?.caller else { return }
         var message = SessionMessage()
-        engine.isAnswering = true
-        engine.caller = engine.sessions[session]?.caller ?? Caller()
+        (engine.caller, engine.isAnswering) = (caller, true)
+        let work = engine.meter.beginRequest()
         defer {
             engine.isAnswering = false
-            engine.caller = Caller()
+            services.endRequest(work, &engine)
         }
         engine.beginRequest()
         do throws(NodeError) {
-            try services.charge(bytes: bytes.byteCount, engine, reaction)
+            // Read first, so that a refusal carries the command's `ref`.
             try message.read(bytes)
+            try services.charge(bytes: bytes.byteCount, engine, reaction)
             let expected =
                 "subscribe, unsubscribe, publish, request, ack, nack, send, take, work, complete, fail, checkpoint, log, output, ask, channels, identify or ping"
             guard let type = message.value("type", bytes), type.kind == .string else {
@@ -352,6 +381,7 @@ package struct NodeCore: ~Copyable, Sendable {
             }
         } catch {
             engine.counters.refused += 1
+            let error = services.denied(error, engine, reaction)
             engine.send("error", to: session, ref: message.ref, &reaction) { out in
                 out.append(constant: ",\"message\":")
                 out.append(json: error.message)

@@ -204,69 +204,103 @@ package struct Services: Sendable {
 
     // MARK: - Callers
 
-    /// Finds out what a caller may do, for whom the engine works from now on. Refuses the request if that is not enough for it.
+    /// Verifies a claim, makes it the engine's caller, and checks that it may make a request.
+    ///
+    /// - Parameter bodyBytes: The size to count against the caller's limits; nil if the request was counted before.
     mutating func admit(
-        _ caller: Caller, _ request: AnyRequest, bodyBytes: Int, _ engine: inout Engine, _ reaction: borrowing Reaction
+        _ claim: Claim, _ request: AnyRequest, bodyBytes: Int?, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        guard !request.isPassedOn else { return engine.caller = Caller() }
-        engine.caller = try access.identify(caller, engine, reaction)
-        guard engine.caller.rights != nil || engine.cluster.hasKeys, !request.isForEverybody else { return }
-        try charge(bytes: bodyBytes, engine, reaction)
-        try engine.check(request.needs)
+        guard !request.isPassedOn else { return }
+        try identify(claim, &engine, reaction)
+        guard !engine.caller.isOperator || engine.cluster.hasKeys, !request.isForEverybody else { return }
+        if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
+        do throws(NodeError) { try engine.check(request.needs) } catch { throw denied(error, engine, reaction) }
     }
 
     /// The same for a client that connects.
-    mutating func admit(
-        _ caller: Caller, _ engine: inout Engine, _ reaction: borrowing Reaction
-    ) throws(NodeError) {
-        engine.caller = try access.identify(caller, engine, reaction)
-        try engine.checkIsKnown()
+    mutating func admit(_ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction) throws(NodeError) {
+        try identify(claim, &engine, reaction)
+        do throws(NodeError) { try engine.checkIsKnown() } catch { throw denied(error, engine, reaction) }
     }
 
-    /// Takes what clients of NATS do, if they may do anything here.
+    private mutating func identify(
+        _ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction
+    ) throws(NodeError) {
+        do throws(NodeError) { engine.caller = try access.identify(claim, engine, reaction) } catch {
+            access.refusals.note(failed: claim, error, reaction.now)
+            due = nil
+            throw error
+        }
+        // The caller may wait or stay connected beyond the expiry of its credential.
+        if access.watchExpiry(of: engine.caller, engine, reaction) { due = nil }
+    }
+
+    /// Charges the work of a request to its caller, for whom the engine then stops working.
+    mutating func endRequest(_ work: Meter.Mark, _ engine: inout Engine) {
+        let steps = engine.meter.endRequest(work)
+        if !engine.caller.isOperator { access.rates.charge(steps: steps, to: engine.caller.rights) }
+        engine.caller = .nobody
+    }
+
+    /// Takes the input of clients of NATS, if they may do anything here.
     mutating func take(
         _ input: SubjectInput, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
+        let work = engine.meter.beginRequest()
         defer {
-            engine.caller = Caller()
+            endRequest(work, &engine)
             due = nil
         }
-        do throws(NodeError) { try admit(input, bytes: bytes.byteCount, &engine, reaction) } catch {
-            if let session = input.session { subjects.refuse(session, &reaction) }
+        do throws(NodeError) {
+            switch input {
+            case .opened(_, _, let credential):
+                try admit(Claim(nil, credential), &engine, reaction)
+                try charge(bytes: 0, engine, reaction)
+            case .commands(let session, let commands):
+                guard let credential = subjects.caller(of: session)?.credential else { return }
+                try admit(Claim(nil, credential), &engine, reaction)
+                try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
+            // An adapter's response belongs to a request that was charged.
+            case .pass(_, _, .client(let credential)): try admit(Claim(nil, credential), &engine, reaction)
+            case .pass(_, _, .node): engine.caller = .node
+            case .closed: break
+            }
+        } catch {
+            if let session = input.session { subjects.refuse(session, error, &reaction) }
             return
         }
         subjects.take(input, bytes, &engine, &reaction)
     }
 
-    private mutating func admit(
-        _ input: SubjectInput, bytes: Int, _ engine: inout Engine, _ reaction: borrowing Reaction
-    ) throws(NodeError) {
-        switch input {
-        case .opened(_, _, let credential):
-            let caller = Caller(nil, credential: credential)
-            try admit(caller, &engine, reaction)
-            engine.caller = try access.identifyAgain(caller, engine, reaction)
-        case .commands(let session, _):
-            guard let caller = subjects.caller(of: session) else { return }
-            try admit(Caller(nil, credential: caller.credential), &engine, reaction)
-        // What is passed on answers something, and that was charged.
-        case .pass(_, _, let caller?): return try admit(Caller(nil, credential: caller.credential), &engine, reaction)
-        case .closed, .pass: return
-        }
-        try charge(bytes: bytes, engine, reaction)
-    }
-
-    /// Counts what the engine's caller asks for, and refuses it beyond its limits.
+    /// Counts requests of the engine's caller, and refuses them beyond its limits.
     mutating func charge(
-        bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        requests: Int = 1, bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        try access.charge(engine.caller, bytes: bytes, reaction)
+        guard !engine.caller.isOperator else { return }
+        try access.rates.charge(requests: requests, bytes: bytes, to: engine.caller.rights, now: reaction.now)
+        // For parsing the body.
+        engine.meter.charge(bytes: 4 * bytes)
     }
 
-    /// A request of the engine's caller was refused.
-    mutating func noteRefusal(_ error: NodeError, _ engine: borrowing Engine, _ reaction: borrowing Reaction) {
-        guard error.status == 401 || error.status == 403 else { return }
-        access.noteRefusal(of: engine.caller, error, reaction.now)
+    /// Notes an error for the audit if it denies the engine's caller something, and returns it.
+    mutating func denied(_ error: NodeError, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError {
+        guard error.status == 401 || error.status == 403 else { return error }
+        access.refusals.note(denied: engine.caller, error, reaction.now)
+        due = nil
+        return error
+    }
+
+    /// Notes for the audit that the shell has refused a credential.
+    mutating func noteFailedAuthentication(from host: String, _ reason: String, _ now: Instant) {
+        access.refusals.note(failedFrom: host, reason, now)
+        due = nil
+    }
+
+    /// Changes the trusted keys of one source.
+    mutating func trust(
+        _ signers: Set<String>, from source: SignerSource, _ engine: inout Engine, _ reaction: inout Reaction
+    ) {
+        access.trust(signers, from: source, &engine, reaction)
         due = nil
     }
 
@@ -377,24 +411,25 @@ package struct Services: Sendable {
 
     /// Lets the services do what is due.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+        // First, so that no service delivers anything to a client whose access has ended.
+        if access.checkConnections(&engine, &reaction) { checkSubjects(&engine, &reaction) }
         soormaEvents.advance(&queues, &engine, &reaction)
         var advance = Advance()
         each(&advance, &engine, &reaction)
         workflows.handOut(&tasks, &engine, &reaction)
-        if access.takeCheck() { checkSubjects(&engine, &reaction) }
         due = nil
     }
 
     /// Looks at what clients of NATS may do now.
     private mutating func checkSubjects(_ engine: inout Engine, _ reaction: inout Reaction) {
-        defer { engine.caller = Caller() }
+        defer { engine.caller = .nobody }
         for session in subjects.sessions {
             guard let caller = subjects.caller(of: session) else { continue }
             do throws(NodeError) {
                 engine.caller = try access.identifyAgain(caller, engine, reaction)
                 subjects.check(session, &engine, &reaction)
             } catch {
-                subjects.refuse(session, &reaction)
+                subjects.refuse(session, error, &reaction)
             }
         }
     }
@@ -450,6 +485,7 @@ private struct Notice: ServiceVisitor {
 
 private struct Advance: ServiceVisitor {
     func visit(_ service: inout some Service, _ engine: inout Engine, _ reaction: inout Reaction) {
+        engine.meter.beginUnit()
         service.advance(&engine, &reaction)
     }
 }

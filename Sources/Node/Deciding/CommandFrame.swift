@@ -6,7 +6,7 @@ import JSON
 ///
 /// | frame | bytes |
 /// |---|---|
-/// | 0 ask | number, the request, a flag and who asks, the body, what the node that decides must have read: a vector |
+/// | 0 ask | number, the request, the caller with its grants, the body, what the node that decides must have read: a vector |
 /// | 1 answer | number, status, the body, 1 and the stamp of the put (2 if it is an entity tag, too) or 0, the head of the sender's log |
 /// | 2 not now | number: it does not decide that, or has not read so far; ask again, or somebody else |
 ///
@@ -30,9 +30,7 @@ package enum CommandFrame<Command: ForwardableCommand>: Sendable {
             out.append(0)
             out.append(varint: number)
             request.encode(into: &out)
-            let agent = caller.participant
-            out.append(agent == nil ? 0 : 1)
-            if let agent { out.append(text: agent) }
+            caller.encode(into: &out)
             append(body)
             read.encode(into: &out)
         case .answer(let number, let decision, let head):
@@ -58,11 +56,6 @@ package enum CommandFrame<Command: ForwardableCommand>: Sendable {
         let kind = try cursor.u8(bytes)
         guard kind <= 2 else { return nil }
         let number = try cursor.varint(bytes)
-        func flag() throws(DecodeError) -> Bool {
-            let byte = try cursor.u8(bytes)
-            guard byte <= 1 else { throw .badValue(field: "flag") }
-            return byte == 1
-        }
         func body() throws(DecodeError) -> [UInt8] {
             let range = try cursor.block(bytes, limit: Self.maximumBodyBytes)
             return bytes.extracting(range).withUnsafeBytes { Array($0) }
@@ -70,9 +63,9 @@ package enum CommandFrame<Command: ForwardableCommand>: Sendable {
         switch kind {
         case 0:
             guard let request = try Command(&cursor, bytes) else { return nil }
-            let agent = try flag() ? try cursor.text(bytes, limit: DocumentMap.maximumNameBytes) : nil
+            let caller = try Caller(&cursor, bytes)
             let body = try body()
-            self = .ask(number, request, Caller(agent), body: body, read: try VersionVector(&cursor, bytes))
+            self = .ask(number, request, caller, body: body, read: try VersionVector(&cursor, bytes))
         case 1:
             let status = try cursor.u16(bytes)
             guard (200..<600).contains(status) else { throw .badValue(field: "status") }

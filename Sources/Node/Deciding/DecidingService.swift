@@ -97,7 +97,10 @@ extension DecidingService {
         defer { engine.endRequest(&reaction) }
         do throws(NodeError) {
             try engine.checkWritable()
-            return try decide(command, by: caller, body.span.bytes, &engine, &reaction)
+            engine.meter.beginUnit()
+            return try engine.acting(as: caller) { (engine) throws(NodeError) in
+                try decide(command, by: caller, body.span.bytes, &engine, &reaction)
+            }
         } catch {
             return Decision(error)
         }

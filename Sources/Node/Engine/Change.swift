@@ -55,6 +55,8 @@ package enum Occurrence: Sendable {
     case unlinked(ReplicaID)
     /// A member joined, left, was found dead, or is back.
     case membersChanged
+    /// A key of the cluster was added or dropped.
+    case keysChanged
     /// Clients of other nodes began or ceased to consume queue groups (`Presence.takeChanges`).
     case consumersChanged
     /// This node has read what its peers have, and can serve again.

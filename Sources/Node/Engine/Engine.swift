@@ -68,8 +68,9 @@ package struct Engine: ~Copyable, Sendable {
     package var scratch: [UInt8] = []
     /// What the last event that was written here shares with others of its millisecond.
     var opening: Acceptance.Opening?
-    /// For whom the node works now; for itself unless told.
-    package var caller = Caller()
+    /// The caller whose grants the engine checks now: a client during its request, and otherwise nobody.
+    package var caller = Caller.nobody
+    package let meter = Meter()
     /// Set while a client's request is answered: what it adds has to find room. What nodes decide by themselves goes on.
     package var isAnswering = false
     /// Set while the writes of a request are tried.
@@ -311,6 +312,7 @@ package struct Engine: ~Copyable, Sendable {
                     settings.secrets = secrets
                     recordSeal?.use(secrets)
                     reaction.effects.append(.keys(secrets))
+                    occurrences.append(.keysChanged)
                 case .wake(let at): clusterWake = at
                 case .log(let severity, let text): reaction.effects.append(.log(severity, text))
                 case .left:
@@ -393,13 +395,17 @@ package struct Engine: ~Copyable, Sendable {
     /// Operations or tombstones collected in one turn, so that none of them is long.
     private static let choresPerTurn = 2_048
 
+    /// The work of writing, applying and sending an entry, apart from its bytes.
+    private static let stepsPerEntry = 16
+
     /// Writes an own entry under a stamp just given out; the body is `scratch`. Returns its position.
     package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
         precondition(rehearsal == nil, "a rehearsal writes nothing")
         // Moving the buffer out and back avoids a retain and a release.
         let body = exchange(&scratch, with: [])
+        meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.count)
         let position = cluster.write(
-            kind, time: time, body: body.span.bytes, by: caller.isProven ? caller.rights?.subject ?? "" : "",
+            kind, time: time, body: body.span.bytes, by: caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
         scratch = consume body
         // Before the next one makes room for itself.

@@ -42,10 +42,12 @@ package struct NodeSettings: Sendable {
     package var searchesNetwork = false
     /// It listens beyond its machine, and asks nobody who they are.
     package var isInsecure = false
-    /// What callers may do who do not prove who they are.
+    /// The role of clients without a credential on the node's own machine.
     package var anonymous = AnonymousRole.operator
-    /// The same on other machines.
-    package var strangers = AnonymousRole.none
+    /// The role of clients without a credential on other machines.
+    package var networkAnonymous = AnonymousRole.none
+    /// Fingerprints of the keys whose signatures identify clients.
+    package var signers: [SignerSource: Set<String>] = [:]
     /// The most memory for documents and signals together; then clients may only remove.
     package var documentsBytes = 1 << 30
     /// Where to look for the cluster. Announced to for ever while no live peer has the address.

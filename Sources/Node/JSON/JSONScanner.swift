@@ -26,8 +26,10 @@ public struct JSONError: Error, Equatable {
 /// The span is passed with every call and the scanner only counts. Strict: no comments, no trailing commas, valid
 /// UTF-8, no lone surrogates, numbers that a double can hold, and at most 128 levels of arrays and objects.
 public struct JSONScanner {
-    /// The most levels of arrays and objects inside each other.
+    /// The most levels of arrays and objects inside each other in a client's JSON.
     public static let maximumDepth = 128
+    /// The same for stored JSON. Nodes wrap a client's values in events and documents, which adds levels.
+    public static let maximumStoredDepth = 192
 
     /// What a value is.
     public enum Kind: UInt8, Equatable, Sendable { case object, array, string, number, true_, false_, null }
@@ -58,18 +60,23 @@ public struct JSONScanner {
     /// Offset of the next byte.
     public var at: Int
     @usableFromInline let end: Int
+    /// The number of open arrays and objects. It starts below zero for stored JSON, which may be deeper.
     @usableFromInline var depth = 0
     /// Bytes of white space passed so far.
     public var skipped = 0
 
-    /// A scanner for a part of the bytes.
+    /// A scanner for a part of bytes that were scanned before.
     @inlinable public init(_ range: Range<Int>) {
         at = range.lowerBound
         end = range.upperBound
+        depth = Self.maximumDepth - Self.maximumStoredDepth
     }
 
-    /// A scanner for all of the bytes.
-    @inlinable public init(_ bytes: RawSpan) { self.init(0..<bytes.byteCount) }
+    /// A scanner for all of the bytes. `isStored` says that a node has written them.
+    @inlinable public init(_ bytes: RawSpan, isStored: Bool = false) {
+        self.init(0..<bytes.byteCount)
+        if !isStored { depth = 0 }
+    }
 
     // MARK: - Values
 
@@ -139,21 +146,23 @@ public struct JSONScanner {
     /// Scans the one object that a body must be; `visit` must scan each member's value.
     @inlinable @inline(__always)
     public static func oneObject(
-        _ bytes: RawSpan, _ subject: StaticString,
+        _ bytes: RawSpan, _ subject: StaticString, isStored: Bool = false,
         _ visit: (inout JSONScanner, _ key: Value) throws(JSONError) -> Void
     ) throws(NodeError) {
         try oneObject(
-            bytes, subject, scannedBy: { (scanner) throws(JSONError) in _ = try scanner.object(bytes, visit) })
+            bytes, subject, isStored: isStored,
+            scannedBy: { (scanner) throws(JSONError) in _ = try scanner.object(bytes, visit) })
     }
 
     /// The same; `scan` must scan the whole object.
     @inlinable @inline(__always)
     public static func oneObject(
-        _ bytes: RawSpan, _ subject: StaticString, scannedBy scan: (inout JSONScanner) throws(JSONError) -> Void
+        _ bytes: RawSpan, _ subject: StaticString, isStored: Bool = false,
+        scannedBy scan: (inout JSONScanner) throws(JSONError) -> Void
     ) throws(NodeError) {
         var kind = Kind.object
         do throws(JSONError) {
-            var scanner = JSONScanner(bytes)
+            var scanner = JSONScanner(bytes, isStored: isStored)
             kind = try scanner.peek(bytes)
             if kind == .object {
                 try scan(&scanner)
@@ -272,6 +281,9 @@ public struct JSONScanner {
 
     /// Whether the bracket just passed is the last thing before the next element.
     @usableFromInline var isFirst = false
+
+    /// Whether no further array or object can be entered.
+    public var isAtMaximumDepth: Bool { depth >= Self.maximumDepth }
 
     @inlinable mutating func enter() throws(JSONError) {
         guard depth < Self.maximumDepth else {

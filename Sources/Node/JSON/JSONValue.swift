@@ -31,10 +31,10 @@ package indirect enum JSONValue: Equatable, Sendable {
     /// Reads a whole JSON text in UTF-8.
     package init(_ bytes: [UInt8]) throws(Malformed) { self = try JSONValue(bytes.span.bytes) }
 
-    /// Reads a whole JSON text in UTF-8.
+    /// Reads a whole JSON text in UTF-8, nested up to `JSONScanner.maximumStoredDepth` levels.
     package init(_ bytes: RawSpan) throws(Malformed) {
         do throws(JSONError) {
-            var scanner = JSONScanner(bytes)
+            var scanner = JSONScanner(bytes, isStored: true)
             self = try Self.read(&scanner, bytes)
             try scanner.finish(bytes)
         } catch {

@@ -23,16 +23,16 @@ public struct NamedFields<Name: FieldName> {
     /// Where a member lies; nil if the event has none of this name.
     @inlinable public subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
 
-    /// Scans the one object that `bytes` must be.
-    package init(_ bytes: RawSpan) throws(NodeError) {
-        try read(bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue)
+    /// Scans the one object that `bytes` must be. `isStored` says that a node has written it.
+    package init(_ bytes: RawSpan, isStored: Bool = false) throws(NodeError) {
+        try read(bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue, isStored: isStored)
     }
 
     /// Knows nothing of the type: generic code that is called from another module is several times as slow.
     private mutating func read(
-        _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int
+        _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int, isStored: Bool
     ) throws(NodeError) {
-        try JSONScanner.oneObject(bytes, subject) { (scanner, key) throws(JSONError) in
+        try JSONScanner.oneObject(bytes, subject, isStored: isStored) { (scanner, key) throws(JSONError) in
             let value = try scanner.value(bytes)
             var at = 0
             while at < words.count, !JSONText.matches(key, words[at], bytes) { at += 1 }

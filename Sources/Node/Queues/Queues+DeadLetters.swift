@@ -14,10 +14,10 @@ extension Queues {
             let id = engine.index.id(at: position)
         else { return decide(name, .void(key), &engine, &reaction) }
         let topic = JSONText.canonical(options.deadLetterTopic)
-        let isDeadLetter = engine.readEvent(at: position) { json in
-            EventView(json).map { $0.kind == .bus && json.extracting($0.address).isEqual(to: topic) } ?? false
+        let isDeadLetter = engine.readEvent(at: position, for: .node) { json in
+            EventView(json).map { $0.kind == .bus && json.extracting($0.address).isEqual(to: topic) }
         }
-        if !isDeadLetter {
+        if isDeadLetter == false {
             let attempts = Int(attempt % GroupDecider.takeoverStep)
             let letter = Self.letter(name, options, id, attempts, event: Self.event(at: position, engine))
             do throws(NodeError) {
@@ -61,6 +61,6 @@ extension Queues {
         guard Int(engine.cluster.log.record(at: position).length) + 8_192 <= LogEntry.maximumBodyBytes else {
             return .null
         }
-        return engine.readEvent(at: position) { try? JSONValue($0) } ?? .null
+        return engine.readEvent(at: position, for: .node, engine.meter.parse) ?? .null
     }
 }

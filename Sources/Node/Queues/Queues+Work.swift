@@ -223,7 +223,7 @@ extension Queues {
             out.append(json: UInt64(event.attempt))
             out.append(constant: ",\"data\":")
             if let position = engine.position(of: event.key) {
-                engine.readEvent(at: position) { out.append(copying: $0) }
+                engine.readEvent(at: position, for: .node) { out.append(copying: $0) }
             }
         }
     }
@@ -243,7 +243,7 @@ extension Queues {
     ) {
         var names: [String] = []
         for event in arrived where engine.cluster.log.holds(event.position) {
-            engine.readEvent(at: event.position) { index.match(event.view, $0, into: &names) }
+            engine.readEvent(at: event.position, for: .node) { index.match(event.view, $0, into: &names) }
             for name in names where groups[name]?.backlog == nil {
                 look(at: event.position, event.view, name, &adapter, &engine, &reaction)
             }
@@ -302,7 +302,7 @@ extension Queues {
         var affinity: Affinity?
         if groups[name]?.includes(key, timeMs: record.time >> 16) == true, engine.index.isCanonical(position) {
             let (filter, isSticky) = (groups[name]?.filter, groups[name]?.options.sharing == .sticky)
-            affinity = engine.readEvent(at: position) { json in
+            affinity = engine.readEvent(at: position, for: .node) { json in
                 guard let view = known ?? EventView(json), known != nil || filter?.matches(view, json) == true else {
                     return nil
                 }

@@ -37,6 +37,7 @@ struct ServeCommand: Command, Equatable {
     ///
     /// Nil: everything on this machine, and nothing from others.
     var anonymous: AnonymousRole?
+    var networkAnonymous: AnonymousRole?
     /// A certificate and its key, for clients of other machines; empty for one of the cluster's own.
     var tlsCertificate = ""
     var tlsKey = ""
@@ -135,9 +136,11 @@ struct ServeCommand: Command, Equatable {
             .value("key-file", "FILE", \.keyFile, "The cluster's key, else in HYPHA_KEY or --data", Read.text),
             .toggle("key-optional", \.isKeyOptional, "Accept peers without a key, too, while one is introduced"),
             .value(
-                "anonymous", "ROLE", \.anonymous, "Role of clients without a token",
-                default: "operator; from afar none",
+                "anonymous", "ROLE", \.anonymous, "Role of local clients without a token", default: "operator",
                 Read.choice(AnonymousRole.allCases.map { ($0.rawValue, $0) })),
+            .value(
+                "network-anonymous", "ROLE", \.networkAnonymous, "The same on other machines", default: "none",
+                Read.choice([AnonymousRole.agent, .reader, .none].map { ($0.rawValue, $0) })),
             .value(
                 "tls-cert", "FILE", \.tlsCertificate, "Certificate for clients of other machines, as PEM", Read.text),
             .value("tls-key", "FILE", \.tlsKey, "Its key, as PEM", Read.text),
@@ -260,6 +263,9 @@ struct ServeCommand: Command, Equatable {
                 + "cluster's key. Start with --lan, or make a key (hypha key new) and name its file with --key-file, or give a "
                 + "certificate (--tls-cert, --tls-key), or add --insecure inside a network that you trust")
     }
+
+    /// The role of clients without a token on other machines. `--insecure` alone treats them like local operators.
+    var networkRole: AnonymousRole { networkAnonymous ?? (isInsecure && anonymous == nil ? .operator : .none) }
 
     /// Refuses a port for peers that anybody reaches, and whoever reaches it may join.
     func checkPeers(haveKey: Bool) throws(UsageError) {

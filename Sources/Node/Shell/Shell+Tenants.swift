@@ -15,7 +15,7 @@ extension Shell {
             settings.cluster += "/\(name)"
             settings.secrets = Instance.secrets(of: name, from: secrets, library)
             settings.searchesNetwork = false
-            (settings.anonymous, settings.strangers) = (.none, .none)
+            (settings.anonymous, settings.networkAnonymous) = (.none, .none)
             settings.seeds = peers
             settings.joins = settings.joins || !peers.isEmpty
             do {
@@ -52,11 +52,12 @@ extension Shell {
             (new, plain) = (tenant, inner)
         }
         if old !== new {
-            let agent = (old ?? own).core.engine.sessions[session]?.caller.agent
+            // A session that was refused or has ended stays closed.
+            guard let caller = (old ?? own).core.engine.sessions[session]?.caller else { return }
             feed(.sessionClosed(session), to: old)
             clients.perform(.tune(session, nil), RawSpan())
             tenants[session.rawValue] = new
-            feed(.sessionOpened(session, agent: agent, credential: plain), to: new)
+            feed(.sessionOpened(session, by: Claim(caller.agent, plain)), to: new)
         }
         feed(.sessionAuthenticated(session, plain, ref: ref), to: new)
     }

@@ -146,7 +146,8 @@ final class Shell {
             options.isInsecure && !options.http.allSatisfy(\.isLoopback)
             || !options.gossip.isLoopback && found.secrets?.isOptional ?? true
         settings.anonymous = options.anonymous ?? .operator
-        settings.strangers = options.anonymous ?? .none
+        settings.networkAnonymous = options.networkRole
+        settings.signers = [.certificates: certificates.clientAuthorities]
         settings.documentsBytes = options.documentsBytes
         settings.limits.forgetAfterMs = options.forgetAfterMs
         settings.clusterSize = options.clusterSize
@@ -252,8 +253,8 @@ final class Shell {
         key.name.split(separator: "/").last.flatMap { ClusterKey.ID(String($0)) }
     }
 
-    private static func operatorTokens(_ secrets: Cluster.Secrets?) -> [String] {
-        (secrets?.ring.live ?? []).compactMap { try? OperatorToken.make(from: $0.text) }
+    private static func operatorTokens(_ secrets: Cluster.Secrets?) -> [(key: ClusterKey.ID, token: String)] {
+        (secrets?.ring.live ?? []).compactMap { key in (try? OperatorToken.make(from: key.text)).map { (key.id, $0) } }
     }
 
     private func use(_ secrets: Cluster.Secrets) {
@@ -359,11 +360,18 @@ final class Shell {
         if let options { certificates.use(options) }
         do {
             guard let identity = try certificates.renewed() else { return }
+            trust(certificates.clientAuthorities, from: .certificates)
             clients.run { $0.server.use(identity) }
             log(.info, "clients see a new certificate")
         } catch {
             log(.error, "clients see the old certificate: \(error)")
         }
+    }
+
+    /// Notifies all cores of the keys whose signatures identify clients.
+    private func trust(_ signers: Set<String>, from source: SignerSource) {
+        settings.signers[source] = signers
+        for instance in [own!] + tenants.instances.values { feed(.signers(source, signers), to: instance) }
     }
 
     /// Lets clients in, here or on threads of their own.
@@ -415,7 +423,10 @@ final class Shell {
         clients.run { $0.use(gate) }
         do throws(Problem) {
             let tokens = try WebTokens(options.webTokens)
-            clients.run { $0.believe { $0.webTokens = tokens } }
+            clients.run { side in
+                side.believe { $0.webTokens = tokens }
+                side.reportWebTokens()
+            }
         } catch {
             log(.error, "the keys for JSON Web Tokens stay as they were: \(error)")
         }
@@ -467,6 +478,7 @@ final class Shell {
 
     /// Takes an input that is about a client. What follows is carried out with that of the next ones.
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan) {
+        if case .signers(let source, let signers) = input { return trust(signers, from: source) }
         guard !tenants.isEmpty else { return take(input, bytes, own) }
         if case .sessionAuthenticated(let session, let credential, let ref) = input {
             return authenticate(session, credential, ref)
@@ -494,7 +506,7 @@ final class Shell {
 
     /// A request with what only the shell has: measurements and random numbers.
     private func completed(_ input: NodeCore.Input, for instance: Instance) -> NodeCore.Input {
-        guard case .request(let id, var request, let caller, let token, let ack) = input else { return input }
+        guard case .request(let id, var request, let claim, let token, let ack) = input else { return input }
         var measurements: ShellMetrics { meters.read(clients.metrics, datagrams, disk: instance.store?.health) }
         var newToken: NewToken? { try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
         switch request {
@@ -508,7 +520,7 @@ final class Shell {
             request = .soormaIdentity(inner)
         default: break
         }
-        return .request(id, request, by: caller, after: token, ack: ack)
+        return .request(id, request, by: claim, after: token, ack: ack)
     }
 
     /// Tells those who serve clients, and the tenants' cores, which nodes there are, if that has changed.

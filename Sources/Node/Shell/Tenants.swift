@@ -59,20 +59,20 @@ struct Tenants {
     /// node's own, which refuses tenants that nobody knows.
     mutating func route(_ input: inout NodeCore.Input) -> Instance? {
         switch input {
-        case .request(let id, let request, var caller, let token, let ack):
-            guard let instance = takeTenant(of: &caller) else { return nil }
+        case .request(let id, let request, var claim, let token, let ack):
+            guard let instance = takeTenant(of: &claim) else { return nil }
             clients[id.rawValue] = instance
-            input = .request(id, request, by: caller, after: token, ack: ack)
+            input = .request(id, request, by: claim, after: token, ack: ack)
             return instance
-        case .burst(let request, var caller, let items):
-            guard let instance = takeTenant(of: &caller) else { return nil }
+        case .burst(let request, var claim, let items):
+            guard let instance = takeTenant(of: &claim) else { return nil }
             for item in items { clients[item.id.rawValue] = instance }
-            input = .burst(request, by: caller, items)
+            input = .burst(request, by: claim, items)
             return instance
-        case .sessionOpened(let session, let agent, .tenant(let name, let credential)?):
-            guard let instance = instances[name] else { return nil }
+        case .sessionOpened(let session, var claim):
+            guard let instance = takeTenant(of: &claim) else { return nil }
             clients[session.rawValue] = instance
-            input = .sessionOpened(session, agent: agent, credential: credential)
+            input = .sessionOpened(session, by: claim)
             return instance
         case .requestClosing(let id): return clients[id.rawValue]
         case .requestAbandoned(let id): return clients.removeValue(forKey: id.rawValue)
@@ -83,11 +83,11 @@ struct Tenants {
         }
     }
 
-    private func takeTenant(of caller: inout Caller) -> Instance? {
-        guard case .tenant(let name, let credential)? = caller.credential, let instance = instances[name] else {
+    private func takeTenant(of claim: inout Claim) -> Instance? {
+        guard case .tenant(let name, let credential) = claim.credential, let instance = instances[name] else {
             return nil
         }
-        caller.credential = credential
+        claim.credential = credential
         return instance
     }
 }

@@ -16,6 +16,8 @@ final class TLSFront: EventHandler, LoopPart {
         let outer: Int32
         let remote: SocketAddress?
         let tls: TLSStream
+        /// The authorities that the handshake trusts.
+        var authorities: [String] = []
         /// The end of the pair that is here; -1 until the handshake is done.
         var inner: Int32 = -1
         var toServer = ByteBuffer()
@@ -83,6 +85,7 @@ final class TLSFront: EventHandler, LoopPart {
         let outer = descriptor.release()
         let client = Client(
             slot, outer, remote, identity.accept(outer), deadline: loop.now + Self.handshakeMicroseconds)
+        client.authorities = identity.clientAuthorities
         guard (try? loop.register(outer, for: .read, handler: self, token: UInt32(slot) << 1)) != nil else {
             freeSlots.append(slot)
             return
@@ -173,7 +176,8 @@ final class TLSFront: EventHandler, LoopPart {
         client.inner = pair.0
         handshakes.removeAll { $0 == client.slot }
         client.deadline = .max
-        let isTaken = adopt(FileDescriptor(adopting: pair.1), client.remote, client.tls.peer)
+        let isTaken = adopt(
+            FileDescriptor(adopting: pair.1), client.remote, client.tls.peer(trusting: client.authorities))
         let isWatched =
             (try? loop.register(pair.0, for: .read, handler: self, token: UInt32(client.slot) << 1 | 1)) != nil
         client.watched.inner = .read

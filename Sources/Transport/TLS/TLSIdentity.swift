@@ -1,7 +1,14 @@
+import Synchronization
+
 /// What a server proves to its clients: a certificate and its key. Connections keep the one that they began with.
 public final class TLSIdentity: Sendable {
     private let library: OpenSSL
     private let address: UInt
+
+    private let authorities = Mutex<[String]>([])
+
+    /// Fingerprints of the authorities that were given to `accept(clientsOf:)`.
+    public var clientAuthorities: [String] { authorities.withLock { $0 } }
 
     var context: OpaquePointer? { OpaquePointer(bitPattern: address) }
 
@@ -49,6 +56,7 @@ public final class TLSIdentity: Sendable {
     /// Lets clients prove who they are with certificates that these authorities have signed, as PEM. Who brings none is served all the
     /// same, and who brings another one is refused.
     public func accept(clientsOf authorities: [UInt8]) {
+        self.authorities.withLock { $0 += Authority.fingerprints(library, of: authorities) }
         let memory = library.BIO_new(library.BIO_s_mem())
         defer {
             _ = library.BIO_free(memory)

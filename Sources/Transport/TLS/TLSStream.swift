@@ -2,8 +2,10 @@
 public struct TLSPeer: Equatable, Sendable {
     /// The certificate's common name.
     public let subject: String
-    /// How long it counts from now on.
-    public let seconds: Int
+    /// The certificate's expiry, in milliseconds since the Unix epoch.
+    public let untilMs: UInt64
+    /// Fingerprints of the authorities that were trusted during the handshake. One of them has signed the certificate.
+    public let authorities: [String]
 }
 
 /// One end of a TLS connection. The owner reads the socket and passes the bytes to `wire`; what is written goes to the socket at once.
@@ -57,7 +59,7 @@ final class TLSStream {
     }
 
     /// Whom the other end's certificate names, if it has shown one that counts.
-    var peer: TLSPeer? {
+    func peer(trusting authorities: [String]) -> TLSPeer? {
         guard let certificate = library.SSL_get1_peer_certificate(ssl) else { return nil }
         defer { library.X509_free(certificate) }
         var name = [CChar](repeating: 0, count: 256)
@@ -68,7 +70,8 @@ final class TLSStream {
         guard count > 0, library.ASN1_TIME_diff(&days, &seconds, nil, library.X509_getm_notAfter(certificate)) == 1
         else { return nil }
         let subject = String(decoding: name[..<Int(count)].map { UInt8(bitPattern: $0) }, as: UTF8.self)
-        return TLSPeer(subject: subject, seconds: max(0, Int(days) * 86_400 + Int(seconds)))
+        let leftMs = UInt64(max(0, Int(days) * 86_400 + Int(seconds))) * 1_000
+        return TLSPeer(subject: subject, untilMs: WallClock.milliseconds() + leftMs, authorities: authorities)
     }
 
     /// Decrypts what has come.

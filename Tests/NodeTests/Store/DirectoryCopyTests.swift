@@ -55,14 +55,14 @@ private final class NodeOnDisk {
             let body = """
                 {"type":"reward","scope":"s","trace_id":"t","agent_id":"a","payload":{"n":\(number),"value":0.1}}
                 """
-            feed(.request(RequestID(1), coreRequest("POST", "/api/events")), Array(body.utf8))
+            feed(.request(RequestID(1), coreRequest("POST", "/api/events"), by: .local), Array(body.utf8))
             feed(.turnEnded)
         }
         return answers.last
     }
 
     func events() -> String? {
-        feed(.request(RequestID(1), coreRequest("GET", "/api/events?limit=10000")))
+        feed(.request(RequestID(1), coreRequest("GET", "/api/events?limit=10000"), by: .local))
         return answers.last
     }
 

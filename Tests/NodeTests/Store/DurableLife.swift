@@ -131,7 +131,7 @@ struct DurableLife: ~Copyable {
         asked[nextRequest] = count
         nextRequest += 1
         let bytes = Array(event(count).utf8)
-        feed(.request(RequestID(nextRequest - 1), coreRequest("POST", "/api/events")), bytes)
+        feed(.request(RequestID(nextRequest - 1), coreRequest("POST", "/api/events"), by: .local), bytes)
     }
 
     private mutating func workOnDisk() {
@@ -181,7 +181,7 @@ struct DurableLife: ~Copyable {
         guard isAlive else { return }
         let request = nextRequest
         nextRequest += 1
-        feed(.request(RequestID(request), coreRequest("GET", "/api/events?limit=100000")))
+        feed(.request(RequestID(request), coreRequest("GET", "/api/events?limit=100000"), by: .local))
         settle()
         guard isAlive else { return }
         let found = answers.removeValue(forKey: request)

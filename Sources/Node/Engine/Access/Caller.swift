@@ -1,88 +1,103 @@
 import CRDT
 import JSON
 
-/// Who asks.
+/// A verified identity with its rights.
 ///
-/// What a request says of itself comes first: the agent that it names, and what it brings to prove who it is. From that the
-/// service `Access` finds out what the caller may do.
+/// There is no default caller. The service `Access` makes one from a client's `Claim`; code that works with the node's
+/// own authority has to name `Caller.node`; and outside a request the engine works for `Caller.nobody`, so a check that
+/// runs in the wrong place fails.
 package struct Caller: Equatable, Sendable {
-    /// The agent in whose name it asks; nil for an operator, and for somebody who may act as no agent.
+    /// The agent that it acts as; nil for an operator who names none, and for a caller who may act as no agent.
     package var agent: String?
-    /// What the request brought as a proof; nil if it brought none.
-    package var credential: Credential?
-    /// Who it is, and what it may do; nil for a caller that nobody restricts and who has not said who it is.
-    package var rights: Rights?
+    /// The credential, for checking the caller again later. Nil if no client of this node presented one.
+    package let credential: Credential?
+    package let rights: Rights
 
-    /// An agent, or with nil an operator.
-    package init(_ agent: String? = nil, credential: Credential? = nil, rights: Rights? = nil) {
+    package init(_ agent: String?, credential: Credential?, rights: Rights) {
         (self.agent, self.credential, self.rights) = (agent, credential, rights)
     }
 
-    /// What it may do; nil for everything.
-    package var grants: Grants? { rights?.grants }
-    /// The same for chats, where an operator may do everything: the empty name, which no agent has, for somebody who may act
-    /// as no agent.
-    package var participant: String? { agent ?? (grants == nil ? nil : "") }
-    /// Whether it has proven who it is.
-    package var isProven: Bool { credential.map { $0 != .stranger } ?? false }
-}
+    /// The node itself, which may do everything. Use it for indexes and decisions, never for data that a client gets.
+    package static var node: Caller { node(as: nil) }
+    /// The node itself, acting as an agent.
+    package static func node(as agent: String?) -> Caller { Caller(agent, credential: nil, rights: .unrestricted) }
+    /// A caller without any grant.
+    package static var nobody: Caller { Caller(nil, credential: nil, rights: .empty) }
 
-/// What proves who a caller is, after the shell has looked at it: the core sees no secret.
-package indirect enum Credential: Hashable, Sendable {
-    /// None, and the request came from another machine.
-    case stranger
-    /// A key of the cluster, or what was derived from one.
-    case key
-    /// A token that the cluster has issued: its id, and the SHA-256 of its secret.
-    case token(String, digest: [UInt8])
-    /// Somebody whom the cluster trusts has said who it is, and the shell has verified that.
-    case statement(Statement)
-    /// One of these, at the core of a tenant.
-    case tenant(String, Credential)
+    /// The name in its credential; nil for the node and for an operator without a credential.
+    package var subject: String? { rights.subject.isEmpty ? nil : rights.subject }
+    /// Its grants; nil for an operator, who needs none.
+    package var grants: Grants? { rights.grants }
+    package var isOperator: Bool { rights.isOperator }
+    /// Whether it has presented a valid credential.
+    package var isProven: Bool { rights.isProven }
+    /// Its name in chats: nil for an operator who names no agent, and the empty name, which no agent has, for a caller
+    /// who may act as no agent.
+    package var participant: String? { agent ?? (isOperator ? nil : "") }
 
-    package struct Statement: Hashable, Sendable {
-        package let subject: String
-        package let roles: [String]
-        /// When it ends, in milliseconds since the Unix epoch.
-        package let untilMs: UInt64
+    /// Whether it has a grant for a name, given as canonical JSON text.
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
+        isOperator || grants?.allows(verb, kind, name) == true
+    }
 
-        package init(subject: String, roles: [String], untilMs: UInt64) {
-            (self.subject, self.roles, self.untilMs) = (subject, roles, untilMs)
-        }
+    /// Whether it has a grant for a name.
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
+        isOperator || may(verb, kind, JSONText.canonical(name).span.bytes)
     }
 }
 
-/// Who a caller is, and what it may do. Callers with one credential share it.
+/// The grants and limits of a caller. Callers with the same credential share one instance.
 package final class Rights: Equatable, Sendable {
-    /// Its name, which each entry bears that it writes.
+    /// The caller's name. Log entries record it if the caller is proven.
     package let subject: String
-    /// Nil for everything.
+    package let isProven: Bool
+    package let isOperator: Bool
+    /// Nil for an operator.
     package let grants: Grants?
-    /// Which public events it may see; nil for all.
+    /// The grants that decide which public events it sees; nil if it sees all.
     package let reading: Grants?
-    /// How much it may ask; nil for no bound.
-    package let limits: Limits?
-    /// When they end, in milliseconds since the Unix epoch.
+    /// Its limits. They do not apply to an operator.
+    package let limits: Limits
+    /// The expiry, in milliseconds since the Unix epoch.
     package let untilMs: UInt64
 
-    package init(subject: String, grants: Grants?, limits: Limits? = nil, untilMs: UInt64 = .max) {
-        (self.subject, self.grants, self.limits, self.untilMs) = (subject, grants, limits, untilMs)
-        reading = grants?.reading
+    /// The rights of the node itself, and of an operator without a credential.
+    package static let unrestricted = Rights(operator: "", isProven: false)
+    static let empty = Rights(subject: "", isProven: false, grants: Grants([]))
+
+    package init(subject: String, isProven: Bool, grants: Grants, limits: Limits = Limits(), untilMs: UInt64 = .max) {
+        (self.subject, self.isProven, self.limits, self.untilMs) = (subject, isProven, limits, untilMs)
+        (isOperator, self.grants, reading) = (false, grants, grants.reading)
     }
 
-    /// The most requests, and bytes of their bodies, in a time.
+    package init(operator subject: String, isProven: Bool, untilMs: UInt64 = .max) {
+        (self.subject, self.isProven, limits, self.untilMs) = (subject, isProven, Limits(), untilMs)
+        (isOperator, grants, reading) = (true, nil, nil)
+    }
+
+    /// The name under which its usage is counted. Callers without a credential choose their names freely, so they
+    /// share one account.
+    package var account: String { isProven ? subject : "" }
+
+    /// The limits that a role sets. Nil stands for the default (docs/reference/limits.md).
     package struct Limits: Hashable, Sendable {
+        /// The most requests, and bytes of request bodies, at one node within `withinMs`.
         package var requests: Int?
         package var bytes: Int?
         package var withinMs: UInt64
+        /// The most bytes of documents that the caller has written.
+        package var documentsBytes: Int?
 
-        package init(requests: Int?, bytes: Int?, withinMs: UInt64) {
+        package init(requests: Int? = nil, bytes: Int? = nil, withinMs: UInt64 = 10_000, documentsBytes: Int? = nil) {
             (self.requests, self.bytes, self.withinMs) = (requests, bytes, withinMs)
+            self.documentsBytes = documentsBytes
         }
     }
 
     package static func == (a: Rights, b: Rights) -> Bool {
-        a === b || a.subject == b.subject && a.grants == b.grants && a.limits == b.limits && a.untilMs == b.untilMs
+        a === b
+            || a.subject == b.subject && a.isProven == b.isProven && a.grants == b.grants && a.limits == b.limits
+                && a.untilMs == b.untilMs
     }
 }
 
@@ -91,10 +106,10 @@ extension Caller {
     package func agent(or said: String?, _ field: StaticString) throws(NodeError) -> String? {
         guard let said else { return agent }
         guard let agent else {
-            guard grants?.allows(.act, .agent, JSONText.canonical(said).span.bytes) ?? true else {
+            guard may(.act, .agent, said) else {
                 throw NodeError(
                     status: isProven ? 403 : 401,
-                    message: "\(field) is \(said.prefix(64)), and \(rights?.subject.prefix(64) ?? "") lacks the grant "
+                    message: "\(field) is \(said.prefix(64)), and \(rights.subject.prefix(64)) lacks the grant "
                         + "`act agent \(said.prefix(64))`; an operator can give it")
             }
             return said
@@ -102,12 +117,45 @@ extension Caller {
         guard said.utf8.elementsEqual(agent.utf8) else {
             throw NodeError(
                 status: 403,
-                message: grants == nil
+                message: isOperator
                     ? "\(field) is \(said.prefix(64)), but the request comes from \(agent.prefix(64)) (Hypha-Agent or "
                         + "?agent=); leave one of them out"
                     : "\(field) is \(said.prefix(64)), but the request comes from \(agent.prefix(64)); name the other one in "
                         + "Hypha-Agent, too, if you may act as that agent")
         }
         return agent
+    }
+}
+
+extension Caller {
+    /// Appends the caller for the coordinator of a forwarded command, which checks the same grants. The credential
+    /// stays at this node.
+    package func encode(into out: inout [UInt8]) {
+        out.append((agent == nil ? 0 : 1) | (isProven ? 2 : 0) | (isOperator ? 4 : 0))
+        if let agent { out.append(text: agent) }
+        out.append(text: rights.subject)
+        guard let grants else { return }
+        out.append(varint: UInt64(rights.limits.documentsBytes ?? 0))
+        out.append(varint: UInt64(grants.all.count))
+        for grant in grants.all { grant.encode(into: &out) }
+    }
+
+    /// Reads the result of `encode`.
+    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        let flags = try cursor.u8(bytes)
+        guard flags < 8 else { throw .badValue(field: "caller") }
+        let agent = flags & 1 != 0 ? try cursor.text(bytes, limit: DocumentMap.maximumNameBytes) : nil
+        let (subject, isProven) = (try cursor.text(bytes, limit: DocumentMap.maximumNameBytes), flags & 2 != 0)
+        guard flags & 4 == 0 else {
+            self.init(agent, credential: nil, rights: Rights(operator: subject, isProven: isProven))
+            return
+        }
+        let share = Int(clamping: try cursor.varint(bytes))
+        var grants: [Grant] = []
+        for _ in 0..<(try cursor.varint(bytes)) { grants.append(try Grant(&cursor, bytes)) }
+        let limits = Rights.Limits(documentsBytes: share == 0 ? nil : share)
+        self.init(
+            agent, credential: nil,
+            rights: Rights(subject: subject, isProven: isProven, grants: Grants(grants), limits: limits))
     }
 }

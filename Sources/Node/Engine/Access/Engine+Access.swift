@@ -5,11 +5,17 @@ import JSON
 /// What callers may write and read. These are the only doors: whatever a request is, an event or a document gets into the log
 /// or out of it here.
 extension Engine {
-    /// Whether the caller may do something to a thing.
-    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
-        guard let grants = caller.grants else { return true }
-        return grants.allows(verb, kind, JSONText.canonical(name).span.bytes)
+    /// Runs work for a caller outside its request, for example when a request that waited continues.
+    package mutating func acting<Result, Failure>(
+        as caller: Caller, _ work: (inout Engine) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        let before = exchange(&self.caller, with: caller)
+        defer { self.caller = before }
+        return try work(&self)
     }
+
+    /// Whether the caller may do something to a thing.
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool { caller.may(verb, kind, name) }
 
     /// Refuses what the caller has no grant for.
     package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) throws(NodeError) {
@@ -31,7 +37,7 @@ extension Engine {
             message: !caller.isProven
                 ? "this node answers nobody who does not prove who it is; send a token as Authorization: Bearer "
                     + "(`hypha token create` makes one)"
-                : "\(caller.rights?.subject.shown ?? "") has no grants; an operator can give it some: hypha role set")
+                : "\(caller.rights.subject.shown) has no grants; an operator can give it some: hypha role set")
     }
 
     /// Refuses a request that the caller has no grant for.
@@ -52,7 +58,7 @@ extension Engine {
     }
 
     private func lacking(_ grant: String) -> NodeError {
-        let name = caller.rights?.subject ?? ""
+        let name = caller.rights.subject
         guard caller.isProven else {
             return NodeError(
                 status: 401,
@@ -81,8 +87,9 @@ extension Engine {
 
     /// Refuses an event or message that the caller may not send.
     func checkMayWrite(_ draft: borrowing some EventDraft, _ bytes: RawSpan) throws(NodeError) {
-        guard let grants = caller.grants else { return }
+        guard !caller.isOperator, let grants = caller.grants else { return }
         let (kind, name, agent) = draft.addressee(bytes)
+        if kind == .topic || kind == .scope, grants.allows(.relay, kind, name.span.bytes) { return }
         func show(_ text: [UInt8]) -> String { (JSONText.text(canonical: text.span.bytes) ?? "").shown }
         guard grants.allows(.write, kind, name.span.bytes) else { throw lacking("write \(kind) \(show(name))") }
         let isOwn = caller.agent.map { agent.elementsEqual(JSONText.canonical($0)) } ?? false
@@ -97,15 +104,31 @@ extension Engine {
         try check(.write, .topic, topic)
     }
 
-    /// Whether the caller may see an event.
-    package func mayRead(_ event: EventView, _ json: RawSpan) -> Bool {
-        caller.grants.map { mayRead(event, json, with: $0) } ?? true
+    /// Lends the JSON of the event at a position to a reader. This is the only way for a service to read an event.
+    ///
+    /// Returns nil if the log no longer holds the event, or if the reader's grants hide it. The meter is charged for
+    /// scanning the bytes; parse them with `meter.parse`.
+    @discardableResult
+    package func readEvent<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
+        meter.charge(steps: 1)
+        guard cluster.log.holds(position) else { return nil }
+        return readEvent(at: position) { json in
+            meter.charge(steps: 4, bytes: 2 * json.byteCount)
+            if let grants = reader.grants {
+                guard let view = EventView(json), mayRead(view, json, with: grants) else { return nil }
+            }
+            return body(json)
+        }
     }
 
-    /// Whether the caller may see the event at a position.
-    package func mayRead(_ position: Int) -> Bool {
-        guard caller.grants != nil else { return true }
-        return readEvent(at: position) { json in EventView(json).map { mayRead($0, json) } ?? false }
+    /// Whether the event at a position is held and a reader may see it.
+    package func isReadable(_ position: Int, for reader: Caller) -> Bool {
+        reader.isOperator ? cluster.log.holds(position) : readEvent(at: position, for: reader) { _ in true } ?? false
+    }
+
+    /// Whether a reader may see an event.
+    package func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
+        reader.grants.map { mayRead(event, json, with: $0) } ?? true
     }
 
     /// Whether grants show an event. Messages in chats are shown by the service that knows the chats.

@@ -9,6 +9,8 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case act
         /// Do what changes the cluster for everybody.
         case manage
+        /// Publish on a topic or in a scope with any agent's name as the source, as a bridge does.
+        case relay
     }
 
     /// What a name in a pattern means.
@@ -123,8 +125,7 @@ package struct Grants: Sendable {
     }
 
     private static func place(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Int {
-        func index<Word: CaseIterable & Equatable>(_ word: Word) -> Int { Array(Word.allCases).firstIndex(of: word)! }
-        return index(verb) * Grant.Kind.allCases.count + index(kind)
+        verb.index * Grant.Kind.allCases.count + kind.index
     }
 
     /// Whether the thing with this name, as canonical text, is granted.
@@ -144,6 +145,47 @@ package struct Grants: Sendable {
     /// Whether anything of a kind is granted.
     package func allowsSome(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Bool {
         !rules[Self.place(verb, kind)].granted.isEmpty
+    }
+}
+
+extension CaseIterable where Self: Equatable, AllCases == [Self] {
+    /// The position in `allCases`.
+    fileprivate var index: Int { Self.allCases.prefix { $0 != self }.count }
+}
+
+extension Grant {
+    /// Appends the grant in binary form. Text would not do: a name that `{me}` stood for may look like a wildcard.
+    func encode(into out: inout [UInt8]) {
+        out += [isDenial ? 1 : 0, UInt8(verb.index), UInt8(kind.index)]
+        out.append(varint: UInt64(pattern.segments.count))
+        for segment in pattern.segments {
+            switch segment {
+            case .any: out.append(0)
+            case .tail: out.append(1)
+            case .text(let text):
+                out.append(2)
+                out.append(varint: UInt64(text.count))
+                out += text
+            }
+        }
+    }
+
+    /// Reads the result of `encode`.
+    init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        let (denial, verb, kind) = (try cursor.u8(bytes), Int(try cursor.u8(bytes)), Int(try cursor.u8(bytes)))
+        guard denial <= 1, verb < Verb.allCases.count, kind < Kind.allCases.count else {
+            throw .badValue(field: "grant")
+        }
+        var segments: [AddressPattern.Segment] = []
+        for _ in 0..<(try cursor.varint(bytes)) {
+            switch try cursor.u8(bytes) {
+            case 0: segments.append(.any)
+            case 1: segments.append(.tail)
+            case 2: segments.append(.text(bytes.extracting(try cursor.block(bytes, limit: bytes.byteCount)).array))
+            default: throw .badValue(field: "pattern")
+            }
+        }
+        self.init(Verb.allCases[verb], Kind.allCases[kind], AddressPattern(segments), isDenial: denial == 1)
     }
 }
 

@@ -34,6 +34,12 @@ extension Engine {
                 message: "one write may have \(LogEntry.maximumBodyBytes) bytes, and this one would have "
                     + "\(scratch.count); change fewer or smaller members at once")
         }
+        for case .set(let field, let value) in changes where Self.isTooDeep(value.span.bytes) {
+            throw NodeError(
+                status: 422,
+                message: "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
+                    + "use flatter data")
+        }
         let stamp = cluster.nextStamp(now: reaction.now)
         guard rehearsal == nil else {
             try rehearse(entryBytes: scratch.count)
@@ -44,6 +50,14 @@ extension Engine {
         _ = write(.put, time: stamp.time, &reaction)
         applyNewEntries(&reaction)
         return stamp
+    }
+
+    /// Whether a value is JSON that no node could parse again because of its depth. Other values may be any bytes.
+    private static func isTooDeep(_ value: RawSpan) -> Bool {
+        guard value.byteCount > 2 * JSONScanner.maximumStoredDepth else { return false }
+        var scanner = JSONScanner(value, isStored: true)
+        guard let kind = try? scanner.peek(value), kind == .array || kind == .object else { return false }
+        return (try? scanner.value(value)) == nil && scanner.isAtMaximumDepth
     }
 
     /// Lets a document exist that does not, with these changes and nothing of what somebody wrote to one of that name who

@@ -26,7 +26,7 @@ extension Engine {
         try checkWritable()
         let drafts = try readList(bytes)
         // What may still be refused is tried first.
-        if caller.grants != nil || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
+        if !caller.isOperator || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
             beginRehearsal()
             defer { endRehearsal() }
             var tried: [UInt8] = []

@@ -234,7 +234,7 @@ extension Engine {
         }
         let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
             // The answer names them.
-            guard caller.grants?.allows(.read, .scope, scope) ?? true else { return [] }
+            guard caller.may(.read, .scope, scope) else { return [] }
             return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.nowMs(now)).map(\.pattern)
         }
         guard let tried = rehearsal?.patterns else { return strongest }
@@ -264,7 +264,7 @@ extension Engine {
                 guard let id else { return [] }
                 guard seen.insert(id).inserted else { continue }
                 guard seen.count <= Self.maximumAncestors else { return found }
-                guard let position = index.newest(id, log: cluster.log), cluster.log.holds(position), mayRead(position)
+                guard let position = index.newest(id, log: cluster.log), isReadable(position, for: caller)
                 else { return [] }
                 readEvent(at: position) { json in
                     guard let fields = try? SEMPFields(json), let view = EventView(json) else { return }
@@ -423,8 +423,8 @@ extension Engine {
 
     // MARK: - Reading
 
-    /// Lends the JSON of the event at a position.
-    package func readEvent<R>(at position: Int, _ body: (RawSpan) -> R) -> R {
+    /// Lends the JSON of a held event without checking any grant. Services use `readEvent(at:for:_:)`.
+    func readEvent<R>(at position: Int, _ body: (RawSpan) -> R) -> R {
         let offset = index.jsonOffset(at: position) ?? 0
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
     }
@@ -437,7 +437,7 @@ extension Engine {
     ) {
         var last: Int?
         reaction.reply(id, list: events, atMost: Reaction.longListBytes) { position, out in
-            readEvent(at: position) { append($0, &out) }
+            guard readEvent(at: position, for: caller, { append($0, &out) }) != nil else { return false }
             last = position
             return true
         } cut: { reply in
@@ -464,10 +464,10 @@ extension Engine {
         while positions.count < most {
             let batch = highest(candidates, before: end, most: most)
             for key in batch where positions.count < most {
-                let isWanted = readEvent(at: key.position) { json in
-                    EventView(json).map { matches($0, json) && mayRead($0, json) } ?? false
+                let isWanted = readEvent(at: key.position, for: caller) { json in
+                    EventView(json).map { matches($0, json) }
                 }
-                if isWanted { positions.append(key.position) }
+                if isWanted == true { positions.append(key.position) }
             }
             guard batch.count == most else { break }
             end = batch.last?.stamp

@@ -21,7 +21,8 @@ extension Engine {
             ] + (correlation.map { [("correlation_id", .string($0))] } ?? [])
                 + (replies.map { [("response_topic", .string($0))] } ?? []) + [("data", .object(data))]
         ).encoded()
-        try writeEvent(try BusDraft(event.span.bytes), event.span.bytes, id: id, &reaction)
+        let draft = try BusDraft(BusFields(event.span.bytes, isStored: true), event.span.bytes)
+        try writeEvent(draft, event.span.bytes, id: id, &reaction)
         counters.announced += 1
     }
 

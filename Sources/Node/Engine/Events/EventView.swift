@@ -99,7 +99,7 @@ package struct EventView: Equatable {
     }
 
     private init?(bus json: RawSpan) {
-        guard let fields = try? BusFields(json), let idValue = fields[.id], let topic = fields[.topic],
+        guard let fields = try? BusFields(json, isStored: true), let idValue = fields[.id], let topic = fields[.topic],
             let type = fields[.type], let source = fields[.source], idValue.kind == .string, topic.kind == .string,
             type.kind == .string, source.kind == .string, let id = UUID(json.extracting(idValue.inner)),
             fields.timestampKey >= idValue.range.upperBound

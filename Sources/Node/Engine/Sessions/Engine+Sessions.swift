@@ -10,7 +10,7 @@ extension Engine {
     package mutating func opened(
         _ session: SessionID, _ form: Sessions.Form, agent: String?, _ reaction: inout Reaction
     ) {
-        let agent = agent ?? (caller.grants == nil ? nil : caller.agent)
+        let agent = agent ?? (caller.isOperator ? nil : caller.agent)
         sessions.open(session, form, agent: agent, by: caller, into: &reaction.effects)
         presence.open(session, agent: agent, isStream: form != .webSocket, nowMs: nowMs(reaction))
         occurrences.append(.opened(session, agent: agent))

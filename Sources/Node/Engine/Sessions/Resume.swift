@@ -228,7 +228,7 @@ extension Engine {
         _ json: RawSpan, _ position: Int, _ resume: Resume, _ filters: [Filter], _ session: Sessions.Session
     ) -> Bool {
         guard let view = EventView(json), filters.contains(where: { $0.matches(view, json) }),
-            session.caller.grants.map({ mayRead(view, json, with: $0) }) ?? true
+            mayRead(view, json, for: session.caller)
         else { return false }
         return !isKnown(view.id, besides: position, resume)
     }

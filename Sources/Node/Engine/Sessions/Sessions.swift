@@ -207,7 +207,7 @@ package struct Sessions: Sendable {
         let subscription = Subscription(
             filters: filters, form: session.form, wantsCursors: session.wantsCursors,
             agent: wantsChats ? session.agent.map { Array($0.utf8) } : nil,
-            grants: session.caller.rights?.reading)
+            grants: session.caller.rights.reading)
         let old = session.channel
         let new = session.resume != nil || subscription.filters.isEmpty ? nil : channel(for: subscription)
         guard new != old else { return }

@@ -61,7 +61,7 @@ extension Engine {
         changedSignals.removeAll(keepingCapacity: true)
         for session in sessions.watchers.sorted() {
             guard let state = sessions[session], var watch = state.signals else { continue }
-            for key in changed where state.caller.grants?.allows(.read, .scope, key.scope.span.bytes) ?? true {
+            for key in changed where state.caller.may(.read, .scope, key.scope.span.bytes) {
                 watch.note(key)
             }
             sessions.setSignals(session, watch)

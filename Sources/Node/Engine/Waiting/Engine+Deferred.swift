@@ -28,11 +28,17 @@ extension Engine {
         deferrals[id] = Deferral(goal: goal, unmet: unmet, written: written, caller: caller)
     }
 
-    /// Requests that wait for their answers and brought a proof of who sends them, in order.
+    /// The requests that wait for their responses, in order.
     package var waitingCallers: [(id: RequestID, caller: Caller)] {
-        deferrals.filter { $0.value.caller.isProven }.map { ($0.key, $0.value.caller) }
-            .sorted { $0.id.rawValue < $1.id.rawValue }
+        deferrals.map { ($0.key, $0.value.caller) }.sorted { $0.id.rawValue < $1.id.rawValue }
     }
+
+    /// The caller of a request that waits; `Caller.nobody` if it waits no longer. A request is refused as soon as its
+    /// caller's rights change, so these rights are current.
+    package func caller(of id: RequestID) -> Caller { deferrals[id]?.caller ?? .nobody }
+
+    /// The caller of a session with its current rights; `Caller.nobody` if the session has ended.
+    package func caller(of session: SessionID) -> Caller { sessions[session]?.caller ?? .nobody }
 
     /// Refuses a request that waits, and lets its service forget it.
     package mutating func dismiss(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {

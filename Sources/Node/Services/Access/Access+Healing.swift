@@ -24,7 +24,7 @@ extension Engine {
             let subject =
                 kind == .put
                 ? cluster.log.read(position) { (try? DocumentMap.decode($0.extracting(body)))?.document }
-                : readEvent(at: position) { EventView($0).map { "event/\($0.id)" } }
+                : readEvent(at: position, for: .node) { EventView($0).map { "event/\($0.id)" } }
             guard let subject else { continue }
             noteConflict(
                 Conflict(

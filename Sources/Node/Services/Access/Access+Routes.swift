@@ -11,7 +11,7 @@ extension Access {
     /// The form of a grant; what its words may be is said in docs/operations/access.md.
     private static let grantText = Schema.text(
         length: 1...512,
-        pattern: "^(not )?(read|write|act|manage) (scope|topic|context|chat|task|group|memory|agent|cluster) "
+        pattern: "^(not )?(read|write|act|manage|relay) (scope|topic|context|chat|task|group|memory|agent|cluster) "
             + "(\\*|[!-)+-\\-/-=?-~]+)(\\.(\\*|[!-)+-\\-/-=?-~]+)){0,8}(\\.>)?$")
     /// A name that each entry can bear.
     private static let subject = Schema.text(length: 1...255)
@@ -139,7 +139,8 @@ extension Access {
 
     private static let limits = Schema.object([
         .maybe("requests", .integer(1...Int.max)), .maybe("bytes", .integer(1...Int.max), "Of the bodies."),
-        .maybe("within_ms", .integer(1_000...86_400_000), "A minute unless told."),
+        .maybe("within_ms", .integer(1_000...86_400_000), "A minute by default."),
+        .maybe("documents_bytes", .integer(1...Int.max), "By default a quarter of `--documents-bytes`."),
     ])
 
     package static let schemas: [NamedSchema] = [

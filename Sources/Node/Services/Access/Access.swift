@@ -20,54 +20,46 @@ package struct Access: Service {
     /// How long a token that is over is listed, in milliseconds.
     private static let memoryMs: UInt64 = 7 * 86_400_000
     private static let maximumKnown = 4_096
-    /// The most callers whose refusals are told at once, and how often that is done, so that nobody fills the log by failing.
-    private static let maximumRefused = 100
-    private static let refusalsMs: UInt64 = 60_000
 
-    /// What was found out about credentials, until a token or role changes.
+    /// The rights of verified credentials, until a token, role or key changes.
     private var known: [Credential: Rights] = [:]
-    /// The same for agents that prove nothing, by name.
+    /// The same for clients without a credential, by role and name.
     private var anonymous: [AnonymousRole: [String: Rights]] = [:]
-    /// What callers with a limit have asked for in the present span of time.
-    private var used: [String: Use] = [:]
+    /// The subjects of tokens, whose names no client may use without a credential; nil until it is needed.
+    private var tokenHolders: Set<String>?
+    package var rates = RateLimiter()
+    package var refusals = RefusalAudit()
     /// The tenants that the shell was told.
     private var tenants: [String] = []
-    /// Documents have changed, and those who are connected were not looked at again.
+    /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
-    private var hasChecked = false
-    /// When the rights of somebody end who is connected or waits.
+    /// When the connections have to be checked, for example because a credential expires.
     private var due: Instant?
-    /// Whom this node has refused since it last told so, how often, and why the last time.
-    private var refusals: [String: (message: String, count: Int)] = [:]
-    private var refusalsDue: Instant?
-    private var counters = (unknown: 0, ended: 0, limited: 0)
-
-    private struct Use: Sendable {
-        var since: Instant
-        var requests = 0
-        var bytes = 0
-    }
+    /// Signers that lost their trust, until this node has written that down.
+    private var distrusted: Set<String> = []
+    private var counters = (unknown: 0, ended: 0)
 
     package init() {}
 
-    // MARK: - Who asks
+    // MARK: - Identifying callers
 
-    /// A caller with its rights. Throws if what it brings as a proof is false or has ended, and if it may not act as the agent
-    /// that it names.
+    /// Verifies a claim.
+    ///
+    /// - Throws: 401 if the credential is false or has ended; 403 if it does not allow acting as the claimed agent.
     package mutating func identify(
-        _ caller: Caller, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ claim: Claim, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) -> Caller {
-        if caller.credential == nil, engine.settings.anonymous == .operator { return caller }
-        var caller = caller
-        let rights = try rights(of: caller, engine, atMs: engine.nowMs(reaction))
-        caller.rights = rights
+        if case .loopback = claim.credential, engine.settings.anonymous == .operator {
+            return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
+        }
+        let rights = try rights(of: claim, engine, atMs: engine.nowMs(reaction))
+        var caller = Caller(claim.agent, credential: claim.credential, rights: rights)
         guard let grants = rights.grants, !grants.all.isEmpty else { return caller }
-        func mayAct(as agent: String) -> Bool { grants.allows(.act, .agent, JSONText.canonical(agent).span.bytes) }
-        guard let agent = caller.agent else {
-            if mayAct(as: rights.subject) { caller.agent = rights.subject }
+        guard let agent = claim.agent else {
+            if caller.may(.act, .agent, rights.subject) { caller.agent = rights.subject }
             return caller
         }
-        guard mayAct(as: agent) else {
+        guard caller.may(.act, .agent, agent) else {
             throw NodeError(
                 status: caller.isProven ? 403 : 401,
                 message:
@@ -78,26 +70,21 @@ package struct Access: Service {
     }
 
     private mutating func rights(
-        of caller: Caller, _ engine: borrowing Engine, atMs now: UInt64
+        of claim: Claim, _ engine: borrowing Engine, atMs now: UInt64
     ) throws(NodeError) -> Rights {
-        guard let credential = caller.credential, credential != .stranger else {
-            let role = caller.credential == nil ? engine.settings.anonymous : engine.settings.strangers
-            let name = caller.agent ?? "anonymous"
-            if let found = anonymous[role]?[name] { return found }
-            if anonymous[role]?.count ?? 0 >= Self.maximumKnown { anonymous[role] = nil }
-            let found = try rights(name, roles: [role.rawValue], engine.documents)
-            anonymous[role, default: [:]][name] = found
-            return found
-        }
-        if let found = known[credential] {
-            guard found.untilMs > now else { throw refusal("has expired; an operator can make another") }
-            return found
-        }
+        let credential = claim.credential
+        if let found = known[credential], found.untilMs > now { return found }
         let found: Rights
         switch credential {
+        case .loopback: return try rights(of: claim.agent, role: engine.settings.anonymous, engine.documents)
+        case .network: return try rights(of: claim.agent, role: engine.settings.networkAnonymous, engine.documents)
         case .tenant(let name, _):
             throw refusal("is for the tenant \(name.shown), who is unknown here; if it is new, retry in a moment")
-        case .stranger, .key: found = Rights(subject: "operator", grants: nil)
+        case .key(let id):
+            guard engine.cluster.secrets?.ring[id]?.isDropped == false else {
+                throw refusal("belongs to a key that was dropped; `hypha key show --token` prints the current one")
+            }
+            found = Rights(operator: "operator", isProven: true)
         case .token(let id, let digest):
             guard let token = Token(id, engine.documents) else {
                 throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
@@ -109,15 +96,39 @@ package struct Access: Service {
             }
             guard token.revokedMs == nil else { throw refusal("was revoked") }
             guard token.untilMs > now else { throw refusal("has expired; an operator can make another") }
-            found = try rights(
+            found = try Self.rights(
                 token.subject, roles: token.roles, more: token.grants, untilMs: token.untilMs, engine.documents)
         case .statement(let statement):
             guard statement.untilMs > now else { throw refusal("has expired; get another where this one came from") }
-            found = try rights(
+            let trusted = engine.settings.signers.values.joined()
+            guard !statement.signers.isEmpty, Set(statement.signers).isSubset(of: trusted) else {
+                throw refusal("was verified with a key that is no longer trusted; connect again with a current one")
+            }
+            found = try Self.rights(
                 statement.subject, roles: statement.roles, untilMs: statement.untilMs, engine.documents)
         }
         if known.count >= Self.maximumKnown { known.removeAll() }
         known[credential] = found
+        return found
+    }
+
+    /// The rights of a client without a credential.
+    private mutating func rights(
+        of agent: String?, role: AnonymousRole, _ documents: DocumentMap
+    ) throws(NodeError) -> Rights {
+        guard role != .operator else { return .unrestricted }
+        let name = agent ?? "anonymous"
+        if let found = anonymous[role]?[name], found.subject.isSame(as: name) { return found }
+        if role == .agent, let agent {
+            let holders = tokenHolders ?? Set(Self.tokens(documents).filter { $0.revokedMs == nil }.map(\.subject))
+            tokenHolders = holders
+            guard !holders.contains(agent) else {
+                throw NodeError(status: 401, message: "\(agent.shown) has a token; send it as Authorization: Bearer")
+            }
+        }
+        if anonymous[role]?.count ?? 0 >= Self.maximumKnown { anonymous[role] = nil }
+        let found = try Self.rights(name, isProven: false, roles: role == .none ? [] : [role.rawValue], documents)
+        anonymous[role, default: [:]][name] = found
         return found
     }
 
@@ -126,90 +137,82 @@ package struct Access: Service {
         return NodeError(status: 401, message: "the token that the request brings \(problem)")
     }
 
-    private func rights(
-        _ subject: String, roles: [String], more: [String] = [], untilMs: UInt64 = .max, _ documents: DocumentMap
+    /// The rights that roles and further grants give a subject now.
+    static func rights(
+        _ subject: String, isProven: Bool = true, roles: [String], more: [String] = [], untilMs: UInt64 = .max,
+        _ documents: DocumentMap
     ) throws(NodeError) -> Rights {
         var grants: [Grant] = []
         var limits: Rights.Limits?
         for name in roles {
             // A role that was removed gives nothing.
             guard let role = Role(name, documents) else { continue }
-            guard let texts = role.grants else { return Rights(subject: subject, grants: nil, untilMs: untilMs) }
+            guard let texts = role.grants else {
+                return Rights(operator: subject, isProven: isProven, untilMs: untilMs)
+            }
             for text in texts { grants.append(try Grant(text, me: subject)) }
             limits = limits ?? role.limits
         }
         for text in more { grants.append(try Grant(text, me: subject)) }
-        return Rights(subject: subject, grants: Grants(grants), limits: limits, untilMs: untilMs)
+        return Rights(
+            subject: subject, isProven: isProven, grants: Grants(grants), limits: limits ?? Rights.Limits(),
+            untilMs: untilMs)
     }
 
-    /// Counts what a caller asks for, and refuses it beyond its limits.
-    package mutating func charge(_ caller: Caller, bytes: Int, _ reaction: borrowing Reaction) throws(NodeError) {
-        guard let rights = caller.rights, let limits = rights.limits else { return }
-        var use = used[rights.subject] ?? Use(since: reaction.now)
-        let passed = reaction.now.milliseconds(since: use.since)
-        if passed >= limits.withinMs { use = Use(since: reaction.now) }
-        use.requests += 1
-        use.bytes += bytes
-        guard use.requests <= limits.requests ?? .max, use.bytes <= limits.bytes ?? .max else {
-            counters.limited += 1
-            let seconds = Int((limits.withinMs - min(passed, limits.withinMs)) / 1_000) + 1
-            throw NodeError(
-                status: 429,
-                message: "\(rights.subject.shown) has asked this node for as much as its role may in "
-                    + "\(limits.withinMs / 1_000) s; retry in \(seconds) s", retrySeconds: seconds)
-        }
-        if used.count >= Self.maximumKnown { used.removeAll() }
-        used[rights.subject] = use
-    }
-
-    /// Counts a refusal for the topic `Audit`.
-    package mutating func noteRefusal(of caller: Caller, _ error: NodeError, _ now: Instant) {
-        guard error.status == 403 || error.status == 401, caller.isProven else { return }
-        if refusals.isEmpty { refusalsDue = now.advanced(milliseconds: Self.refusalsMs) }
-        // The name says it even where nobody knows the token.
-        let name = caller.rights?.subject ?? ""
-        guard refusals[name] != nil || refusals.count < Self.maximumRefused else { return }
-        refusals[name] = (error.message, (refusals[name]?.count ?? 0) + 1)
-    }
-
-    private mutating func tellRefusals(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let due = refusalsDue, due <= reaction.now else { return }
-        let told = refusals
-        (refusals, refusalsDue) = ([:], nil)
-        for (name, refusal) in told.sorted(by: { $0.key < $1.key }) {
-            audit(
-                "access.refused", by: engine.settings.name,
-                [
-                    ("subject", .string(name)), ("count", .number(refusal.count)), ("last", .string(refusal.message)),
-                ],
-                &engine, &reaction)
-        }
-    }
-
-    // MARK: - Following the log
+    // MARK: - Ending access
 
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         switch change {
-        case .document(.access, _), .everything: isStale = true
+        case .document(.access, _), .everything: forgetRights()
         case .document, .event: return
         }
-        known.removeAll()
-        anonymous.removeAll()
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
-        if case .opened(let session, _) = occurrence, let until = engine.sessions[session]?.caller.rights?.untilMs {
-            look(at: until, engine, reaction)
-        }
+        if case .keysChanged = occurrence { forgetRights() }
+    }
+
+    /// Changes the trusted keys of one source.
+    package mutating func trust(
+        _ signers: Set<String>, from source: SignerSource, _ engine: inout Engine, _ reaction: borrowing Reaction
+    ) {
+        let old = engine.settings.signers.updateValue(signers, forKey: source) ?? []
+        guard old != signers else { return }
+        distrusted.formUnion(old.subtracting(signers))
+        forgetRights()
+        due = reaction.now
+    }
+
+    private mutating func forgetRights() {
+        known.removeAll()
+        anonymous.removeAll()
+        tokenHolders = nil
+        isStale = true
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        tellRefusals(&engine, &reaction)
-        guard isStale || due.map({ $0 <= reaction.now }) ?? false else { return }
+        for (type, fields) in refusals.takeDue(reaction.now) {
+            audit(type, by: engine.settings.name, fields, &engine, &reaction)
+        }
+        guard !distrusted.isEmpty, (try? engine.checkWritable()) != nil else { return }
+        let now = JSONValue.number(Int(engine.nowMs(reaction))).encoded()
+        let changes = exchange(&distrusted, with: []).sorted().map { DocumentMap.Change.set(field: $0, value: now) }
+        do throws(NodeError) { try engine.putOrCreate(Self.distrustedSigners, changes, &reaction) } catch {
+            reaction.log(.warning, "work that was signed with a removed key continues: \(error.message)")
+        }
+    }
+
+    /// A document with one field for each signer that a node has stopped trusting: the time of that, in milliseconds.
+    static let distrustedSigners = DocumentKind.access.name("signers")
+
+    /// Verifies all sessions and waiting requests again, if a credential may have ended or changed. Returns whether it
+    /// did; then services with connections of their own have to do the same.
+    package mutating func checkConnections(_ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
+        guard isStale || due.map({ $0 <= reaction.now }) ?? false else { return false }
         if isStale { tellTenants(engine, &reaction) }
-        (isStale, due, hasChecked) = (false, nil, true)
+        (isStale, due) = (false, nil)
         for session in engine.sessions.ids {
-            guard let caller = engine.sessions[session]?.caller, caller.rights != nil else { continue }
+            guard let caller = engine.sessions[session]?.caller else { continue }
             do throws(NodeError) {
                 let now = try identifyAgain(caller, engine, reaction)
                 guard now.rights != caller.rights else { continue }
@@ -223,20 +226,19 @@ package struct Access: Service {
                 engine.end(session, code: 1_008, "the token is not accepted any more", &reaction)
             }
         }
-        for (id, caller) in engine.waitingCallers {
+        for (id, caller) in engine.waitingCallers where caller.credential != nil {
             do throws(NodeError) {
-                _ = try identifyAgain(caller, engine, reaction)
+                guard try identifyAgain(caller, engine, reaction).grants != caller.grants else { continue }
+                throw NodeError(
+                    status: 403,
+                    message:
+                        "the grants of \(caller.rights.subject.shown) changed while the request waited; send it again")
             } catch {
                 counters.ended += 1
                 engine.dismiss(id, error, &reaction)
             }
         }
-    }
-
-    /// Whether those who are connected were looked at since this was asked last: then others who keep connections have to do so, too.
-    package mutating func takeCheck() -> Bool {
-        defer { hasChecked = false }
-        return hasChecked
+        return true
     }
 
     private mutating func tellTenants(_ engine: borrowing Engine, _ reaction: inout Reaction) {
@@ -250,29 +252,38 @@ package struct Access: Service {
     package mutating func identifyAgain(
         _ caller: Caller, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) -> Caller {
-        let now = try identify(Caller(caller.agent, credential: caller.credential), engine, reaction)
+        guard let credential = caller.credential else { throw refusal("is missing") }
+        let now = try identify(Claim(caller.agent, credential), engine, reaction)
         guard !(now.grants?.all.isEmpty ?? false) else {
-            throw NodeError(status: 403, message: "\(now.rights?.subject.shown ?? "") has no grants any more")
+            throw NodeError(status: 403, message: "\(now.rights.subject.shown) has no grants any more")
         }
-        look(at: now.rights?.untilMs ?? .max, engine, reaction)
+        watchExpiry(of: now, engine, reaction)
         return now
     }
 
-    /// Notes when somebody's rights end.
-    private mutating func look(at untilMs: UInt64, _ engine: borrowing Engine, _ reaction: borrowing Reaction) {
-        guard untilMs != .max else { return }
-        let now = engine.nowMs(reaction)
-        due = .earliest(due, reaction.now.advanced(milliseconds: untilMs > now ? untilMs - now : 0))
+    /// Schedules a check of the connections for the moment at which a caller's credential expires. Returns whether the
+    /// check is now due earlier.
+    @discardableResult
+    package mutating func watchExpiry(
+        of caller: Caller, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) -> Bool {
+        let untilMs = caller.rights.untilMs
+        guard untilMs != .max else { return false }
+        let (now, before) = (engine.nowMs(reaction), due)
+        // At most a day ahead, so that a distant expiry cannot overflow the clock.
+        let ms = min(untilMs > now ? untilMs - now : 0, 86_400_000)
+        due = .earliest(due, reaction.now.advanced(milliseconds: ms))
+        return due != before
     }
 
-    package var wake: Instant? { .earliest(due, refusalsDue) }
+    package var wake: Instant? { .earliest(due, refusals.wake) }
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("tenants", "Tenants, each with a core of its own at this node.", tenants.count)
         out.counter(
             "access_refused_total", "Requests whose token was unknown, false, revoked or expired.", counters.unknown)
         out.counter("access_ended_total", "Streams and waiting requests ended as their token was.", counters.ended)
-        out.counter("access_limited_total", "Requests refused beyond the limits of a role.", counters.limited)
+        out.counter("access_limited_total", "Requests refused beyond the limits of a caller.", rates.refused)
     }
 
     // MARK: - Requests
@@ -282,12 +293,11 @@ package struct Access: Service {
     ) throws(NodeError) {
         switch request {
         case .me:
-            let rights = call.caller.rights
             reaction.reply(
                 call.id,
                 .object([
-                    ("subject", .optional(rights?.subject)), ("agent", .optional(call.caller.agent)),
-                    ("grants", .texts(rights?.grants?.all.map(\.description) ?? ["everything"])),
+                    ("subject", .optional(call.caller.subject)), ("agent", .optional(call.caller.agent)),
+                    ("grants", .texts(call.caller.grants?.all.map(\.description) ?? ["everything"])),
                 ]))
         case .check(let grant, let subject): try check(grant, subject, call, engine, &reaction)
         case .tokens:
@@ -375,7 +385,7 @@ package struct Access: Service {
         var results: [JSONValue] = []
         var isAllowed = false
         for token in Self.tokens(engine.documents) where token.subject.isSame(as: subject) && !token.isOver(atMs: now) {
-            let rights = try rights(subject, roles: token.roles, more: token.grants, engine.documents)
+            let rights = try Self.rights(subject, roles: token.roles, more: token.grants, engine.documents)
             isAllowed = isAllowed || allows(rights.grants)
             results.append(.object([("id", .string(token.id)), ("allowed", .bool(allows(rights.grants)))]))
         }
@@ -506,7 +516,8 @@ package struct Access: Service {
             let given = try RequestBody(members: given)
             limits = Rights.Limits(
                 requests: try given.number("requests", 1...Int.max), bytes: try given.number("bytes", 1...Int.max),
-                withinMs: UInt64(try given.number("within_ms", 1_000...86_400_000) ?? 60_000))
+                withinMs: UInt64(try given.number("within_ms", 1_000...86_400_000) ?? 60_000),
+                documentsBytes: try given.number("documents_bytes", 1...Int.max))
         }
         let (document, isNew) = (Role.document(name), !engine.documents.exists(Role.document(name)))
         guard !isNew || Self.names(Role.prefix, engine.documents).count < Self.maximumRoles else {
@@ -530,7 +541,7 @@ package struct Access: Service {
         _ type: String, _ call: Call, _ fields: [(key: String, value: JSONValue)], _ engine: inout Engine,
         _ reaction: inout Reaction
     ) {
-        audit(type, by: call.caller.rights?.subject ?? "operator", fields, &engine, &reaction)
+        audit(type, by: call.caller.subject ?? "operator", fields, &engine, &reaction)
     }
 
     private func audit(

@@ -96,7 +96,8 @@ struct Role {
         if let stored = value("limits") {
             func number(_ name: String) -> Int? { stored[name]?.double.flatMap { Int(exactly: $0) } }
             limits = Rights.Limits(
-                requests: number("requests"), bytes: number("bytes"), withinMs: UInt64(number("within_ms") ?? 60_000))
+                requests: number("requests"), bytes: number("bytes"), withinMs: stored["within_ms"]?.whole ?? 60_000,
+                documentsBytes: number("documents_bytes"))
         }
     }
 
@@ -111,6 +112,7 @@ extension Rights.Limits {
     var json: JSONValue {
         .object(
             (requests.map { [("requests", .number($0))] } ?? []) + (bytes.map { [("bytes", .number($0))] } ?? [])
-                + [("within_ms", .number(Int(withinMs)))])
+                + [("within_ms", .number(Int(withinMs)))]
+                + (documentsBytes.map { [("documents_bytes", .number($0))] } ?? []))
     }
 }

@@ -92,7 +92,7 @@ package struct Accounts: Service {
                 && json.extracting(view.correlation).isEqual(to: name)
         }
         reaction.reply(call.id, list: found) { position, out in
-            guard let event = engine.readEvent(at: position, { try? JSONValue($0) }),
+            guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse),
                 case .object(let data)? = event["data"]
             else { return false }
             let members = data.filter { $0.key != "eventType" && $0.key != "agentId" }
@@ -238,7 +238,8 @@ package struct Accounts: Service {
     ) throws(NodeError) -> Bool {
         guard let id, let position = engine.index.newest(id, log: engine.cluster.log) else { return false }
         let data =
-            engine.cluster.log.holds(position) ? engine.readEvent(at: position) { (try? JSONValue($0))?["data"] } : nil
+            engine.cluster.log.holds(position)
+            ? engine.readEvent(at: position, for: .node) { (try? JSONValue($0))?["data"] } : nil
         guard data?["agentId"]?.string?.isSame(as: agent) ?? false, data?["amount"]?.double == Double(amount),
             data?["other"]?.string == other
         else {

@@ -74,7 +74,7 @@ struct ChatIndex: Sendable {
     func find(
         _ position: Int, _ view: EventView, _ engine: borrowing Engine
     ) -> (chat: Int, entry: ChatTimeline.Entry)? {
-        let chat = engine.readEvent(at: position) { json in
+        let chat = engine.readEvent(at: position, for: .node) { json in
             Self.name(json, view.address).flatMap { all.index(of: $0.span.bytes) }
         }
         let time = engine.cluster.log.record(at: position).time
@@ -93,12 +93,13 @@ struct ChatIndex: Sendable {
             return false
         }
         filedThrough = position + 1
-        let names = engine.readEvent(at: position) { json in
+        let names = engine.readEvent(at: position, for: .node) { json in
             (
                 chat: Self.name(json, view.address), sender: Self.name(json, view.agent),
                 receiver: view.receiver.isEmpty ? nil : Self.name(json, view.receiver)
             )
         }
+        guard let names else { return false }
         let chat = names.chat.flatMap { add($0) }
         func number(of name: [UInt8]?) -> Int? {
             guard let chat, let name else { return nil }
@@ -161,7 +162,9 @@ struct ChatIndex: Sendable {
             all.values[chat].timeline.setCopies(engine.cluster.log) { !engine.index.isCanonical($0) }
         }
         for position in engine.positions(of: .chat) where position >= filedThrough {
-            if let view = engine.readEvent(at: position, { EventView($0) }) { _ = file(position, view, engine) }
+            if let view = engine.readEvent(at: position, for: .node, { EventView($0) }) {
+                _ = file(position, view, engine)
+            }
         }
         filedThrough = engine.index.end
     }

@@ -22,13 +22,14 @@ extension Chats {
                 continue
             }
             let own = engine.sessions.chatChannels[index[chat].participants.keys[participant]] ?? []
-            let wanted = engine.readEvent(at: position) { json in
-                own.filter { channel in
-                    let subscription = engine.sessions.subscription(of: channel)
-                    return subscription.grants?.allows(.read, .chat, name.span.bytes) ?? true
-                        && subscription.filters.contains { $0.matches(event.view, json) }
-                }
-            }
+            let wanted =
+                engine.readEvent(at: position, for: .node) { json in
+                    own.filter { channel in
+                        let subscription = engine.sessions.subscription(of: channel)
+                        return subscription.grants?.allows(.read, .chat, name.span.bytes) ?? true
+                            && subscription.filters.contains { $0.matches(event.view, json) }
+                    }
+                } ?? []
             guard !wanted.isEmpty else { continue }
             channels += wanted
             if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, reaction) }
@@ -68,7 +69,7 @@ extension Chats {
     /// A message as an event on the topic `Messages`.
     private func json(of entry: ChatTimeline.Entry, in chat: Int, _ engine: borrowing Engine) -> [UInt8] {
         var out: [UInt8] = []
-        engine.readEvent(at: entry.position) { json in
+        engine.readEvent(at: entry.position, for: .node) { json in
             guard let fields = try? ChatFields(json), let id = fields[.id], let from = fields[.from] else { return }
             out.append(constant: "{\"id\":")
             JSONText.compact(id, json, into: &out)
@@ -118,14 +119,14 @@ extension Chats {
         guard let state = engine.sessions[session], let agent = state.agent, let resume = state.resume,
             !resume.covers(position, engine.cluster.log),
             let view = engine.readEvent(
-                at: position,
+                at: position, for: .node,
                 { json in
                     EventView(json).flatMap { view in
                         (state.filters ?? []).contains { $0.matches(view, json) } ? view : nil
                     }
                 }),
             let (chat, entry) = index.find(position, view, engine), index[chat].includes(entry),
-            state.caller.grants?.allows(.read, .chat, JSONText.canonical(index.id(of: chat)).span.bytes) ?? true,
+            state.caller.may(.read, .chat, index.id(of: chat)),
             let participant = index[chat].participant(agent), let role = index[chat].role(of: participant),
             index[chat].maySee(entry, (participant, role)), !engine.isKnown(view.id, besides: position, resume)
         else { return nil }

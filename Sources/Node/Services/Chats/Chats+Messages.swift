@@ -18,11 +18,11 @@ extension Chats {
             try checkMaySend(draft, id, bytes, engine, reaction)
             if let processor { return try process(call, id, draft.sender, bytes, processor, &engine, &reaction) }
         } else if processor != nil, let known = draft.id.flatMap({ engine.index.newest($0, log: engine.cluster.log) }),
-            engine.cluster.log.holds(known), engine.readEvent(at: known, { draft.isCopy(of: $0) })
+            engine.readEvent(at: known, for: .node, { draft.isCopy(of: $0) }) == true
         {
             // What is stored may say something else by now.
             return reaction.reply(call.id) { out in
-                engine.readEvent(at: known) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
+                engine.readEvent(at: known, for: .node) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
                 out.append(constant: ",\"status\":\"sent\"}")
             }
         }
@@ -98,7 +98,9 @@ extension Chats {
         if isCut { reply.more = (after == nil ? found.first : found.last).map { log.stamp(at: $0.position) } }
         let progress = ChatProgress(chat)
         reaction.reply(call.id, reply, list: found, atMost: .max) { entry, out in
-            engine.readEvent(at: entry.position) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
+            engine.readEvent(at: entry.position, for: .node) {
+                out.append(copying: $0.extracting(0..<$0.byteCount - 1))
+            }
             out.append(constant: ",\"status\":\"")
             out.append(contentsOf: progress.status(of: entry, in: chat).rawValue.utf8)
             out.append(UInt8(ascii: "\""))
@@ -132,7 +134,8 @@ extension Chats {
     /// A message of a chat.
     private func message(_ id: UUID, in chat: Int, _ engine: borrowing Engine) -> ChatTimeline.Entry? {
         guard let position = engine.index.newest(id, log: engine.cluster.log), engine.cluster.log.holds(position),
-            engine.index.kind(at: position) == .chat, let view = engine.readEvent(at: position, { EventView($0) }),
+            engine.index.kind(at: position) == .chat,
+            let view = engine.readEvent(at: position, for: .node, { EventView($0) }),
             let found = index.find(position, view, engine), found.chat == chat, index[chat].includes(found.entry)
         else { return nil }
         return found.entry

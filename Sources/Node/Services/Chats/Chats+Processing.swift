@@ -75,7 +75,7 @@ struct MessagesInProcess: Sendable {
     /// Notes an event that may be an answer.
     mutating func note(_ event: AppliedEvent, _ engine: borrowing Engine) {
         guard !event.view.correlation.isEmpty, engine.cluster.log.holds(event.position) else { return }
-        engine.readEvent(at: event.position) { json in
+        engine.readEvent(at: event.position, for: .node) { json in
             guard let id = UUID(json.extracting(event.view.correlation)), id != event.view.id, messages[id] != nil,
                 json.extracting(event.view.address).isEqual(to: Array(Self.topic(of: id).utf8))
             else { return }

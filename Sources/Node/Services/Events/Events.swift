@@ -31,15 +31,17 @@ package struct Events: Service {
             engine.index.descending(before: try engine.stamp(before: page.before), log: engine.cluster.log) {
                 position in
                 guard found.count < page.limit else { return false }
-                if engine.mayRead(position) { found.append(position) }
+                if engine.isReadable(position, for: call.caller) { found.append(position) }
                 return true
             }
             engine.reply(call.id, events: found, &reaction)
         case .event(let text):
             guard let id = UUID(text), let position = engine.index.newest(id, log: engine.cluster.log),
-                engine.cluster.log.holds(position), !engine.index.kind(at: position).isPrivate, engine.mayRead(position)
+                engine.isReadable(position, for: call.caller), !engine.index.kind(at: position).isPrivate
             else { throw .notFound("no event \(text.shown) is stored here; it may be older than what is kept") }
-            reaction.reply(call.id) { out in engine.readEvent(at: position) { out.append(copying: $0) } }
+            reaction.reply(call.id) { out in
+                engine.readEvent(at: position, for: call.caller) { out.append(copying: $0) }
+            }
         case .inScope(let scope, let page):
             let text = JSONText.canonical(scope)
             let candidates = engine.index.candidates(.semp, address: text.span.bytes)
@@ -71,7 +73,7 @@ package struct Events: Service {
                 scope: scope.map { JSONText.canonical($0) }, pattern: pattern.map { JSONText.canonical($0) },
                 minimumStrength: minimum ?? 0, atMs: atMs)
             reaction.reply(call.id, Reply(status: 200, tick: atMs), list: found, atMost: .max) { signal, out in
-                guard engine.caller.grants?.allows(.read, .scope, signal.scope.span.bytes) ?? true else { return false }
+                guard call.caller.may(.read, .scope, signal.scope.span.bytes) else { return false }
                 engine.append(signal: signal.pattern, in: signal.scope, signal.reading, atMs: atMs, into: &out)
                 return true
             }

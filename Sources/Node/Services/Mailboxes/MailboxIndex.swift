@@ -76,7 +76,7 @@ struct MailboxIndex: Sendable {
     private mutating func file(_ position: Int, _ engine: borrowing Engine) {
         guard engine.cluster.log.holds(position) else { return }
         let copies = engine.copies(of: position)
-        engine.readEvent(at: position) { json in
+        engine.readEvent(at: position, for: .node) { json in
             guard let fields = try? MessageFields(json), let sender = fields[.sender], let receiver = fields[.receiver],
                 let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, engine)
             else { return }
@@ -163,7 +163,7 @@ struct MailboxIndex: Sendable {
         var entries: [Mailbox.Entry] = []
         for position in engine.index.positions(from: 0, .message, address: agent.span.bytes).reversed()
         where position < end && !filed.contains(position) {
-            engine.readEvent(at: position) { json in
+            engine.readEvent(at: position, for: .node) { json in
                 guard let fields = try? MessageFields(json),
                     let entry = Mailbox.Entry(
                         fields, json, at: position, hasCopies: !engine.copies(of: position).isEmpty, engine),

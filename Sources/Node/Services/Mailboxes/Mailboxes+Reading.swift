@@ -29,8 +29,10 @@ extension Mailboxes {
             guard engine.cluster.log.holds(entry.position), engine.index.isCanonical(entry.position) else {
                 return false
             }
-            if let run, !engine.readEvent(at: entry.position, { Self.isOf(run, $0) }) { return false }
-            return engine.mayRead(entry.position)
+            if let run, engine.readEvent(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true {
+                return false
+            }
+            return engine.isReadable(entry.position, for: engine.caller)
                 && since.map { engine.cluster.log.stamp(at: entry.position) > $0 } ?? true
         }.map(\.position)
         return since == nil ? found.suffix(limit) : found.prefix(limit)
@@ -69,7 +71,7 @@ extension Mailboxes {
         index.refresh(engine)
         let types = MessageType.allCases.filter { index.byType[Int($0.rawValue)] > 0 }
         let agents = index.busiest(Self.maximumBusiest).filter { agent, _, _ in
-            engine.caller.grants?.allows(.read, .agent, agent.span.bytes) ?? true
+            engine.caller.may(.read, .agent, agent.span.bytes)
         }.map { agent, sent, received in
             (
                 key: JSONText.text(canonical: agent.span.bytes) ?? "",
@@ -91,7 +93,7 @@ extension Mailboxes {
         for position in positions where engine.cluster.log.holds(position) {
             guard out.count - start < Reaction.maximumListBytes else { break }
             if out.count > start + 1 { out.append(UInt8(ascii: ",")) }
-            engine.readEvent(at: position) { out.append(copying: $0) }
+            engine.readEvent(at: position, for: .node) { out.append(copying: $0) }
         }
         out.append(UInt8(ascii: "]"))
     }

@@ -203,7 +203,7 @@ package struct Mailboxes: Service {
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         index.apply(change, engine)
         guard !waits.isEmpty, case .event(let event) = change, engine.cluster.log.holds(event.position) else { return }
-        engine.readEvent(at: event.position) { json in
+        engine.readEvent(at: event.position, for: .node) { json in
             guard let receiver = (try? MessageFields(json))?[.receiver] else { return }
             receivers.insert(json.extracting(receiver.inner).withUnsafeBytes { Array($0) })
         }
@@ -256,7 +256,8 @@ package struct Mailboxes: Service {
         guard event.kind == .message, engine.sessions.hasAgents, engine.cluster.log.holds(event.position) else {
             return
         }
-        let (json, view) = (engine.readEvent(at: event.position) { $0.array }, event.view)
+        guard let json = engine.readEvent(at: event.position, for: .node, { $0.array }) else { return }
+        let view = event.view
         var agents = engine.sessions.agentNames
         if json[view.address].elementsEqual(MailboxIndex.everybody) {
             agents.removeAll { json[view.agent].elementsEqual(JSONText.canonical($0)) }

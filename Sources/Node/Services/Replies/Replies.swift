@@ -100,19 +100,21 @@ package struct Replies: Service {
     /// The first reply that is in the log.
     private static func find(_ wait: ReplyWaits.Wait, _ engine: borrowing Engine) -> [UInt8]? {
         let found = engine.index.candidates(trace: wait.key.correlation.span.bytes).filter { position in
-            engine.readEvent(at: position) { json in EventView(json).map { wait.isAnswered(by: $0, json) } ?? false }
+            engine.readEvent(at: position, for: .node) { json in EventView(json).map { wait.isAnswered(by: $0, json) } }
+                ?? false
         }
         let first = found.min { engine.cluster.log.stamp(at: $0) < engine.cluster.log.stamp(at: $1) }
-        return first.map { engine.readEvent(at: $0) { json in json.withUnsafeBytes { Array($0) } } }
+        return first.flatMap { engine.readEvent(at: $0, for: .node) { $0.array } }
     }
 
     // MARK: - Answering
 
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         guard case .event(let event) = change, !event.view.correlation.isEmpty else { return }
-        answered += engine.readEvent(at: event.position) { json in
-            waits.takeAnswered(by: event.view, json).map { ($0, json.withUnsafeBytes { Array($0) }) }
-        }
+        answered +=
+            engine.readEvent(at: event.position, for: .node) { json in
+                waits.takeAnswered(by: event.view, json).map { ($0, json.array) }
+            } ?? []
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {

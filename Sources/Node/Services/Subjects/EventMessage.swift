@@ -41,7 +41,7 @@ struct EventMessage {
         header("ce-type", JSONText.text(canonical: json.extracting(view.typeText)) ?? "")
         header("ce-source", JSONText.text(canonical: json.extracting(view.agent)) ?? "")
         header("ce-correlationid", JSONText.text(canonical: json.extracting(view.correlation)) ?? "")
-        guard view.kind == .bus, let fields = try? BusFields(json) else {
+        guard view.kind == .bus, let fields = try? BusFields(json, isStored: true) else {
             finish(subject) { $0.append(copying: json) }
             return
         }

@@ -3,13 +3,20 @@ import Engine
 /// What clients of core NATS do (docs/guides/nats.md).
 package enum SubjectInput: Sendable {
     /// A client has connected, and said who it is.
-    case opened(SessionID, SubjectClient, credential: Credential?)
+    case opened(SessionID, SubjectClient, credential: Credential)
     /// A client has sent these, in this order. Ranges point into the bytes of the input.
     case commands(SessionID, [SubjectCommand])
-    /// Something is published that is not stored, where `by` may do so; with nil, the node itself speaks. Receivers see the subject
-    /// `shown`, if it is not empty.
-    case pass(SubjectCommand, shown: Range<Int>, by: Caller?)
+    /// Something is published that is not stored, if the publisher may do so. Receivers see the subject `shown`, if it
+    /// is not empty.
+    case pass(SubjectCommand, shown: Range<Int>, by: Publisher)
     case closed(SessionID)
+
+    /// The party whose rights decide whether an adapter may publish a message.
+    package enum Publisher: Sendable {
+        case client(Credential)
+        /// The node's own authority, for subjects that the node has chosen.
+        case node
+    }
 
     /// The client that it comes from; nil for what is passed on.
     package var session: SessionID? {

@@ -225,7 +225,7 @@ extension Subjects {
     /// Shows an event to the clients who want it. Each node has it, so it is sent to others only for queues, by the one that has
     /// accepted it.
     private mutating func show(_ position: Int, _ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let event = engine.readEvent(at: position, { EventMessage($0) }) else { return }
+        guard let event = engine.readEvent(at: position, for: .node, { EventMessage($0) }) else { return }
         show(event, position, &engine, &reaction)
         guard event.kind == .semp else { return }
         for signal in engine.readSignals(at: position, atMs: engine.nowMs(reaction)) {

@@ -98,10 +98,11 @@ package struct Subjects: Service {
         tellPeers(&engine, &reaction)
     }
 
-    /// The client may do nothing here, or no more.
-    package mutating func refuse(_ session: SessionID, _ reaction: inout Reaction) {
+    /// Closes the connection of a client that is not authorised or has exceeded its limits.
+    package mutating func refuse(_ session: SessionID, _ error: NodeError, _ reaction: inout Reaction) {
         counters.refused += 1
-        reaction.effects.append(.close(session, code: 1_008, reason: "-ERR 'Authorization Violation'\r\n"))
+        let reason = error.status == 429 ? "Rate Limit Exceeded" : "Authorization Violation"
+        reaction.effects.append(.close(session, code: 1_008, reason: "-ERR '\(reason)'\r\n"))
         close(session)
     }
 
@@ -211,7 +212,7 @@ package struct Subjects: Service {
         if subject.byteCount > 7, subject.extracting(0..<7).isEqual(to: Self.hypha + [46]) {
             throw NodeError(status: 403, message: "only nodes publish there")
         }
-        guard engine.caller.grants != nil else { return }
+        guard !engine.caller.isOperator else { return }
         let text = subject.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
         // Nobody can guess another client's inbox.
         if !text.hasPrefix("_INBOX.") { try engine.check(.write, .topic, text) }
@@ -219,7 +220,7 @@ package struct Subjects: Service {
 
     /// Nobody speaks as an agent that it may not be.
     private func checkSource(_ headers: RawSpan, _ engine: borrowing Engine) throws(NodeError) {
-        guard engine.caller.grants != nil, headers.byteCount > 0 else { return }
+        guard !engine.caller.isOperator, headers.byteCount > 0 else { return }
         let text = headers.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
         for line in text.split(separator: "\r\n") where line.lowercased().hasPrefix("ce-source:") {
             try engine.check([.act(as: String(line.dropFirst(10).drop { $0 == " " }))])
@@ -228,7 +229,7 @@ package struct Subjects: Service {
 
     /// Refuses a pattern that covers what the caller may not see.
     private func check(_ pattern: AddressPattern, _ engine: borrowing Engine) throws(NodeError) {
-        guard engine.caller.grants != nil else { return }
+        guard !engine.caller.isOperator else { return }
         let segments = pattern.segments
         func rest() -> String { String(decoding: AddressPattern(Array(segments.dropFirst(2))).text, as: UTF8.self) }
         if segments.count > 1, case .text(let first) = segments[0], case .text(let second) = segments[1] {

@@ -114,7 +114,7 @@ extension Tasks {
 
     private func events(at positions: some Sequence<Int>, _ engine: borrowing Engine) -> [JSONValue] {
         let ordered = positions.map { ($0, engine.cluster.log.stamp(at: $0)) }.sorted { $0.1 < $1.1 }
-        return ordered.compactMap { position, _ in engine.readEvent(at: position) { try? JSONValue($0) } }
+        return ordered.compactMap { position, _ in engine.readEvent(at: position, for: .node, engine.meter.parse) }
     }
 
     /// What the agent of a task has said since it was given it, as one text; nil if that is nothing, or more than texts.
@@ -136,11 +136,11 @@ extension Tasks {
     private func concerns(_ task: String, _ position: Int, _ engine: borrowing Engine) -> Bool {
         guard engine.cluster.log.holds(position), engine.index.isCanonical(position) else { return false }
         let (id, input) = (JSONText.canonical(task), JSONText.canonical(Self.topic(of: task, .input)))
-        return engine.readEvent(at: position) { json in
+        return engine.readEvent(at: position, for: .node) { json in
             guard let view = EventView(json), view.kind == .bus else { return false }
             return json.extracting(view.correlation).isEqual(to: id)
                 || view.correlation.isEmpty && json.extracting(view.address).isEqual(to: input)
-        }
+        } ?? false
     }
 
     private mutating func reply(
@@ -157,7 +157,7 @@ extension Tasks {
 
     /// Notes an event if somebody waits for news of its task.
     mutating func noteNews(_ event: AppliedEvent, _ engine: borrowing Engine) {
-        let task: String? = engine.readEvent(at: event.position) { json in
+        let task: String? = engine.readEvent(at: event.position, for: .node) { json in
             guard event.view.correlation.isEmpty else {
                 return JSONText.text(canonical: json.extracting(event.view.correlation))
             }

@@ -64,7 +64,8 @@ extension Workflows {
         }
         if let (id, part) = Self.part(task, engine) {
             try engine.checkWritable()
-            try report(task, try execution(id, engine), part, verb, body, by: agent, &engine, &reaction)
+            try report(
+                task, try execution(id, for: engine.caller, engine), part, verb, body, by: agent, &engine, &reaction)
         } else {
             try engine.check(.write, .task, task)
             // The coordinator of the task decides, and its answer is the client's.

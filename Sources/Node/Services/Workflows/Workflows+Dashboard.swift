@@ -47,7 +47,9 @@ extension Workflows {
         case .logStream: try openLogs(call, &engine, &reaction)
         case .log:
             let input = try RequestBody(body)
-            let known = try input.text("executionId").map { id throws(NodeError) in try execution(id, engine) }
+            let known = try input.text("executionId").map { id throws(NodeError) in
+                try execution(id, for: engine.caller, engine)
+            }
             try log(
                 input, known, by: try call.caller.agent(or: try input.text("agentId"), "agentId"), &engine, &reaction)
             reaction.reply(call.id, Reply(status: 201), .object([("message", .string("Logged"))]))
@@ -191,7 +193,7 @@ extension Workflows {
         if let usage {
             var isFirst = false
             if let task = try body.text("taskId"), let (id, part) = Self.part(task, engine) {
-                let known = try execution(id, engine)
+                let known = try execution(id, for: engine.caller, engine)
                 isFirst = known.usages.isEmpty
                 let field = "\(ExecutionField.usage)\(engine.replica)/\(part)"
                 let mine = engine.documents.value(of: field, in: DocumentKind.execution.name(id)).flatMap {
@@ -222,7 +224,8 @@ extension Workflows {
                 && entry.created.milliseconds >= page.fromMs ?? 0 && entry.created.milliseconds <= page.toMs ?? .max
         }
         for key in keys where found.count < page.limit {
-            guard let execution = try? execution(String(decoding: key, as: UTF8.self), engine) else { continue }
+            guard let execution = try? execution(String(decoding: key, as: UTF8.self), for: engine.caller, engine)
+            else { continue }
             for (part, _) in execution.results.sorted(by: { $0.key < $1.key }) {
                 guard let result = execution.result(part) else { continue }
                 guard page.agent.map({ $0 == result.agent || $0 == Self.id(of: result.agent) }) ?? true else {
@@ -255,7 +258,7 @@ extension Workflows {
         let (_, workflow) = try workflow(name, engine)
         let prices = Spending.prices(engine)
         let past = index.all.newest(100, before: nil) { $0.workflow == name && $0.status == .completed }
-            .compactMap { try? execution(String(decoding: $0, as: UTF8.self), engine) }
+            .compactMap { try? execution(String(decoding: $0, as: UTF8.self), for: engine.caller, engine) }
         var (cost, prompt, completion, known) = (0.0, 0, 0, 0)
         let steps = workflow.steps.compactMap { step -> JSONValue? in
             guard let agent = step.agentName else { return nil }

@@ -10,7 +10,7 @@ extension Workflows {
     mutating func check(_ key: [UInt8], _ timerMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction) {
         let id = String(decoding: key, as: UTF8.self)
         workers.stopWaiting(key)
-        guard let execution = try? execution(id, engine) else {
+        guard let execution = try? execution(id, for: .node, engine) else {
             index.note(key, nil)
             for other in workers.note(key, [:], orphans: [], engine) { goOn(other) }
             return documents.forget(key, reaction)
@@ -80,7 +80,8 @@ extension Workflows {
             guard let claim = execution.claim(part.name), claim.state != .failed else { continue }
             switch execution.work(part) {
             case .workflow:
-                guard let end = (try? self.execution(Self.child(execution.id, part.name), engine))?.end else {
+                guard let end = (try? self.execution(Self.child(execution.id, part.name), for: .node, engine))?.end
+                else {
                     continue
                 }
                 facts.outcomes[part.name] =
@@ -135,7 +136,9 @@ extension Workflows {
             ("user_id", .string(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by)),
             ("data", .object(data)),
         ])
-        _ = try engine.postEvent(event.encoded().span.bytes, &reaction)
+        _ = try engine.acting(as: .node) { (engine) throws(NodeError) in
+            try engine.postEvent(event.encoded().span.bytes, &reaction)
+        }
     }
 
     static func child(_ execution: String, _ part: String) -> String {
@@ -158,16 +161,16 @@ extension Workflows {
             guard engine.cluster.log.holds(position),
                 wanted != nil || engine.cluster.log.stamp(at: position).milliseconds + earlyMs > since.milliseconds
             else { return false }
-            return engine.readEvent(at: position) { json in
+            return engine.readEvent(at: position, for: .node) { json in
                 guard let view = EventView(json), view.kind == .bus, json.extracting(view.address).isEqual(to: address)
                 else {
                     return false
                 }
                 return wanted.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
-            }
+            } == true
         }
         let first = found.min { engine.cluster.log.stamp(at: $0) < engine.cluster.log.stamp(at: $1) }
-        return first.flatMap { engine.readEvent(at: $0) { try? JSONValue($0) } }
+        return first.flatMap { engine.readEvent(at: $0, for: .node, engine.meter.parse) }
     }
 
     /// Writes what was decided, all of it together; false if there was nothing.

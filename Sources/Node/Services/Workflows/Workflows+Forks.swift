@@ -8,7 +8,7 @@ extension Workflows {
     mutating func fork(
         _ id: String, _ call: Call, _ body: RequestBody, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let old = try execution(id, engine)
+        let old = try execution(id, for: engine.caller, engine)
         try engine.check(.write, .task, old.terms.workflow)
         let steps = old.workflow.steps
         let from = try body.requiredText("from")
@@ -20,7 +20,7 @@ extension Workflows {
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         var terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: body["input"] ?? old.terms.input,
-            by: call.caller.agent ?? call.caller.rights?.subject ?? "")
+            by: call.caller.agent ?? call.caller.subject ?? "")
         (terms.definition, terms.forkOf) = (old.terms.definition, id)
         var results: [(part: String, result: PartResult)] = []
         for part in old.results.keys.sorted() {
@@ -53,6 +53,6 @@ extension Workflows {
                 return .set(field: "\(ExecutionField.result)\(engine.replica)/\(part)", value: free.json.encoded())
             }, &reaction)
         reaction.reply(
-            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, engine), engine))
+            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, for: engine.caller, engine), engine))
     }
 }

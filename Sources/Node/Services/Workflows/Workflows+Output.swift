@@ -95,7 +95,7 @@ extension Workflows {
         let positions = inputs
         inputs = []
         for position in positions where engine.cluster.log.holds(position) {
-            guard let event = engine.readEvent(at: position, { try? JSONValue($0) }) else { continue }
+            guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
             for (session, tasks) in sent.sorted(by: { $0.key < $1.key }) where engine.sessions[session] != nil {
                 for task in tasks.keys.sorted() where event["topic"]?.string == Tasks.topic(of: task, .input) {
                     engine.send("input", to: session, ref: nil, &reaction) { out in

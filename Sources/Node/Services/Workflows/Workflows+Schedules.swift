@@ -116,7 +116,7 @@ extension Workflows {
             engine.coordinator(of: Array(document.utf8), preferred: created.replica) == engine.replica
             && engine.canDecide
         if decides, let (start, last) = schedule.due(at: max(dueMs ?? 0, engine.nowMs(reaction))) {
-            let before = try? execution(Self.execution(of: name, at: lastMs), engine)
+            let before = try? execution(Self.execution(of: name, at: lastMs), for: .node, engine)
             let isUnderWay = before.map { $0.end == nil } ?? false
             lastMs = last
             engine.beginRequest()

@@ -11,7 +11,7 @@ extension Workflows {
         tree: TraceTree, execution: String?
     ) {
         if engine.documents.exists(DocumentKind.execution.name(id)) {
-            return (TraceTree(id, events(of: try execution(id, engine), below: nil, engine)), id)
+            return (TraceTree(id, events(of: try execution(id, for: engine.caller, engine), below: nil, engine)), id)
         }
         let text = JSONText.canonical(id)
         let found = engine.newest(
@@ -24,7 +24,7 @@ extension Workflows {
             }
         }
         let events = found.reversed().compactMap { position in
-            engine.readEvent(at: position) { json in
+            engine.readEvent(at: position, for: .node) { json in
                 (try? JSONValue(json)).flatMap {
                     TracedEvent($0, atMs: engine.cluster.log.stamp(at: position).milliseconds)
                 }
@@ -70,7 +70,7 @@ extension Workflows {
                         to: result?.stamp.milliseconds, below: id, usage: usage))
             }
             let child = Self.child(execution.id, part.name)
-            if kind == "workflow", let inner = try? self.execution(child, engine) {
+            if kind == "workflow", let inner = try? self.execution(child, for: engine.caller, engine) {
                 events += self.events(of: inner, below: id, engine)
             }
         }

@@ -68,7 +68,7 @@ extension Workflows {
                 && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
         }
         let page = found.dropFirst(wanted.offset).prefix(wanted.limit).compactMap { position in
-            engine.readEvent(at: position) { try? JSONValue($0) }.map(Self.line)
+            engine.readEvent(at: position, for: .node, engine.meter.parse).map(Self.line)
         }
         return .object([("logs", .array(page)), ("total", .number(found.count))])
     }
@@ -96,8 +96,10 @@ extension Workflows {
         let positions = news
         news = []
         guard !watchers.isEmpty else { return }
+        engine.caller = .node
+        defer { engine.caller = .nobody }
         for position in positions where engine.cluster.log.holds(position) {
-            guard let event = engine.readEvent(at: position, { try? JSONValue($0) }) else { continue }
+            guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
             let isLog = event["topic"]?.string?.hasPrefix(Self.logTopic) ?? false
             for (type, data) in isLog ? [("log", Self.line(event))] : frames(of: event, engine) {
                 broadcast(type, data, at: event["data"]?["timestamp"] ?? .null, &reaction)
@@ -128,7 +130,8 @@ extension Workflows {
 
     /// What an event on `Executions.…` says, for those who watch.
     private mutating func frames(of event: JSONValue, _ engine: borrowing Engine) -> [(String, JSONValue)] {
-        guard let data = event["data"], let id = data["executionId"]?.string, let execution = try? execution(id, engine)
+        guard let data = event["data"], let id = data["executionId"]?.string,
+            let execution = try? execution(id, for: engine.caller, engine)
         else {
             return []
         }

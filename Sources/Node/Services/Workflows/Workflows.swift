@@ -186,9 +186,10 @@ package struct Workflows: Service {
         case .dashboard(let request): try answer(request, call, body, &spending, &engine, &reaction)
         case .executions(let workflow, let status, let before, let limit):
             try list(workflow, status, before, limit, call, &engine, &reaction)
-        case .execution(let id): reaction.reply(call.id, view(of: try execution(id, engine), engine))
+        case .execution(let id):
+            reaction.reply(call.id, view(of: try execution(id, for: engine.caller, engine), engine))
         case .await(let id, let waitMs):
-            _ = try execution(id, engine)
+            _ = try execution(id, for: engine.caller, engine)
             try wait(for: id, call, ms: waitMs, &engine, &reaction)
         case .wish(let id, let state): try wish(id, state, call, &engine, &reaction)
         case .answer(let id, let step): try answer(id, step, call, body, &engine, &reaction)
@@ -221,9 +222,9 @@ package struct Workflows: Service {
         let id = given ?? engine.newID().text
         var terms = ExecutionTerms(
             workflow: name, version: version, input: body["input"] ?? .null,
-            by: call.caller.agent ?? call.caller.rights?.subject ?? "")
+            by: call.caller.agent ?? call.caller.subject ?? "")
         terms.definition = definition
-        if let known = try? execution(id, engine) {
+        if let known = try? execution(id, for: engine.caller, engine) {
             guard known.terms.workflow == name, known.terms.input.means(terms.input),
                 definition == nil || known.terms.version == version
             else {
@@ -271,7 +272,9 @@ package struct Workflows: Service {
         }
     }
 
-    mutating func execution(_ id: String, _ engine: borrowing Engine) throws(NodeError) -> Execution {
+    /// An execution, if the reader has the grant `read task` for its workflow.
+    mutating func execution(_ id: String, for reader: Caller, _ engine: borrowing Engine) throws(NodeError) -> Execution
+    {
         let name = DocumentKind.execution.name(id)
         let version = engine.documents.version(of: name)
         let known = version.flatMap { decoded[name, $0] }
@@ -283,7 +286,7 @@ package struct Workflows: Service {
             throw .notFound(
                 "unknown execution \(id.shown); if it began at another node, send that answer's Hypha-Clock along")
         }
-        guard engine.may(.read, .task, terms.workflow) else {
+        guard reader.may(.read, .task, terms.workflow) else {
             throw NodeError(status: 403, message: "this needs the grant `read task \(terms.workflow.shown)`")
         }
         if let known { return known }
@@ -296,10 +299,10 @@ package struct Workflows: Service {
     private mutating func wish(
         _ id: String, _ state: Execution.Status, _ call: Call, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let known = try execution(id, engine)
+        let known = try execution(id, for: engine.caller, engine)
         try engine.check(.write, .task, known.terms.workflow)
         guard known.end == nil else { throw .conflict("execution \(id.shown) is \(known.status.rawValue)") }
-        let by = call.caller.agent ?? call.caller.rights?.subject ?? engine.settings.name
+        let by = call.caller.agent ?? call.caller.subject ?? engine.settings.name
         let stamp = try engine.put(
             DocumentKind.execution.name(id),
             [
@@ -308,13 +311,13 @@ package struct Workflows: Service {
                     value: JSONValue.object([("state", .string(state.rawValue)), ("by", .string(by))]).encoded())
             ], &reaction)
         reaction.reply(
-            call.id, Reply(status: 200, stamp: stamp), view(of: try execution(id, engine), engine))
+            call.id, Reply(status: 200, stamp: stamp), view(of: try execution(id, for: engine.caller, engine), engine))
     }
 
     private mutating func answer(
         _ id: String, _ step: String, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let (known, body) = (try execution(id, engine), try RequestBody(bytes))
+        let (known, body) = (try execution(id, for: engine.caller, engine), try RequestBody(bytes))
         guard let asked = known.workflow.steps.first(where: { $0.id == step }),
             case .approval(_, let by, _, _) = asked.work
         else {
@@ -341,7 +344,7 @@ package struct Workflows: Service {
                 PartResult(node: engine.replica, token: token, agent: agent, value: value), step, known, &engine,
                 &reaction)
         }
-        reaction.reply(call.id, view(of: try execution(id, engine), engine))
+        reaction.reply(call.id, view(of: try execution(id, for: engine.caller, engine), engine))
     }
 
     private func list(
@@ -363,7 +366,8 @@ package struct Workflows: Service {
         }
         var copy = self
         reaction.reply(call.id, list: found) { key, out in
-            guard let execution = try? copy.execution(String(decoding: key, as: UTF8.self), engine) else {
+            guard let execution = try? copy.execution(String(decoding: key, as: UTF8.self), for: engine.caller, engine)
+            else {
                 return false
             }
             out += copy.view(of: execution, engine, isShort: true).encoded()
@@ -376,7 +380,7 @@ package struct Workflows: Service {
     private mutating func wait(
         for id: String, _ call: Call, ms: Int, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let known = try execution(id, engine)
+        let known = try execution(id, for: engine.caller, engine)
         guard known.end == nil, ms > 0 else {
             return reaction.reply(
                 call.id, Reply(status: known.end == nil ? 202 : 200, stamp: known.created),
@@ -403,7 +407,7 @@ package struct Workflows: Service {
     /// Answers requests that wait for an execution.
     mutating func tell(_ requests: [RequestID], _ id: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         for request in requests {
-            guard let known = try? execution(id, engine) else { continue }
+            guard let known = try? execution(id, for: engine.caller(of: request), engine) else { continue }
             reaction.reply(request, Reply(status: known.end == nil ? 202 : 200), view(of: known, engine))
             engine.complete(request, isWritten: false, &reaction)
         }
@@ -422,16 +426,17 @@ package struct Workflows: Service {
             parsed.removeAll()
             decoded.removeAll()
         case .event(let event):
-            let topic = engine.readEvent(at: event.position) {
-                JSONText.text(canonical: $0.extracting(event.view.address)) ?? ""
+            let topic = engine.readEvent(at: event.position, for: .node) {
+                JSONText.text(canonical: $0.extracting(event.view.address))
             }
+            guard let topic else { break }
             if !watchers.isEmpty, topic.hasPrefix(Self.executionTopic) || topic.hasPrefix(Self.logTopic) {
                 news.append(event.position)
             }
             if !sent.isEmpty, topic.hasPrefix("tasks."), topic.hasSuffix(".input") { inputs.append(event.position) }
             if topic == Self.answerTopic, listening[topic] != nil {
                 // Many executions may wait for answers, and each answer names its own.
-                let task = engine.readEvent(at: event.position) {
+                let task = engine.readEvent(at: event.position, for: .node) {
                     JSONText.text(canonical: $0.extracting(event.view.correlation))
                 }
                 if let id = task?.prefix(while: { $0 != ":" }) { documents.note(Array(id.utf8)) }

@@ -7,13 +7,13 @@ import Transport
 /// Requests in the protocols of others.
 extension ClientSide {
     func begin(
-        _ door: Door, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan, as caller: Caller,
+        _ door: Door, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan, as claim: Claim,
         after clock: CompactVector?, ack: AckLevel
     ) {
         var call = DoorCall()
         call.body = body.withUnsafeBytes { Array($0) }
-        call.agent = caller.agent
-        call.isProven = caller.isProven
+        call.agent = claim.agent
+        call.isProven = !claim.credential.isAnonymous
         call.base = base(of: connection, head, bytes)
         call.atMs = loop.now / 1_000
         call.acceptsStream =
@@ -30,7 +30,7 @@ extension ClientSide {
             case .card(let agent): A2A.card(of: agent, call, version: version)
             case .cards: A2A.cards(call, version: version)
             }
-        exchanges.begin(exchange, connection, caller.credential, after: clock, ack: ack)
+        exchanges.begin(exchange, connection, claim.credential, after: clock, ack: ack)
     }
 
     /// How a client reaches this node: as it has just done.

@@ -5,12 +5,13 @@ import Gossip
 import JSON
 import NodeCore
 import SoormaEvents
+import Tools
 import Transport
 
 /// The clients' side of the shell: turns what clients send into inputs of the core, and its effects into what clients get.
 ///
 /// It belongs to one event loop: that of the node, or that of an I/O thread (`ClientThreads`).
-final class ClientSide: ClientHandler, Clients {
+final class ClientSide: ClientHandler, Clients, LoopPart {
     /// What it needs to know of the node.
     struct Surroundings: Sendable {
         /// Serves `/ws/echo`, too.
@@ -35,6 +36,9 @@ final class ClientSide: ClientHandler, Clients {
     /// Finds out what requests bring to prove who sends them.
     private(set) var credentials = Credentials()
     private var failures = FailedProofs()
+    /// The keys for JSON Web Tokens as the core knows them, and when to look at their file again, in microseconds.
+    private var reportedSigners: Set<String> = []
+    private var nextKeySetCheck: UInt64 = 0
     /// The ports on which clients are told of executions and logs without asking (`--channels`).
     var channelPorts: Set<UInt16> = []
     /// The certificates of those who sign for the cluster, as PEM.
@@ -49,7 +53,7 @@ final class ClientSide: ClientHandler, Clients {
     private let router: Router
     private var posts = PlainPosts()
     /// Workers of the SDK of Soorma that listen here, or are about to.
-    private var soormaWorkers: [ConnectionID: (agent: String, credential: Credential?)] = [:]
+    private var soormaWorkers: [ConnectionID: (agent: String, credential: Credential)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
     /// The header lines of the answer that is being written.
@@ -63,6 +67,7 @@ final class ClientSide: ClientHandler, Clients {
         (self.loop, self.gate, self.node) = (loop, gate, node)
         router = node.hasEcho ? .withEcho : .whole
         http = HTTPMetrics(labels: router.labels)
+        loop.add(self)
         exchanges = DoorExchanges(loop, router, self)
         nats = NATSClients(self)
         server = ClientServer(loop, handler: self, settings: settings)
@@ -92,14 +97,14 @@ final class ClientSide: ClientHandler, Clients {
     /// Who sends a request, as far as it proves that. A false proof is refused, and so is a host that sent many.
     private func proof(
         _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
-    ) throws(Refusal) -> Credential? {
+    ) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
             try credentials.read(head, bytes, query: key, isStream: isStream)
         }
     }
 
     /// What a client of NATS proves with a token, or with none.
-    func proof(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential? {
+    func proof(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
             guard let token else { return nil }
             return try credentials.check(token)
@@ -108,28 +113,44 @@ final class ClientSide: ClientHandler, Clients {
 
     private func check(
         _ connection: ConnectionID, _ read: () throws(Refusal) -> Credential?
-    ) throws(Refusal) -> Credential? {
+    ) throws(Refusal) -> Credential {
         let host = server.host(connection)
-        defer {
-            if let problem = credentials.problem {
-                node.log(.error, problem)
-                credentials.problem = nil
-            }
-        }
+        defer { reportWebTokens() }
         do throws(Refusal) {
             guard let credential = try read() else {
-                if let peer = server.peer(connection) {
-                    let until = WallClock.milliseconds() + UInt64(peer.seconds) * 1_000
-                    return .statement(.init(subject: peer.subject, roles: ["agent"], untilMs: until))
+                guard let peer = server.peer(connection) else {
+                    return server.isLocal(connection) ? .loopback : .network
                 }
-                return server.isSecured(connection) ? .stranger : nil
+                return .statement(
+                    .init(subject: peer.subject, roles: ["agent"], untilMs: peer.untilMs, signers: peer.authorities))
             }
             try failures.check(credential, of: connection, from: host, at: loop.now)
             return credential
         } catch {
-            if error.status == 401 { failures.note(host, at: loop.now) }
+            guard error.status == 401 else { throw error }
+            failures.note(host, at: loop.now)
+            let name = host.flatMap { HostPort("\($0)")?.host } ?? ""
+            feed(.authenticationFailed(host: name, reason: error.message), RawSpan())
             throw error
         }
+    }
+
+    /// Notifies the core if the keys for JSON Web Tokens have changed, and logs why they could not be read.
+    func reportWebTokens() {
+        if let problem = credentials.problem.take() { node.log(.error, problem) }
+        guard credentials.webTokens.signers != reportedSigners else { return }
+        reportedSigners = credentials.webTokens.signers
+        feed(.signers(.webTokens, reportedSigners), RawSpan())
+    }
+
+    // A key that is removed from the key set ends its connections even if no request makes the node read the file.
+    var deadline: UInt64 { credentials.webTokens.areUsed ? nextKeySetCheck : .max }
+
+    func endTurn(now: UInt64) {
+        guard now >= deadline else { return }
+        nextKeySetCheck = now + 500_000
+        credentials.refreshWebTokens()
+        reportWebTokens()
     }
 
     /// The turn of the loop is over, and took so many microseconds.
@@ -164,7 +185,9 @@ final class ClientSide: ClientHandler, Clients {
     // MARK: - In
 
     func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
-        if let label = posts.label(of: head.serial), server.answersInOrder(connection, head, label: label) {
+        if let (label, isLocal) = posts.head(head.serial),
+            server.answersInOrder(connection, head, label: label, isLocal: isLocal)
+        {
             if !posts.fits(head.serial, bodyBytes: body.byteCount) { passPosts() }
             posts.add(RequestID(connection.rawValue), head: head.serial, body)
             if posts.count == postsPerBurst { passPosts() }
@@ -193,16 +216,16 @@ final class ClientSide: ClientHandler, Clients {
             case .page(let origin): server.allowOrigin(connection, bytes.extracting(origin))
             case .unnamed: server.forbidEmbedding(connection)
             }
-            var (route, caller, label) = try router.route(head, bytes, body: body)
+            let (route, agent, label) = try router.route(head, bytes, body: body)
             server.setMetricsLabel(connection, label)
             if server.isSpare(connection) { try checkIsStatus(route) }
             let id = RequestID(connection.rawValue)
             switch route {
             case .ask(let request):
-                if !request.isPassedOn {
-                    caller.credential = try proof(connection, head, bytes, isStream: request.traits.kind == .stream)
-                }
-                if request.traits.kind == .stream, cause == .unnamed {
+                let isStream = request.traits.kind == .stream
+                let claim = Claim(
+                    agent, request.isPassedOn ? .network : try proof(connection, head, bytes, isStream: isStream))
+                if isStream, cause == .unnamed {
                     throw Refusal(
                         status: 403,
                         message:
@@ -212,21 +235,21 @@ final class ClientSide: ClientHandler, Clients {
                 if head.serial != 0, head.method == .post, bytes.equals(head.path.range, "/api/events"),
                     head.query.isEmpty,
                     cause == .own, ack == .local, token == nil, !server.isSecured(connection),
-                    !credentials.mayChange(caller.credential)
+                    !credentials.mayChange(claim.credential)
                 {
-                    posts.remember(head: head.serial, request, by: caller, label: label)
+                    posts.remember(
+                        head: head.serial, request, by: claim, label: label, isLocal: server.isLocal(connection))
                 }
                 if case .soormaEvents(.stream(let topics, let agent, _)) = request, topics.contains(SoormaWorker.topic)
                 {
-                    soormaWorkers[connection] = (agent, caller.credential)
+                    soormaWorkers[connection] = (agent, claim.credential)
                 }
-                feed(.request(id, request, by: caller, after: token, ack: ack), body)
+                feed(.request(id, request, by: claim, after: token, ack: ack), body)
             case .socket(let agent, let key):
                 let credential = try proof(connection, head, bytes, query: key, isStream: true)
                 failures.abandoned(connection)
                 guard server.upgrade(connection, head, bytes) else { return }
-                feed(
-                    .sessionOpened(SessionID(connection.rawValue), agent: agent, credential: credential), RawSpan())
+                feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(agent, credential)), RawSpan())
                 if !channelPorts.isEmpty, let port = server.port(connection), channelPorts.contains(port) {
                     feed(.sessionText(SessionID(connection.rawValue)), Array(#"{"type":"channels"}"#.utf8).span.bytes)
                 }
@@ -234,17 +257,17 @@ final class ClientSide: ClientHandler, Clients {
                 // Conformance tests send messages of 16 MiB.
                 if server.upgrade(connection, head, bytes, messageBytes: 32 << 20) { echoes.insert(connection) }
             case .door(let door):
-                caller.credential = try proof(connection, head, bytes, isStream: false)
+                let claim = Claim(agent, try proof(connection, head, bytes, isStream: false))
                 begin(
-                    door, connection, head, bytes, body: body, as: caller, after: try head.causalToken(bytes),
+                    door, connection, head, bytes, body: body, as: claim, after: try head.causalToken(bytes),
                     ack: try head.ackLevel(bytes))
             case .protection:
                 answer(
                     connection, 200, "application/json", HTTPHeaderLines(), resourceMetadata(connection, head, bytes))
             case .ticket(let path):
-                let proof = try proof(connection, head, bytes, isStream: false)
+                let credential = try proof(connection, head, bytes, isStream: false)
                 failures.abandoned(connection)
-                guard let credential = proof, credential != .stranger else {
+                guard !credential.isAnonymous else {
                     throw Refusal(
                         status: 401, message: "a ticket proves what a token proves; send one as Authorization: Bearer")
                 }
@@ -339,7 +362,8 @@ final class ClientSide: ClientHandler, Clients {
         let ref = message["ref"]
         do throws(Refusal) {
             guard let token = message["token"]?.string else { throw Refusal(message: "token: required, a string") }
-            let credential = try credentials.check(token)
+            let credential = try proof(connection, token: token)
+            failures.abandoned(connection)
             feed(.sessionAuthenticated(SessionID(connection.rawValue), credential, ref: ref?.encoded()), RawSpan())
         } catch {
             let ref = ref.map { [(key: "ref", value: $0)] } ?? []

@@ -17,7 +17,7 @@ final class DoorExchanges: LoopPart {
         /// The client of NATS that asks, and the subject on which it wants the answer.
         var inbox: (client: ConnectionID, subject: String)?
         let client: Client
-        var caller: Caller
+        let claim: Claim
         /// How far its writes have to get.
         var ack = AckLevel.local
         /// The numbers of the requests that the core has not answered yet.
@@ -29,8 +29,8 @@ final class DoorExchanges: LoopPart {
         var heard: [[UInt8]] = []
         var isStream = false
 
-        init(_ connection: ConnectionID, _ caller: Caller, _ client: Client) {
-            (self.connection, self.caller, self.client) = (connection, caller, client)
+        init(_ connection: ConnectionID, _ claim: Claim, _ client: Client) {
+            (self.connection, self.claim, self.client) = (connection, claim, client)
         }
     }
 
@@ -91,17 +91,17 @@ final class DoorExchanges: LoopPart {
 
     /// Begins an exchange for a request that a client waits for.
     func begin(
-        _ exchange: Exchange, _ connection: ConnectionID, _ credential: Credential?, after clock: CompactVector?,
+        _ exchange: Exchange, _ connection: ConnectionID, _ credential: Credential, after clock: CompactVector?,
         ack: AckLevel
     ) {
-        let new = Running(connection, Caller(exchange.agent, credential: credential), Client(clock))
+        let new = Running(connection, Claim(exchange.agent, credential), Client(clock))
         new.ack = ack
         running[connection] = new
         go(on: new, exchange.first.guarded)
     }
 
     /// Begins an exchange for a message of a client of NATS.
-    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential?, answeringTo subject: String) {
+    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, answeringTo subject: String) {
         let asking = clients[client] ?? Client()
         clients[client] = asking
         // What is done in order is done soon, and waits for that.
@@ -112,9 +112,9 @@ final class DoorExchanges: LoopPart {
                 "error": ["code": .number(503), "description": .string(text)],
             ]
             return side.nats.publish(
-                Step.Publication(subject: subject, payload: refusal.encoded()), by: Caller(nil, credential: credential))
+                Step.Publication(subject: subject, payload: refusal.encoded()), by: credential)
         }
-        let new = Running(side.server.makeNumber(), Caller(exchange.agent, credential: credential), asking)
+        let new = Running(side.server.makeNumber(), Claim(exchange.agent, credential), asking)
         new.inbox = (client, subject)
         running[new.connection] = new
         asking.exchanges += 1
@@ -195,7 +195,7 @@ final class DoorExchanges: LoopPart {
         let body = request.body?.encoded() ?? []
         var head = "\(request.method.rawValue) \(request.url.text) HTTP/1.1\r\nHost: localhost\r\n"
         for (name, value) in request.headers { head += "\(name): \(value)\r\n" }
-        if let agent = exchange.caller.agent { head += "Hypha-Agent: \(agent.percentEncoded)\r\n" }
+        if let agent = exchange.claim.agent { head += "Hypha-Agent: \(agent.percentEncoded)\r\n" }
         if request.body != nil { head += "Content-Type: application/json\r\nContent-Length: \(body.count)\r\n" }
         let text = Array("\(head)\r\n".utf8) + body
         var parser = HTTPParser()
@@ -204,12 +204,12 @@ final class DoorExchanges: LoopPart {
         case .refused(let why): throw Refusal(status: why.status, message: "\(why.message)")
         case .needMore: throw Refusal(message: "the request is not whole")
         }
-        var (route, caller, _) = try router.route(parser.head, text.span.bytes, body: body.span.bytes)
+        let (route, agent, _) = try router.route(parser.head, text.span.bytes, body: body.span.bytes)
         guard case .ask(let wanted) = route, wanted.traits.kind != .stream else {
             throw Refusal(status: 501, message: "\(request.url.text.prefix(64)) is served over HTTP alone")
         }
-        caller.credential = exchange.caller.credential
-        side.feed(.request(id, wanted, by: caller, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
+        let claim = Claim(agent, exchange.claim.credential)
+        side.feed(.request(id, wanted, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
     }
 
     /// Whether a reply of the core is for a door.
@@ -265,7 +265,7 @@ final class DoorExchanges: LoopPart {
         exchange.isListening = true
         listeners += 1
         let (session, bytes) = (SessionID(exchange.connection.rawValue), Array(subject.utf8))
-        side.feed(.subjects(.opened(session, SubjectClient(), credential: exchange.caller.credential)), RawSpan())
+        side.feed(.subjects(.opened(session, SubjectClient(), credential: exchange.claim.credential)), RawSpan())
         let command = SubjectCommand.subscribe(number: 1, subject: 0..<bytes.count, queue: 0..<0)
         side.feed(.subjects(.commands(session, [command])), bytes.span.bytes)
     }
@@ -324,7 +324,7 @@ final class DoorExchanges: LoopPart {
                 }
                 return pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
             case .beside(let other, let then):
-                let new = Running(side.server.makeNumber(), exchange.caller, exchange.client)
+                let new = Running(side.server.makeNumber(), exchange.claim, exchange.client)
                 new.inbox = exchange.inbox.map { ($0.client, "") }
                 running[new.connection] = new
                 exchange.client.exchanges += 1
@@ -337,7 +337,7 @@ final class DoorExchanges: LoopPart {
                 send(message, to: exchange)
                 exchange.next = then()
             case .publish(let message, let then):
-                side.nats.publish(message, by: exchange.caller)
+                side.nats.publish(message, by: exchange.claim.credential)
                 exchange.next = then()
             case .end(let ending): return finish(exchange, ending)
             }
@@ -352,7 +352,7 @@ final class DoorExchanges: LoopPart {
     private func send(_ message: JSONValue, to exchange: Running) {
         if let inbox = exchange.inbox {
             return side.nats.publish(
-                Step.Publication(subject: inbox.subject, payload: message.encoded()), by: exchange.caller)
+                Step.Publication(subject: inbox.subject, payload: message.encoded()), by: exchange.claim.credential)
         }
         let text = Array("event: message\ndata: ".utf8) + message.encoded() + Array("\n\n".utf8)
         side.server.send(exchange.connection, .text, text.span.bytes)
@@ -365,7 +365,7 @@ final class DoorExchanges: LoopPart {
             return side.nats.publish(
                 Step.Publication(
                     subject: inbox.subject, headers: ending.headers, payload: ending.body?.encoded() ?? []),
-                by: exchange.caller)
+                by: exchange.claim.credential)
         }
         guard !exchange.isStream else {
             if let body = ending.body { send(body, to: exchange) }

@@ -13,7 +13,7 @@ import Transport
 final class NATSClients {
     private struct Client {
         var name = "nats"
-        var credential: Credential?
+        var credential = Credential.network
         /// Names of subscriptions that are no plain numbers, and the numbers under which the core knows these.
         var numbers: [[UInt8]: UInt32] = [:]
         var names: [UInt32: [UInt8]] = [:]
@@ -250,7 +250,7 @@ final class NATSClients {
         if NATSDoor.isForAll(name) {
             let command = SubjectCommand.publish(
                 subject: subject, reply: reply, headers: headers, payload: payload, isStored: false)
-            side.feed(.subjects(.pass(command, shown: 0..<0, by: Caller(nil, credential: client.credential))), bytes)
+            side.feed(.subjects(.pass(command, shown: 0..<0, by: .client(client.credential))), bytes)
         }
         if NATSDoor.isForGood(name),
             client.known.count >= Self.maximumNames || clients[connection]?.known.insert(name).inserted != true
@@ -260,7 +260,7 @@ final class NATSClients {
         let request = NATSDoor.Request(
             subject: name, headers: bytes.text(headers),
             payload: bytes.extracting(payload).withUnsafeBytes { Array($0) }, name: client.name,
-            isProven: client.credential != nil)
+            isProven: !client.credential.isAnonymous)
         side.exchanges.begin(
             NATSDoor.begin(request), for: connection, client.credential, answeringTo: bytes.text(reply))
     }
@@ -275,7 +275,7 @@ final class NATSClients {
     }
 
     /// Publishes what a door has to say, in the name of its client if that has chosen the subject.
-    func publish(_ message: Step.Publication, by caller: Caller) {
+    func publish(_ message: Step.Publication, by credential: Credential) {
         var message = message
         guard !message.subject.isEmpty,
             [message.subject, message.reply, message.shown].allSatisfy({
@@ -298,6 +298,7 @@ final class NATSClients {
         let command = SubjectCommand.publish(
             subject: ranges[0], reply: ranges[1], headers: ranges[3], payload: payload, isStored: false)
         side.feed(
-            .subjects(.pass(command, shown: ranges[2], by: message.isOwn ? nil : caller)), bytes.span.bytes)
+            .subjects(.pass(command, shown: ranges[2], by: message.isOwn ? .node : .client(credential))),
+            bytes.span.bytes)
     }
 }

@@ -10,11 +10,11 @@ struct PlainPosts {
     /// What routing has found for a head.
     private struct Known {
         let request: AnyRequest
-        let caller: Caller
+        let claim: Claim
     }
 
     /// By the lowest two bits of `HTTPHead.serial`; a serial of 0 stands for none.
-    private var heads: InlineArray<4, (serial: UInt64, label: UInt8)> = .init(repeating: (0, 0))
+    private var heads: InlineArray<4, (serial: UInt64, label: UInt8, isLocal: Bool)> = .init(repeating: (0, 0, false))
     /// Apart from `heads`, which are read for every post and need no reference counting.
     private var known: InlineArray<4, Known?> = .init(repeating: nil)
     /// The burst that is being collected: its route and caller, its head, and its posts.
@@ -23,19 +23,20 @@ struct PlainPosts {
     private var items: [NodeCore.BurstItem] = []
     private var bodies: [UInt8] = []
 
-    /// Later requests with this head ask for the same, and come from the same caller. `label` names the route in metrics.
-    mutating func remember(head serial: UInt64, _ request: AnyRequest, by caller: Caller, label: UInt8) {
-        heads[Int(serial & 3)] = (serial, label)
-        known[Int(serial & 3)] = Known(request: request, caller: caller)
+    /// Later requests with this head ask for the same, and come from the same caller if they come from the same side of
+    /// `isLocal`. `label` names the route in metrics.
+    mutating func remember(head serial: UInt64, _ request: AnyRequest, by claim: Claim, label: UInt8, isLocal: Bool) {
+        heads[Int(serial & 3)] = (serial, label, isLocal)
+        known[Int(serial & 3)] = Known(request: request, claim: claim)
     }
 
     /// Later requests are routed again. Posts that were collected stay.
-    mutating func forgetHeads() { heads = .init(repeating: (0, 0)) }
+    mutating func forgetHeads() { heads = .init(repeating: (0, 0, false)) }
 
-    /// The label of a head that is remembered; nil for others.
-    func label(of serial: UInt64) -> UInt8? {
+    /// The label and origin of a head that is remembered; nil for others.
+    func head(_ serial: UInt64) -> (label: UInt8, isLocal: Bool)? {
         let head = heads[Int(serial & 3)]
-        return serial != 0 && head.serial == serial ? head.label : nil
+        return serial != 0 && head.serial == serial ? (head.label, head.isLocal) : nil
     }
 
     /// Whether a post with a remembered head can join those that were collected.
@@ -59,7 +60,7 @@ struct PlainPosts {
         guard let route = route.take() else { return nil }
         let items = exchange(&self.items, with: [])
         self.items.reserveCapacity(items.count)
-        return (.burst(route.request, by: route.caller, items), exchange(&bodies, with: []))
+        return (.burst(route.request, by: route.claim, items), exchange(&bodies, with: []))
     }
 
     /// Takes back the bytes of the last burst, to keep their memory.

@@ -10,6 +10,9 @@ final class Certificates {
     /// When the present certificate should be replaced, in seconds of the wall clock; nil if no client needs one.
     private var renewAt: UInt64?
 
+    /// Fingerprints of the authorities that may sign the certificates of clients.
+    private(set) var clientAuthorities: Set<String> = []
+
     private static let lifetimeMs: UInt64 = 60 * 86_400_000
 
     init(_ options: ServeCommand, _ secrets: Cluster.Secrets?) { (self.options, self.secrets) = (options, secrets) }
@@ -45,6 +48,7 @@ final class Certificates {
             }
         }
         identity.accept(clientsOf: Array(trusted.utf8))
+        clientAuthorities = Set(identity.clientAuthorities)
         return identity
     }
 

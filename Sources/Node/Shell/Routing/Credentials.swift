@@ -2,13 +2,14 @@ import API
 import Access
 import CRDT
 import Engine
+import Gossip
 import Tools
 import Transport
 
 /// Reads what a request brings to prove who sends it. Secrets end here: the core gets a digest.
 struct Credentials {
     /// What proves that the operator asks: one for each key of the cluster, none for a cluster without keys.
-    var operatorTokens: [String] = [] { didSet { known.removeAll() } }
+    var operatorTokens: [(key: ClusterKey.ID, token: String)] = [] { didSet { known.removeAll() } }
     /// Seals and checks tickets.
     var tickets = Tickets()
     /// Checks tokens of others whom the operator trusts.
@@ -32,7 +33,7 @@ struct Credentials {
         guard let header = head.header("hypha-tenant", in: bytes) else { return found }
         let tenant = bytes.text(header)
         switch found {
-        case .key where Access.isTenantName(tenant): return .tenant(tenant, .key)
+        case .key(let id) where Access.isTenantName(tenant): return .tenant(tenant, .key(id))
         case .tenant(tenant, _): return found
         default:
             throw Refusal(
@@ -90,21 +91,24 @@ struct Credentials {
         return found
     }
 
+    /// Reads the key set again if its file has changed. If the new file is invalid, the old keys stay in use.
+    mutating func refreshWebTokens() {
+        guard webTokens.hasChanged else { return }
+        do throws(Problem) { try webTokens.read() } catch {
+            problem = "the keys for JSON Web Tokens stay as they were: \(error)"
+        }
+    }
+
     /// What a token proves that stands in a message.
     mutating func check(_ token: String) throws(Refusal) -> Credential {
         if webTokens.areUsed, !token.hasPrefix("hy"), token.contains(".") {
-            // If the new file is wrong, the old keys count on.
-            if webTokens.hasChanged {
-                do throws(Problem) { try webTokens.read() } catch {
-                    problem = "the keys for JSON Web Tokens stay as they were: \(error)"
-                }
-            }
+            refreshWebTokens()
             do throws(Refusal) { return try webTokens.check(token) } catch {
                 throw Self.refusal("the token is refused: \(error.message)")
             }
         }
         if token.hasPrefix(OperatorToken.prefix) {
-            if operatorTokens.contains(where: { Self.areSame($0, token) }) { return .key }
+            if let found = operatorTokens.first(where: { Self.areSame($0.token, token) }) { return .key(found.key) }
             throw Self.refusal(
                 "this is no token of this cluster's operator; `hypha key show --token` prints the present one")
         }

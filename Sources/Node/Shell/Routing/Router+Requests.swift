@@ -5,7 +5,7 @@ import Transport
 
 extension Router {
     /// Where a request goes, who sent it, and under which of `labels` it is counted.
-    typealias Destination = (route: Route, caller: Caller, label: UInt8)
+    typealias Destination = (route: Route, agent: String?, label: UInt8)
 
     /// Finds the route of a request, or the reason why there is none.
     func route(_ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) throws(Refusal) -> Destination {
@@ -23,9 +23,9 @@ extension Router {
             bytes.equals(head.path.range, "/api/events"),
             Self.isType(bytes.extracting(head.contentType.range), Self.json)
         {
-            return (.ask(postEvent.request), Caller(), postEvent.label)
+            return (.ask(postEvent.request), nil, postEvent.label)
         }
-        if head.method == .options { return (.preflight, Caller(), Self.preflightLabel) }
+        if head.method == .options { return (.preflight, nil, Self.preflightLabel) }
         let path = head.path.range
         func shownPath() -> Substring { (PercentEncoding.decode(bytes, path) ?? "").prefix(128) }
         // Most paths have no escapes and need not be decoded.
@@ -52,10 +52,10 @@ extension Router {
                 isSoorma: operation.tag.isSoorma)
         }
         try check(query, entry)
-        let (route, caller): (Route, Caller)
+        let (route, agent): (Route, String?)
         do {
             let read = try RequestHead(head, bytes, query, for: operation)
-            (route, caller) = (try entry.endpoint.make(values, query, read), Caller(read.agent))
+            (route, agent) = (try entry.endpoint.make(values, query, read), read.agent)
         } catch {
             let message = (error as? BadQuery)?.message ?? (error as? Refusal)?.message ?? "\(error)"
             let isSoorma = operation.tag.isSoorma
@@ -66,7 +66,7 @@ extension Router {
             try checkContentType(head, bytes, operation)
         }
         if let members = entry.members { try check(body, members) }
-        return (route, caller, entry.label)
+        return (route, agent, entry.label)
     }
 
     /// Refuses parameters that the route does not know: a misspelt one must not be ignored.

@@ -35,13 +35,14 @@ struct Tickets: Sendable {
             proof = inner
         }
         switch proof {
-        case .stranger, .key, .tenant: break
+        case .loopback, .network, .tenant: throw Refusal(status: 401, message: "a ticket needs a token")
+        case .key(let id): members.append(("key", .string("\(id)")))
         case .token(let id, let digest):
             members += [("token", .string(id)), ("digest", .string(Base64URL.encode(digest)))]
         case .statement(let statement):
             members += [
                 ("subject", .string(statement.subject)), ("roles", .texts(statement.roles)),
-                ("ends", .number("\(statement.untilMs)")),
+                ("ends", .number("\(statement.untilMs)")), ("signers", .texts(statement.signers)),
             ]
         }
         let text = JSONValue.object(members).encoded()
@@ -59,17 +60,18 @@ struct Tickets: Sendable {
             }), let content = try? RequestBody(text.span.bytes), content["path"]?.string == path,
             content["until"]?.double ?? 0 > Double(WallClock.milliseconds())
         else { return nil }
-        let proof = Self.proof(content)
+        guard let proof = Self.proof(content) else { return nil }
         return content["tenant"]?.string.map { .tenant($0, proof) } ?? proof
     }
 
-    private static func proof(_ content: RequestBody) -> Credential {
+    private static func proof(_ content: RequestBody) -> Credential? {
         if let id = content["token"]?.string, let digest = content["digest"]?.string {
             return .token(id, digest: bytes(Array(digest.utf8)) ?? [])
         }
-        guard let subject = content["subject"]?.string else { return .key }
-        let roles = content["roles"]?.elements?.compactMap(\.string) ?? []
-        return .statement(.init(subject: subject, roles: roles, untilMs: UInt64(content["ends"]?.double ?? 0)))
+        if let id = content["key"]?.string { return ClusterKey.ID(id).map { .key($0) } }
+        guard let subject = content["subject"]?.string, let untilMs = content["ends"]?.whole else { return nil }
+        func texts(_ name: StaticString) -> [String] { content[name]?.elements?.compactMap(\.string) ?? [] }
+        return .statement(.init(subject: subject, roles: texts("roles"), untilMs: untilMs, signers: texts("signers")))
     }
 
     private static func bytes(_ text: [UInt8]) -> [UInt8]? { try? Base64URL.decode(text.span.bytes) }

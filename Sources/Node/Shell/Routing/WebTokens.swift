@@ -19,6 +19,8 @@ struct WebTokens: Sendable {
     private struct Key: Sendable {
         let id: String?
         let key: SignatureKey
+        /// Names the key together with the issuer and audience that its tokens must have.
+        let fingerprint: String
     }
 
     private static let maximumBytes = 8 << 10
@@ -27,6 +29,8 @@ struct WebTokens: Sendable {
 
     private let settings: Settings
     private var keys: [Key] = []
+    /// The fingerprints of the keys.
+    private(set) var signers: Set<String> = []
     /// The file as it was read, by size and time.
     private var version = ""
 
@@ -87,14 +91,17 @@ struct WebTokens: Sendable {
                 }
             // Keys for other purposes may stand beside ours (RFC 7517, section 5).
             guard let key, value["alg"]?.string ?? key.algorithm.rawValue == key.algorithm.rawValue else { continue }
-            found.append(Key(id: value["kid"]?.string, key: key))
+            let parts =
+                ["k", "n", "e", "x", "y"].map { value[$0]?.string ?? "" } + [settings.issuer, settings.audience]
+            let digest = library.mac(Array("hypha signer 1".utf8), JSONValue.texts(parts).encoded())
+            found.append(Key(id: value["kid"]?.string, key: key, fingerprint: Base64URL.encode(Array(digest[..<16]))))
         }
         guard !found.isEmpty || list.isEmpty else {
             throw Problem(
                 "\(file): no key is understood; there are oct (32 bytes and more), RSA (2048 bits and more), EC with P-256, and "
                     + "OKP with Ed25519")
         }
-        keys = found
+        (keys, signers) = (found, Set(found.map(\.fingerprint)))
     }
 
     /// Who a token says that its bearer is. Throws the reason if it is not right.
@@ -120,10 +127,10 @@ struct WebTokens: Sendable {
         let fitting = named.filter { $0.key.algorithm == algorithm }
         guard !fitting.isEmpty else { throw Refusal(message: "alg: the key is not for \(name)") }
         let signed = parts[0] + [UInt8(ascii: ".")] + parts[1]
-        guard fitting.contains(where: { $0.key.verify(signature, of: signed) }) else {
+        guard let signer = fitting.first(where: { $0.key.verify(signature, of: signed) }) else {
             throw Refusal(message: "its signature is false")
         }
-        return try read(claims)
+        return try read(claims, signer: signer.fingerprint)
     }
 
     private static func bytes(_ part: [UInt8]) -> [UInt8]? { try? Base64URL.decode(part.span.bytes) }
@@ -134,7 +141,7 @@ struct WebTokens: Sendable {
         return try? RequestBody(text.span.bytes)
     }
 
-    private func read(_ claims: RequestBody) throws(Refusal) -> Credential {
+    private func read(_ claims: RequestBody, signer: String) throws(Refusal) -> Credential {
         func moment(_ name: StaticString) throws(Refusal) -> UInt64? {
             guard let value = claims[name] else { return nil }
             guard let seconds = value.double, seconds >= 0, seconds < 1e11 else {
@@ -163,7 +170,7 @@ struct WebTokens: Sendable {
                 throw Refusal(message: "roles: expected an array of texts")
             }
         }
-        let proof = Credential.statement(.init(subject: subject, roles: roles, untilMs: until))
+        let proof = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
         guard let tenant = claims["tenant"] else { return proof }
         guard let name = tenant.string else { throw Refusal(message: "tenant: expected a text") }
         return .tenant(name, proof)

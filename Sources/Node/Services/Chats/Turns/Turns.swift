@@ -206,7 +206,7 @@ package struct Turns: DecidingService {
         case .everything: (chats, agents) = ([:], [:])
         case .event(let event):
             guard event.kind == .chat else { break }
-            let chat = engine.readEvent(at: event.position) {
+            let chat = engine.readEvent(at: event.position, for: .node) {
                 JSONText.text(canonical: $0.extracting(event.view.address))
             }
             if let chat, counted.contains(Array(chat.utf8)) { documents.note(Array(chat.utf8)) }
@@ -284,7 +284,7 @@ package struct Turns: DecidingService {
         var count = 0
         engine.index.descending(.chat, address: address.span.bytes) { position in
             guard engine.cluster.log.stamp(at: position).milliseconds >= sinceMs else { return false }
-            engine.readEvent(at: position) { json in
+            engine.readEvent(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return
                 }

@@ -71,14 +71,14 @@ extension SoormaEvents {
         // The log may have dropped it since.
         guard engine.cluster.log.holds(event.position) else { return nil }
         let node = engine.cluster.log.stamp(at: event.position).replica
-        return engine.readEvent(at: event.position) { json in
+        return engine.readEvent(at: event.position, for: .node) { json in
             let view = event.view
             guard let topic = SoormaTopic(json.extracting(view.address)),
                 let agent = JSONText.text(canonical: json.extracting(view.agent)).map({ Array($0.utf8) })
             else { return nil }
             var evidence = Evidence(type: Evidence.hash(json.extracting(view.typeText)))
             if !view.correlation.isEmpty { evidence.correlation = Evidence.hash(json.extracting(view.correlation)) }
-            if let here = sessions[agent]?.count, let fields = try? BusFields(json) {
+            if let here = sessions[agent]?.count, let fields = try? BusFields(json, isStored: true) {
                 // Clients publish where they listen. Of several clients with one name, it is unknown which one
                 // published.
                 evidence.isOwn = node == engine.replica && here == 1
@@ -165,8 +165,8 @@ extension SoormaEvents: ConsumerAdapter {
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         let start = reaction.bytes.count
         reaction.bytes.append(constant: "event: message\ndata: ")
-        let sent = engine.readEvent(at: position) { json -> InFlightEvents.Event? in
-            guard let fields = try? BusFields(json) else { return nil }
+        let sent = engine.readEvent(at: position, for: .node) { json -> InFlightEvents.Event? in
+            guard let fields = try? BusFields(json, isStored: true) else { return nil }
             Envelope.append(json, fields, into: &reaction.bytes)
             return InFlightEvents.Event(event, fields, json)
         }

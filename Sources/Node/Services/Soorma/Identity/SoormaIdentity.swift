@@ -96,7 +96,7 @@ package struct SoormaIdentity: Service {
             let old = access.origin(of: call.caller, engine)
             let owner = old.principal ?? administrator(of: request.tenant, engine) ?? "\(request.tenant) admin"
             let key = try access.issue(
-                request.token, subject: call.caller.rights?.subject ?? "admin", roles: [],
+                request.token, subject: call.caller.subject ?? "admin", roles: [],
                 grants: [Self.administration(request.tenant)], untilMs: old.untilMs, for: owner, call, &engine,
                 &reaction)
             if case .token(let old, _)? = call.caller.credential { try access.revoke(old, call, &engine, &reaction) }

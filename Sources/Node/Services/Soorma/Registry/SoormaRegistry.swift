@@ -46,10 +46,10 @@ package struct SoormaRegistry: Service {
                 return true
             }
         case .heartbeat(let agent):
-            let (_, reply) = try agents.heartbeat(of: agent, by: Caller(agent), &engine, &reaction)
+            let (_, reply) = try agents.heartbeat(of: agent, by: .node(as: agent), &engine, &reaction)
             confirm(call, [("agentId", .string(agent))], "Heartbeat noted.", stamp: reply.stamp, &reaction)
         case .removeAgent(let agent):
-            try agents.retire(agent, Call(id: call.id, caller: Caller(agent)), &chats, &engine, &reaction)
+            try agents.retire(agent, Call(id: call.id, caller: .node(as: agent)), &chats, &engine, &reaction)
         case .registerEvent: try registerEvent(call, body, &engine, &reaction)
         case .events(let name, let topic):
             let all = name.map { eventTypes.variants(of: $0) } ?? Array(eventTypes.all)
@@ -154,7 +154,7 @@ package struct SoormaRegistry: Service {
         ]
         changes.set(.soorma, .object(definition + body.others(Self.agentMembers)))
         changes.set(.registered, .number(Int(engine.nowMs(reaction))))
-        let (_, reply) = try agents.write(changes, by: Caller(id), &engine, &reaction)
+        let (_, reply) = try agents.write(changes, by: .node(as: id), &engine, &reaction)
         let message = view == nil ? "Registered." : "Registered anew."
         confirm(call, [("agentId", .string(id))], message, stamp: reply.stamp, &reaction)
     }

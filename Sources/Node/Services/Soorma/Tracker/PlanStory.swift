@@ -36,7 +36,7 @@ struct PlanStory {
         }
         let name = JSONText.canonical(plan)
         for position in TrackedEvent.positions(within: Self.window, engine)
-        where engine.cluster.log.holds(position) && engine.readEvent(at: position, { $0.contains(name) }) {
+        where engine.readEvent(at: position, for: engine.caller, { $0.contains(name) }) == true {
             add(position) { $0.planID?.isSame(as: plan) ?? false }
         }
         var known: Set<[UInt8]> = []

@@ -22,8 +22,7 @@ struct TrackedEvent {
     /// Reads the entry at a position; nil if that holds no bus event, or a copy of one, or if the caller may not see it.
     init?(at position: Int, _ engine: borrowing Engine) {
         guard engine.index.kind(at: position) == .bus, engine.index.isCanonical(position),
-            engine.cluster.log.holds(position), engine.mayRead(position),
-            let event = engine.readEvent(at: position, { try? JSONValue($0) }),
+            let event = engine.readEvent(at: position, for: engine.caller, engine.meter.parse),
             let id = event["id"]?.string, let topic = event["topic"]?.string
         else { return nil }
         (self.id, self.topic, stamp) = (id, topic, engine.cluster.log.stamp(at: position))

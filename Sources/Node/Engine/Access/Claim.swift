@@ -1,0 +1,60 @@
+import Gossip
+
+/// The identity that a client presents with an input. It carries no rights: the service `Access` verifies it and makes
+/// a `Caller` of it.
+package struct Claim: Hashable, Sendable {
+    /// The agent that the client wants to act as, from `Hypha-Agent` or `?agent=`.
+    package var agent: String?
+    package var credential: Credential
+
+    /// A client on the node's own machine that names no agent and has no credential.
+    package static var local: Claim { Claim(nil, .loopback) }
+
+    package init(_ agent: String?, _ credential: Credential) { (self.agent, self.credential) = (agent, credential) }
+}
+
+/// A client's credential after the shell has checked its form and signature. The core never sees a secret.
+package indirect enum Credential: Hashable, Sendable {
+    /// No credential, from the node's own machine. `--anonymous` sets the role.
+    case loopback
+    /// No credential, from another machine or over TLS. `--network-anonymous` sets the role.
+    case network
+    /// The operator's token, derived from this key of the cluster. It is valid until the key is dropped.
+    case key(ClusterKey.ID)
+    /// A token that the cluster has issued: its id, and the digest of its secret.
+    case token(String, digest: [UInt8])
+    /// A JSON Web Token or a client certificate.
+    case statement(Statement)
+    /// One of the others, for the core of a tenant.
+    case tenant(String, Credential)
+
+    /// An identity that a trusted third party has signed.
+    package struct Statement: Hashable, Sendable {
+        package let subject: String
+        package let roles: [String]
+        /// The expiry, in milliseconds since the Unix epoch.
+        package let untilMs: UInt64
+        /// Fingerprints of the keys that it was verified against. It is valid while the node trusts all of them.
+        package let signers: [String]
+
+        package init(subject: String, roles: [String], untilMs: UInt64, signers: [String]) {
+            (self.subject, self.roles, self.untilMs, self.signers) = (subject, roles, untilMs, signers)
+        }
+    }
+
+    /// Whether the client presented no credential.
+    package var isAnonymous: Bool {
+        switch self {
+        case .loopback, .network: true
+        case .key, .token, .statement, .tenant: false
+        }
+    }
+}
+
+/// A source of keys whose signatures identify clients.
+package enum SignerSource: Hashable, Sendable {
+    /// The key set of `--jwks`.
+    case webTokens
+    /// The cluster's authorities, and those of `--client-ca`.
+    case certificates
+}

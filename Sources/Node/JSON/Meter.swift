@@ -1,0 +1,88 @@
+import CRDT
+
+/// Counts the work of the core, so that no input keeps a node from serving others.
+///
+/// Work is counted in steps, not in time, so a run of the simulator and a real node stop at the same place. One step is
+/// about 100 ns in a release build: one JSON value parsed, compared or rendered, or 32 bytes copied.
+///
+/// The meter has two limits. Loops that can stop early, such as pages of a list and background decisions, test
+/// `isExhausted` and continue later. Work that cannot be split calls `require`, which fails if the current unit of work
+/// (one request, or one decision) has used `stepsPerUnit`. That limit does not depend on other work in the same turn.
+///
+/// It is a class so that code which only borrows the engine can charge it. Each engine owns one meter and is used by
+/// one thread.
+package final class Meter: @unchecked Sendable {
+    /// The most steps of one request or one decision.
+    package static let stepsPerUnit = 2_000_000
+    /// The steps after which background work yields to the next turn.
+    package static let backgroundStepsPerTurn = 250_000
+    package static let bytesPerStep = 32
+
+    /// All steps charged since the start.
+    package private(set) var total = 0
+    private var unitStart = 0
+    private var yieldAt = stepsPerUnit
+
+    package init() {}
+
+    /// Begins a unit of work, and sets the steps after which `isExhausted` becomes true.
+    package func begin(allowing steps: Int) { (unitStart, yieldAt) = (total, total &+ steps) }
+
+    /// The state of the meter before a request.
+    package struct Mark: Sendable {
+        fileprivate let total: Int
+        fileprivate let yieldAt: Int
+    }
+
+    /// Gives a request its own allowance. `endRequest` restores the previous one.
+    package func beginRequest() -> Mark {
+        defer { begin(allowing: Self.stepsPerUnit) }
+        return Mark(total: total, yieldAt: yieldAt)
+    }
+
+    /// Returns the steps that the request took.
+    package func endRequest(_ mark: Mark) -> Int {
+        (unitStart, yieldAt) = (total, mark.yieldAt)
+        return total &- mark.total
+    }
+
+    /// Begins another unit of work within the same allowance.
+    package func beginUnit() { unitStart = total }
+
+    /// Whether work that can continue later should stop now.
+    package var isExhausted: Bool { total >= yieldAt }
+
+    package func charge(steps: Int = 0, bytes: Int = 0) { total &+= steps &+ bytes / Self.bytesPerStep }
+
+    /// Charges work before it is done.
+    ///
+    /// - Parameter work: The work as a noun phrase for the error message, such as "checking the schema".
+    /// - Throws: 422 if the current unit would exceed `stepsPerUnit`. Nothing is charged then.
+    package func require(steps: Int = 0, bytes: Int = 0, for work: @autoclosure () -> String) throws(NodeError) {
+        let left = Self.stepsPerUnit - (total - unitStart)
+        guard steps <= left, bytes / Self.bytesPerStep <= left - steps else {
+            throw NodeError(
+                status: 422, message: "\(work()) takes more work than one request may use; send or request less data")
+        }
+        charge(steps: steps, bytes: bytes)
+    }
+
+    /// Parses stored JSON and charges its values and bytes. Returns nil if it is malformed.
+    package func parse(_ bytes: RawSpan) -> JSONValue? {
+        let value = try? JSONValue(bytes)
+        // Building a value and releasing it again take a step each.
+        charge(steps: 2 * (value?.valueCount ?? 0), bytes: 2 * bytes.byteCount)
+        return value
+    }
+}
+
+extension JSONValue {
+    /// The number of values in this tree, including itself.
+    package var valueCount: Int {
+        switch self {
+        case .null, .bool, .number, .string: 1
+        case .array(let elements): elements.reduce(1) { $0 + $1.valueCount }
+        case .object(let fields): fields.reduce(1) { $0 + $1.value.valueCount }
+        }
+    }
+}

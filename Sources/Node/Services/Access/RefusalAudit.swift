@@ -1,0 +1,87 @@
+import Engine
+import Gossip
+import JSON
+
+/// Collects failed authentications and denied requests for the topic `Audit`.
+///
+/// Anybody can cause these events, so their rate is limited. The first refusal of each origin in a minute is reported at
+/// once, and the others as one summary at the end of that minute. Beyond `maximumOrigins`, origins share one summary.
+package struct RefusalAudit: Sendable {
+    private static let maximumOrigins = 100
+    private static let windowMs: UInt64 = 60_000
+
+    /// The type of the event, and the field that names the origin.
+    private struct Origin: Hashable, Comparable, Sendable {
+        let type: String
+        let field: String
+        let name: String
+
+        static func < (a: Origin, b: Origin) -> Bool { (a.type, a.field, a.name) < (b.type, b.field, b.name) }
+    }
+
+    /// For each origin seen in this window: its unreported refusals, and the reason of the last one.
+    private var origins: [Origin: (count: Int, reason: String)] = [:]
+    /// Origins whose first refusal is still to be reported.
+    private var new: [Origin] = []
+    private var newSince: Instant?
+    private var windowEnd: Instant?
+
+    var wake: Instant? { newSince ?? windowEnd }
+
+    /// Notes a request that a verified caller was denied.
+    package mutating func note(denied caller: Caller, _ error: NodeError, _ now: Instant) {
+        let name = caller.isProven ? caller.rights.subject : "anonymous"
+        note(Origin(type: "access.refused", field: "subject", name: name), error.message, now)
+    }
+
+    /// Notes a claim that the core could not verify.
+    package mutating func note(failed claim: Claim, _ error: NodeError, _ now: Instant) {
+        let (field, name) =
+            switch claim.credential {
+            case .token(let id, _): ("token", id)
+            case .statement(let statement): ("subject", statement.subject)
+            case .key(let id): ("key", "\(id)")
+            case .tenant(let name, _): ("tenant", name)
+            case .loopback, .network: ("subject", "anonymous")
+            }
+        let type = error.status == 403 ? "access.refused" : "authentication.failed"
+        note(
+            Origin(type: type, field: field, name: String(decoding: name.utf8.prefix(255), as: UTF8.self)),
+            error.message, now)
+    }
+
+    /// Notes a credential that the shell has refused.
+    package mutating func note(failedFrom host: String, _ reason: String, _ now: Instant) {
+        note(Origin(type: "authentication.failed", field: "host", name: host), reason, now)
+    }
+
+    private mutating func note(_ origin: Origin, _ reason: String, _ now: Instant) {
+        let hasRoom = origins[origin] != nil || origins.count < Self.maximumOrigins
+        let origin = hasRoom ? origin : Origin(type: origin.type, field: "subject", name: "others")
+        if origins[origin] == nil {
+            new.append(origin)
+            newSince = newSince ?? now
+        }
+        origins[origin] = ((origins[origin]?.count ?? 0) + 1, String(decoding: reason.utf8.prefix(512), as: UTF8.self))
+        windowEnd = windowEnd ?? now.advanced(milliseconds: Self.windowMs)
+    }
+
+    /// The events to publish now.
+    mutating func takeDue(_ now: Instant) -> [(type: String, fields: [(key: String, value: JSONValue)])] {
+        guard let wake, wake <= now else { return [] }
+        let isOver = windowEnd.map { $0 <= now } ?? true
+        let due = isOver ? origins.keys.sorted() : new
+        defer {
+            for origin in due { origins[origin]?.count = 0 }
+            (new, newSince) = ([], nil)
+            if isOver { (origins, windowEnd) = ([:], nil) }
+        }
+        return due.compactMap { origin in
+            guard let (count, reason) = origins[origin], count > 0 else { return nil }
+            return (
+                origin.type,
+                [(origin.field, .string(origin.name)), ("count", .number(count)), ("last", .string(reason))]
+            )
+        }
+    }
+}
