@@ -54,6 +54,7 @@ extension DocumentMap {
     private mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
         guard document.first == noSlot, document.created == .never, document.removed == .never else { return }
+        assign(document: slot, to: 0)
         texts.remove(document.text)
         documents[slot].text = noSlot
         documents.remove(slot)

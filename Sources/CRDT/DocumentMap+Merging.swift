@@ -5,6 +5,7 @@
 /// | 0 | a document: its name as varint length and UTF-8, when it was last created and last removed, 16 bytes each |
 /// | 1 | a field of that document: its name, stamp, and value as varint length and bytes |
 /// | 2 | a removed field of that document: its name and stamp |
+/// | 3 | the owner of the next item, if that has one: 4 bytes |
 ///
 /// A stamp is 8 bytes of packed time and 8 of replica; all zeros mean never.
 extension DocumentMap {
@@ -60,6 +61,7 @@ extension DocumentMap {
             guard at != noSlot else { return true }
         }
         let head = out.count
+        out.append(owner: document.owner)
         out.append(0)
         append(nameOf: document.text, into: &out)
         out.append(document.created)
@@ -85,6 +87,7 @@ extension DocumentMap {
     }
 
     private func append(_ register: Register, into out: inout [UInt8]) {
+        out.append(owner: register.owner)
         out.append(register.isRemoved ? 2 : 1)
         append(nameOf: register.text, into: &out)
         out.append(register.stamp)
@@ -135,19 +138,19 @@ extension DocumentMap {
         cursor = ByteCursor(bytes)
         while cursor.remaining > 0 {
             switch try Item(&cursor, bytes) {
-            case .document(let document, let created, let removed):
+            case .document(let document, let created, let removed, let owner):
                 name = document
                 hash = XXH64.hash(bytes.extracting(name))
                 slot = noSlot
                 guard max(created, removed) > .never else { continue }
                 slot = self.slot(ofDocument: bytes.extracting(name), hash)
-                if create(slot, at: created) { changed = true }
-                if remove(slot, at: removed) { changed = true }
-            case .field(let field, let stamp, let value):
+                if create(slot, at: created, by: owner) { changed = true }
+                if remove(slot, at: removed, by: owner) { changed = true }
+            case .field(let field, let stamp, let value, let owner):
                 guard stamp > .never else { continue }
                 if slot == noSlot { slot = self.slot(ofDocument: bytes.extracting(name), hash) }
                 let lent: RawSpan? = if let value { bytes.extracting(value) } else { nil }
-                if write(slot, hash, bytes.extracting(field), lent, at: stamp) { changed = true }
+                if write(slot, hash, bytes.extracting(field), lent, at: stamp, by: owner) { changed = true }
             }
         }
         return changed
@@ -155,18 +158,21 @@ extension DocumentMap {
 
     /// An item of a chunk.
     private enum Item {
-        case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp)
-        case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?)
+        case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp, owner: UInt32)
+        case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?, owner: UInt32)
 
         init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
-            let kind = try cursor.u8(bytes)
+            var (kind, owner) = (try cursor.u8(bytes), UInt32(0))
+            if kind == 3 { (owner, kind) = (try cursor.u32(bytes), try cursor.u8(bytes)) }
             guard kind <= 2 else { throw .badValue(field: "item of a chunk") }
             let name = try DocumentMap.name(&cursor, bytes)
             let stamp = try cursor.stamp(bytes)
             switch kind {
-            case 0: self = .document(name, created: stamp, removed: try cursor.stamp(bytes))
-            case 1: self = .field(name, stamp: stamp, value: try cursor.block(bytes, limit: maximumValueBytes))
-            default: self = .field(name, stamp: stamp, value: nil)
+            case 0: self = .document(name, created: stamp, removed: try cursor.stamp(bytes), owner: owner)
+            case 1:
+                self = .field(
+                    name, stamp: stamp, value: try cursor.block(bytes, limit: maximumValueBytes), owner: owner)
+            default: self = .field(name, stamp: stamp, value: nil, owner: owner)
             }
         }
     }
@@ -178,14 +184,16 @@ extension DocumentMap {
             let document = other.documents[theirs]
             guard document.text != noSlot else { continue }
             let slot = other.texts.name(document.text) { self.slot(ofDocument: $0, document.hash) }
-            if create(slot, at: document.created) { changed = true }
-            if remove(slot, at: document.removed) { changed = true }
+            if create(slot, at: document.created, by: document.owner) { changed = true }
+            if remove(slot, at: document.removed, by: document.owner) { changed = true }
             var at = document.first
             while at != noSlot {
                 let register = other.registers[at]
                 let isNews = other.texts.name(register.text) { name in
                     other.texts.value(register.text) { value in
-                        write(slot, document.hash, name, register.isRemoved ? nil : value, at: register.stamp)
+                        write(
+                            slot, document.hash, name, register.isRemoved ? nil : value, at: register.stamp,
+                            by: register.owner)
                     }
                 }
                 if isNews { changed = true }
@@ -238,6 +246,12 @@ extension ByteCursor {
 }
 
 extension [UInt8] {
+    fileprivate mutating func append(owner: UInt32) {
+        guard owner != 0 else { return }
+        append(3)
+        append(littleEndian: owner)
+    }
+
     fileprivate mutating func append(_ stamp: HybridTimestamp) {
         append(littleEndian: stamp.time)
         append(replica: stamp.replica)

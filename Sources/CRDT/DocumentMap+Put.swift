@@ -8,6 +8,7 @@
 /// | 1 | remove the document |
 /// | 2 | set a field: its name as varint length and UTF-8, the value as varint length and bytes |
 /// | 3 | remove a field: its name |
+/// | owner | 4 bytes, if the put has one |
 extension DocumentMap {
     /// One change of a document in a put.
     public enum Change: Equatable, Sendable {
@@ -22,7 +23,8 @@ extension DocumentMap {
     }
 
     /// Appends the body of a put. It may have at most `maximumChanges`, with names and values within their limits.
-    public static func encode(_ document: String, _ changes: [Change], into out: inout [UInt8]) {
+    public static func encode(_ document: String, _ changes: [Change], by owner: Owner? = nil, into out: inout [UInt8])
+    {
         precondition(changes.count <= maximumChanges, "a put with \(changes.count) changes would be refused by peers")
         out.append(text: document)
         out.append(varint: UInt64(changes.count))
@@ -40,6 +42,7 @@ extension DocumentMap {
                 out.append(text: field)
             }
         }
+        if let owner { out.append(littleEndian: owner.rawValue) }
     }
 
     /// Reads what `encode` wrote. Throws if it is malformed.
@@ -71,24 +74,26 @@ extension DocumentMap {
         let start = cursor
         var change = RawChange.create
         for _ in 0..<count { change = try RawChange(&cursor, put) }
+        let owner = cursor.remaining == 4 ? try cursor.u32(put) : 0
         guard cursor.remaining == 0 else { throw .badValue(field: "end of the put") }
         guard count > 0, .never < stamp else { return }
         let hash = XXH64.hash(put.extracting(name))
         let slot = slot(ofDocument: put.extracting(name), hash)
-        guard count > 1 else { return apply(change, put, to: slot, hash, at: stamp) }
+        guard count > 1 else { return apply(change, put, to: slot, hash, at: stamp, by: owner) }
         cursor = start
-        for _ in 0..<count { apply(try RawChange(&cursor, put), put, to: slot, hash, at: stamp) }
+        for _ in 0..<count { apply(try RawChange(&cursor, put), put, to: slot, hash, at: stamp, by: owner) }
     }
 
     private mutating func apply(
-        _ change: RawChange, _ put: RawSpan, to slot: UInt32, _ hash: UInt64, at stamp: HybridTimestamp
+        _ change: RawChange, _ put: RawSpan, to slot: UInt32, _ hash: UInt64, at stamp: HybridTimestamp,
+        by owner: UInt32
     ) {
         switch change {
-        case .create: _ = create(slot, at: stamp)
-        case .remove: _ = remove(slot, at: stamp)
+        case .create: _ = create(slot, at: stamp, by: owner)
+        case .remove: _ = remove(slot, at: stamp, by: owner)
         case .set(let field, let value):
-            _ = write(slot, hash, put.extracting(field), put.extracting(value), at: stamp)
-        case .unset(let field): _ = write(slot, hash, put.extracting(field), nil, at: stamp)
+            _ = write(slot, hash, put.extracting(field), put.extracting(value), at: stamp, by: owner)
+        case .unset(let field): _ = write(slot, hash, put.extracting(field), nil, at: stamp, by: owner)
         }
     }
 

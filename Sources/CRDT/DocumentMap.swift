@@ -42,6 +42,8 @@ public struct DocumentMap: Mergeable, Sendable {
         /// How often the fields were numbered again.
         var series: UInt8 = 0
         var isQueued = false
+        /// The owner of its last creation or removal; zero for none.
+        var owner: UInt32 = 0
 
         var exists: Bool { removed < created }
         /// Its bucket, from the high bits of the hash. The low bits choose its position in the table.
@@ -63,7 +65,9 @@ public struct DocumentMap: Mergeable, Sendable {
         var previous = noSlot
         /// Its number among its document's fields, rising along the list.
         var birth: UInt32
-        /// The document's slot and two flags in one number, so that a register takes 48 bytes instead of 56.
+        /// The owner of the last write; zero for none.
+        var owner: UInt32 = 0
+        /// The document's slot and two flags in one number.
         private var packed: UInt32
 
         init(hash: UInt64, document: UInt32, stamp: HybridTimestamp, birth: UInt32, previous: UInt32) {
@@ -97,6 +101,8 @@ public struct DocumentMap: Mergeable, Sendable {
     var registers = LinkedTable<Register>()
     var texts = ByteArena()
     var tombstones = TombstoneQueue()
+    /// The bytes that each owner's writes take.
+    var usage: [UInt32: Int] = [:]
     private var bucketHashes = ContiguousArray<UInt64>(repeating: 0, count: Self.bucketCount)
 
     /// The number of documents that exist.
@@ -130,21 +136,25 @@ public struct DocumentMap: Mergeable, Sendable {
     }
 
     /// Creates a document. Returns whether anything changed.
-    mutating func create(_ slot: UInt32, at stamp: HybridTimestamp) -> Bool {
+    mutating func create(_ slot: UInt32, at stamp: HybridTimestamp, by owner: UInt32) -> Bool {
         let document = documents[slot]
         guard max(document.created, document.removed) < stamp else { return false }
         documents[slot].created = stamp
+        assign(document: slot, to: owner)
         note(document, documents[slot])
         return true
     }
 
     /// Removes a document and everything written to it up to the stamp. Returns whether anything changed.
-    mutating func remove(_ slot: UInt32, at stamp: HybridTimestamp) -> Bool {
+    mutating func remove(_ slot: UInt32, at stamp: HybridTimestamp, by owner: UInt32) -> Bool {
         let document = documents[slot]
         guard document.removed < stamp else { return false }
         if document.removed == .never { tombstoneCount += 1 }
         documents[slot].removed = stamp
-        if document.created <= stamp { documents[slot].created = .never }
+        if document.created <= stamp {
+            documents[slot].created = .never
+            assign(document: slot, to: owner)
+        }
         // The hidden writes can be deleted: any write that would bring them back is older than the removal, too.
         var field = document.first
         while field != noSlot {
@@ -165,7 +175,8 @@ public struct DocumentMap: Mergeable, Sendable {
     /// The caller passes the document's hash, so that the processor can fetch the field from memory while it still
     /// waits for the document. With many documents, these waits are most of the cost of a write.
     mutating func write(
-        _ slot: UInt32, _ documentHash: UInt64, _ field: RawSpan, _ value: RawSpan?, at stamp: HybridTimestamp
+        _ slot: UInt32, _ documentHash: UInt64, _ field: RawSpan, _ value: RawSpan?, at stamp: HybridTimestamp,
+        by owner: UInt32
     ) -> Bool {
         let hash = XXH64.hash(field, seed: documentHash)
         guard documents[slot].removed < stamp else { return false }
@@ -177,6 +188,7 @@ public struct DocumentMap: Mergeable, Sendable {
             let old = registers[at]
             guard old.stamp < stamp else { return false }
             registers[at].stamp = stamp
+            if old.owner != 0 { account(register: at, sign: -1) }
             if old.isRemoved { tombstoneCount -= 1 } else { delta = 0 &- Self.contribution(hash, old.stamp) }
             if !texts.replaceValue(old.text, value) {
                 let place = texts.insert(owner: at, name: field, value: value)
@@ -184,7 +196,8 @@ public struct DocumentMap: Mergeable, Sendable {
                 registers[at].text = place
             }
         }
-        registers[at].isRemoved = value == nil
+        (registers[at].isRemoved, registers[at].owner) = (value == nil, owner)
+        if owner != 0 { account(register: at, sign: 1) }
         if value != nil {
             delta &+= Self.contribution(hash, stamp)
         } else {
@@ -239,6 +252,7 @@ public struct DocumentMap: Mergeable, Sendable {
     mutating func forget(_ at: UInt32) {
         let register = registers[at]
         let slot = register.document
+        if register.owner != 0 { account(register: at, sign: -1) }
         if register.isRemoved {
             tombstoneCount -= 1
         } else {
