@@ -32,6 +32,7 @@ func service(
 
 let services: [Target] = [
     service("Access"),
+    service("Quarantine"),
     service("Events"),
     service("Graph"),
     service("Context", uses: ["Search"]),
@@ -44,7 +45,7 @@ let services: [Target] = [
     service("Tasks", uses: ["Accounts"]),
     service("Votes", uses: ["Chats"]),
     service("Spending"),
-    service("Workflows", uses: ["Tasks", "Spending", "Soorma"]),
+    service("Workflows", uses: ["Access", "Tasks", "Spending", "Soorma"]),
     service("Chats"),
     service("Agents", uses: ["Chats", "Tasks", "Mailboxes"]),
     service("Soorma", "Soorma/Shared"),

@@ -64,6 +64,7 @@ struct ServeCommandTests {
         ),
         ("join", "a", { $0.join = [HostPort(host: "a", port: 7946)] }),
         ("anonymous", "reader", { $0.anonymous = .reader }),
+        ("safe-mode", "true", { $0.isSafeMode = true }),
         ("network-anonymous", "reader", { $0.networkAnonymous = .reader }),
         ("jwks", "keys.json", { $0.webTokens.file = "keys.json" }),
         ("jwt-issuer", "us", { $0.webTokens.issuer = "us" }),
@@ -183,7 +184,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --channels --nats --nats-pass --gossip --advertise --public-url --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --io-threads --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --channels --nats --nats-pass --gossip --advertise --public-url --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --io-threads --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -250,7 +251,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, channels, nats, nats-pass, gossip, advertise, public-url, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, io-threads, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, channels, nats, nats-pass, gossip, advertise, public-url, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, io-threads, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

@@ -97,7 +97,7 @@ enum Rules {
     private static let service = base.union(["Engine", "Deciding", "API"])
     private static let services: Set = [
         "Access", "Accounts", "Agents", "Batch", "Chats", "Console", "Context", "Events", "Graph", "Mailboxes",
-        "Replies",
+        "Quarantine", "Replies",
         "Soorma", "SoormaEvents", "SoormaIdentity", "SoormaMemory", "SoormaRegistry", "SoormaTracker", "Spending",
         "Subjects", "Tasks", "Votes", "Workflows",
     ]
@@ -121,7 +121,7 @@ enum Rules {
         ("Sources/Node/Services/Batch/", service.union(["Context", "Graph"])),
         ("Sources/Node/Services/Tasks/", service.union(["Accounts"])),
         ("Sources/Node/Services/Votes/", service.union(["Chats"])),
-        ("Sources/Node/Services/Workflows/", service.union(["Tasks", "Spending", "Soorma"])),
+        ("Sources/Node/Services/Workflows/", service.union(["Access", "Tasks", "Spending", "Soorma"])),
         ("Sources/Node/Services/Agents/", service.union(["Chats", "Tasks", "Mailboxes"])),
         ("Sources/Node/Services/Soorma/Events/", service.union(["Soorma", "Queues"])),
         ("Sources/Node/Services/Soorma/Identity/", service.union(["Soorma", "Access"])),

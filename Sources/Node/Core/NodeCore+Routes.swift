@@ -10,6 +10,7 @@ import Engine
 import Events
 import Graph
 import Mailboxes
+import Quarantine
 import Queues
 import Replies
 import SoormaEvents
@@ -37,7 +38,7 @@ extension NodeCore {
         all(SoormaEvents.routes, AnyRequest.soormaEvents), all(SoormaIdentity.routes, AnyRequest.soormaIdentity),
         all(SoormaRegistry.routes, AnyRequest.soormaRegistry), all(SoormaMemory.routes, AnyRequest.soormaMemory),
         all(SoormaTracker.routes, AnyRequest.soormaTracker), all(Access.routes, AnyRequest.access),
-        all(StatusRequest.routes, AnyRequest.status),
+        all(StatusRequest.routes, AnyRequest.status), all(Quarantine.routes, AnyRequest.quarantine),
         all(Console.routes, AnyRequest.console),
     ].flatMap(\.self)
 

@@ -15,6 +15,8 @@ package struct NodeCore: ~Copyable, Sendable {
     private var waiting: [RequestID: Waiting] = [:]
     /// Streams that begin once this node has found its cluster, in the order in which they were asked for.
     private var earlyStreams: [RequestID] = []
+    /// Requests for lists that wait until their service has worked off its backlog, each with that backlog's round.
+    private var earlyLists: [(id: RequestID, round: Int)] = []
     /// What services follow next; kept so that no input allocates anew.
     private var changes: [Change] = []
     private var occurrences: [Occurrence] = []
@@ -22,13 +24,15 @@ package struct NodeCore: ~Copyable, Sendable {
     /// The steps of background work in the current turn. All inputs with the same `now` belong to one turn.
     private var background = (turn: Instant(microseconds: 0), steps: 0)
 
-    private static let maximumEarlyStreams = 4_096
+    /// The most requests in each of `earlyStreams` and `earlyLists`.
+    private static let maximumEarly = 4_096
 
     private struct Waiting: Sendable {
         let request: AnyRequest
         let claim: Claim
         let ack: AckLevel
         let body: [UInt8]
+        var unmet = Engine.UnmetToken()
     }
 
     private init(_ engine: consuming Engine) {
@@ -82,7 +86,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .request(let id, let request, let claim, _, _) where request.isAboutNode:
             // How the node is does not depend on what it has written, and a stuck disk must not hide it. Nothing else happens:
             // neither a client that is being resumed nor a peer may get anything before what is held back.
-            answer(id, request, request.traits, claim, .local, Engine.UnmetToken(), bytes, &reaction)
+            answer(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
         default:
             var cutOff: SessionID?
             if case .sessionOverran(let session, _) = input { cutOff = session }
@@ -106,6 +110,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .requestAbandoned(let id):
             waiting[id] = nil
             earlyStreams.removeAll { $0 == id }
+            earlyLists.removeAll { $0.id == id }
             engine.abandoned(id, &reaction)
         case .requestClosing(let id): engine.noteClosing(id)
         case .sessionOpened(let session, let claim): open(session, claim, &reaction)
@@ -152,11 +157,14 @@ package struct NodeCore: ~Copyable, Sendable {
         services.schedule(&engine, &reaction)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
         follow(&reaction)
+        if !earlyLists.isEmpty { answerEarlyLists(&reaction) }
         if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
         engine.advanceSessions(&reaction)
         follow(&reaction)
         services.schedule(&engine, &reaction)
-        engine.finish(.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt), &reaction)
+        var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
+        if !earlyLists.isEmpty { wake = .earliest(wake, reaction.now.advanced(milliseconds: 1)) }
+        engine.finish(wake, &reaction)
     }
 
     private mutating func openEarlyStreams(_ reaction: inout Reaction) {
@@ -169,9 +177,27 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
+    /// Answers the lists that now show all writes before their requests, as many as the turn allows and at least one.
+    private mutating func answerEarlyLists(_ reaction: inout Reaction) {
+        while let at = earlyLists.firstIndex(where: { id, round in
+            waiting[id].flatMap { services.backlog(for: $0.request) }.map { $0 >= round + 2 } ?? true
+        }) {
+            let id = earlyLists.remove(at: at).id
+            guard let kept = waiting.removeValue(forKey: id) else { continue }
+            answer(
+                id, kept.request, kept.request.traits, kept.claim, kept.ack, kept.unmet, .afterBacklog, RawSpan(),
+                &reaction)
+            if engine.meter.isExhausted { return }
+        }
+    }
+
     /// Lets the services follow what was applied and what happened, and show private events, in the order of the log. What
     /// services write meanwhile is followed, too.
+    ///
+    /// Services may react to their own writes without end. Once the meter is exhausted, they only update their views, and
+    /// their reactions wait for the next turn.
     mutating func follow(_ reaction: inout Reaction) {
+        var hasAdvanced = false
         while engine.hasNews {
             services.schedule(&engine, &reaction)
             engine.takeNews(&changes, &occurrences)
@@ -183,7 +209,15 @@ package struct NodeCore: ~Copyable, Sendable {
                 }
             }
             for occurrence in occurrences { services.notice(occurrence, &engine, &reaction) }
-            if concernsServices { services.advance(&engine, &reaction) }
+            guard concernsServices else { continue }
+            engine.meter.charge(steps: 8 * (changes.count + occurrences.count))
+            if hasAdvanced, engine.meter.isExhausted {
+                services.checkConnections(&engine, &reaction)
+                services.postpone(from: reaction.now)
+            } else {
+                services.advance(&engine, &reaction)
+                hasAdvanced = true
+            }
         }
     }
 
@@ -191,6 +225,7 @@ package struct NodeCore: ~Copyable, Sendable {
     package mutating func rebuild(now: Instant, into effects: inout Effects) {
         var reaction = Reaction(now: now, taking: &effects)
         engine.noteEverything()
+        engine.meter.begin(allowing: .max / 2)
         follow(&reaction)
         reaction.finish(into: &effects)
     }
@@ -213,7 +248,7 @@ package struct NodeCore: ~Copyable, Sendable {
         // A client may ask for a level with whatever it sends; a read has nothing to be acknowledged.
         let ack = traits.isWrite ? ack : .local
         guard token != nil else {
-            return answer(id, request, traits, claim, ack, Engine.UnmetToken(), bytes, &reaction)
+            return answer(id, request, traits, claim, ack, Engine.UnmetToken(), .new, bytes, &reaction)
         }
         // Only a request that is authorised may take a place among those that wait. It is checked again afterwards.
         do throws(NodeError) {
@@ -223,7 +258,7 @@ package struct NodeCore: ~Copyable, Sendable {
             return engine.refuse(id, error, isSoorma: traits.isSoorma, &reaction)
         }
         switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
-        case .answer(let unmet): answer(id, request, traits, claim, ack, unmet, isCharged: true, bytes, &reaction)
+        case .answer(let unmet): answer(id, request, traits, claim, ack, unmet, .afterClock, bytes, &reaction)
         case .wait: waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
         case .refused: return
         }
@@ -235,7 +270,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
         engine.beginBurst()
         for (id, body) in items {
-            answer(id, request, traits, claim, .local, unmet, bytes.extracting(body), &reaction)
+            answer(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)
     }
@@ -253,14 +288,16 @@ package struct NodeCore: ~Copyable, Sendable {
         _ kept: Waiting, _ id: RequestID, _ unmet: Engine.UnmetToken, _ reaction: inout Reaction
     ) {
         answer(
-            id, kept.request, kept.request.traits, kept.claim, kept.ack, unmet, isCharged: true, kept.body.span.bytes,
+            id, kept.request, kept.request.traits, kept.claim, kept.ack, unmet, .afterClock, kept.body.span.bytes,
             &reaction)
     }
 
-    /// Answers a request. `isCharged` says that it has waited, and was counted against its caller's limits before.
+    /// How far a request has come. It counts against its caller's limits only once, and waits for a backlog only once.
+    private enum Stage { case new, afterClock, afterBacklog }
+
     private mutating func answer(
         _ id: RequestID, _ request: AnyRequest, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
-        _ unmet: Engine.UnmetToken, isCharged: Bool = false, _ bytes: RawSpan, _ reaction: inout Reaction
+        _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let before = engine.ownHead
         var goal: AckWaits.Goal?
@@ -269,9 +306,15 @@ package struct NodeCore: ~Copyable, Sendable {
         let work = engine.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
-            try services.admit(claim, request, bodyBytes: isCharged ? nil : bytes.byteCount, &engine, reaction)
+            try services.admit(claim, request, bodyBytes: stage == .new ? bytes.byteCount : nil, &engine, reaction)
             goal = try engine.goal(of: ack)
             if traits.needsState, engine.isCatchingUp { throw .catchingUp }
+            if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
+                guard earlyLists.count < Self.maximumEarly else { throw .catchingUp }
+                earlyLists.append((id, round))
+                waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: [], unmet: unmet)
+                return
+            }
             engine.isAnswering = !traits.frees
             defer { engine.isAnswering = false }
             do throws(NodeError) {
@@ -281,7 +324,7 @@ package struct NodeCore: ~Copyable, Sendable {
             }
         } catch {
             if traits.kind == .stream, error.status == 503, !traits.isSoorma {
-                if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarlyStreams {
+                if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
                     earlyStreams.append(id)
                     waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
                 } else {

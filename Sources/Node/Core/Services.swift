@@ -14,6 +14,7 @@ import Gossip
 import Graph
 import JSON
 import Mailboxes
+import Quarantine
 import Queues
 import Replies
 import SoormaEvents
@@ -32,6 +33,7 @@ import Workflows
 package indirect enum AnyRequest: Sendable {
     case status(StatusRequest)
     case access(AccessRequest)
+    case quarantine(QuarantineRequest)
     case events(EventsRequest)
     case replies(RepliesRequest)
     case console(ConsoleRequest)
@@ -59,6 +61,7 @@ package indirect enum AnyRequest: Sendable {
         switch self {
         case .status(let request): request.traits
         case .access(let request): request.traits
+        case .quarantine(let request): request.traits
         case .events(let request): request.traits
         case .replies(let request): request.traits
         case .console(let request): request.traits
@@ -89,6 +92,7 @@ package indirect enum AnyRequest: Sendable {
         switch self {
         case .status(let request): request.needs
         case .access(let request): request.needs
+        case .quarantine(let request): request.needs
         case .events(let request): request.needs
         case .replies(let request): request.needs
         case .console(let request): request.needs
@@ -128,6 +132,7 @@ package indirect enum AnyRequest: Sendable {
 /// line in each of `types`, `each` and `answer`.
 package struct Services: Sendable {
     var access = Access()
+    var quarantine = Quarantine()
     var queues: Queues
     var soormaEvents = SoormaEvents()
     var soormaIdentity = SoormaIdentity()
@@ -154,11 +159,13 @@ package struct Services: Sendable {
 
     /// When some service is due, and which kinds of events some service follows; nil if `schedule` has to find out again.
     private var due: (wake: Instant?, events: EventKinds)?
+    private var postponed: Instant?
 
     init(me: ReplicaID) { queues = Queues(me: me, temporaryPrefix: SoormaEvents.groupPrefix) }
 
     private static let types: [any Service.Type] = [
-        Access.self, Queues.self, SoormaEvents.self, Replies.self, Console.self, Mailboxes.self, Subjects.self,
+        Access.self, Quarantine.self, Queues.self, SoormaEvents.self, Replies.self, Console.self, Mailboxes.self,
+        Subjects.self,
         Agents.self,
         Attention.self,
         Chats.self, Turns.self,
@@ -177,6 +184,7 @@ package struct Services: Sendable {
         _ visitor: inout some ServiceVisitor, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         visitor.visit(&access, &engine, &reaction)
+        visitor.visit(&quarantine, &engine, &reaction)
         visitor.visit(&queues, &engine, &reaction)
         visitor.visit(&soormaEvents, &engine, &reaction)
         visitor.visit(&soormaIdentity, &engine, &reaction)
@@ -325,6 +333,7 @@ package struct Services: Sendable {
                 access.audit(type, call, [("name", .string(subject))], &engine, &reaction)
             }
         case .access(let request): try access.answer(request, call, body, &engine, &reaction)
+        case .quarantine(let request): try quarantine.answer(request, call, body, &engine, &reaction)
         case .events(.stream(let wanted)): try queues.openStream(wanted, call, &engine, &reaction)
         case .events: return
         case .replies(let request): try replies.answer(request, call, body, &engine, &reaction)
@@ -363,6 +372,16 @@ package struct Services: Sendable {
         }
     }
 
+    /// The round of the backlog that a request's list may not show yet (`DocumentsToCheck.backlog`); nil if there is none.
+    func backlog(for request: AnyRequest) -> Int? {
+        switch request {
+        case .tasks: tasks.backlog
+        case .workflows: workflows.backlog
+        case .votes: votes.backlog
+        default: nil
+        }
+    }
+
     /// Answers a command on `/ws`; false if nobody knows it.
     mutating func perform(
         _ command: String, of session: SessionID, _ message: SessionMessage, _ bytes: RawSpan, _ engine: inout Engine,
@@ -386,7 +405,10 @@ package struct Services: Sendable {
     // MARK: - Following the log
 
     /// When some service is due; nil for never.
-    var wake: Instant? { due?.wake }
+    var wake: Instant? { .earliest(due?.wake, postponed) }
+
+    /// Lets `advance` wait for the next turn, because this one has done enough.
+    mutating func postpone(from now: Instant) { postponed = now.advanced(milliseconds: 1) }
 
     /// Lets the services follow a change; false if none of them does. `advance` has to come after it.
     mutating func follow(_ change: Change, _ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
@@ -412,7 +434,8 @@ package struct Services: Sendable {
     /// Lets the services do what is due.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         // First, so that no service delivers anything to a client whose access has ended.
-        if access.checkConnections(&engine, &reaction) { checkSubjects(&engine, &reaction) }
+        checkConnections(&engine, &reaction)
+        postponed = nil
         soormaEvents.advance(&queues, &engine, &reaction)
         var advance = Advance()
         each(&advance, &engine, &reaction)
@@ -420,8 +443,10 @@ package struct Services: Sendable {
         due = nil
     }
 
-    /// Looks at what clients of NATS may do now.
-    private mutating func checkSubjects(_ engine: inout Engine, _ reaction: inout Reaction) {
+    /// Checks all connections again if a credential may have ended or changed.
+    mutating func checkConnections(_ engine: inout Engine, _ reaction: inout Reaction) {
+        guard access.checkConnections(&engine, &reaction) else { return }
+        due = nil
         defer { engine.caller = .nobody }
         for session in subjects.sessions {
             guard let caller = subjects.caller(of: session) else { continue }

@@ -118,6 +118,9 @@ extension StatusRequest {
                 .required(
                     "insecure", .boolean(), "Whether it listens beyond its machine and asks nobody who they are."),
                 .required("sealed", .boolean(), "Whether only nodes with a key of the cluster may take part."),
+                .required("safe_mode", .boolean(), "Whether it was started with `--safe-mode`, and decides nothing."),
+                .required(
+                    "quarantined", .array(.text()), "Documents that are set aside because nodes died deciding them."),
                 .required("peers_alive", .count),
                 .required("peers_seen", .count), .required("peers_linked", .count), .required("repairing", .boolean()),
                 .required("durable", .boolean()), .maybe("unsynced_bytes", .count), .required("events", .count),

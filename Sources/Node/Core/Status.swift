@@ -94,6 +94,8 @@ extension Services {
             var out = JSONObjectWriter(&bytes)
             engine.describe(&out, now: now, into: &bytes)
             out.add("timestamp", time: engine.cluster.nowMs(now), into: &bytes)
+            out.add("safe_mode", engine.settings.isSafeMode, into: &bytes)
+            out.add("quarantined", json: JSONValue.texts(engine.quarantinedNames).encoded(), into: &bytes)
             out.add("groups", queues.count, into: &bytes)
             out.add("connections", shell.clients.connections, into: &bytes)
             out.add("loop_lag_ms", Double(shell.loop.longestMicroseconds) / 1_000, into: &bytes)

@@ -56,6 +56,8 @@ extension DecidingService {
             if let session = call.session { return engine.answer(session, refusal: nil, &reaction) }
             return decision.reply(to: call.id, &reaction)
         }
+        // The coordinator cannot know whether the command adds data or ends something.
+        try engine.checkRoom()
         guard commands.hasRoom(for: body.byteCount) else {
             commands.counters.refused += 1
             throw NodeError(

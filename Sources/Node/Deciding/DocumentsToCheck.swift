@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 
 /// The documents of one kind for which coordinators decide, and which of them a service has to look at now.
 ///
@@ -18,6 +19,10 @@ import Gossip
 ///     }
 ///
 ///     var wake: Instant? { documents.wake }
+///
+/// `next` also protects the node from the documents. It stops handing them out when the turn's `Meter` is exhausted and
+/// continues in the next turn, it marks each one for the `DecisionMarker`, and it skips those in quarantine. So the
+/// service must call it until it returns nil.
 ///
 /// Whenever the service has read a document, it calls `follow`, or `forget` if the document is gone. What it writes
 /// comes back through `apply`, so it need not call them after writing.
@@ -39,11 +44,22 @@ package struct DocumentsToCheck: Sendable {
     private var due: (key: [UInt8], dueMs: UInt64)?
     /// If such a document does not change, as its coordinator is another node, it is looked at again after so long.
     private static let overdueMs: UInt64 = 60_000
+    /// Quarantined documents that were skipped.
+    private var skipped: Set<[UInt8]> = []
+    /// When to continue, after the meter has interrupted the work.
+    private var resumeAt: Instant?
+    /// The last turn in which a document was handed out. Each turn gets at least one, so every kind makes progress.
+    private var lastTurn: Instant?
+    /// How often `queue` was filled.
+    private var round = 0
 
     package init(_ kind: DocumentKind) { self.kind = kind }
 
     /// When `next` has something to hand out without any change.
-    package var wake: Instant? { retryAt ?? timers.wake }
+    package var wake: Instant? { resumeAt ?? retryAt ?? timers.wake }
+    /// Nil if the service has seen every change. Otherwise the number of the round in progress; all changes up to now
+    /// have been seen once that has risen by two.
+    package var backlog: Int? { resumeAt == nil ? nil : round }
     /// How many documents have a timer here.
     package var timedCount: Int { timers.count }
 
@@ -52,6 +68,7 @@ package struct DocumentsToCheck: Sendable {
     package mutating func note(_ change: Change) {
         switch change {
         case .document(kind, let key): stale.note(key)
+        case .document(.quarantine, _): for key in exchange(&skipped, with: []) { stale.note(key) }
         case .everything: stale.noteEverything()
         case .document, .event: break
         }
@@ -64,6 +81,9 @@ package struct DocumentsToCheck: Sendable {
     /// Something else has changed that matters to a document.
     package mutating func note(_ key: [UInt8]) { stale.note(key) }
 
+    /// Something has changed that matters to all live documents.
+    package mutating func noteLive() { isLiveStale = true }
+
     // MARK: - Looking at documents
 
     /// The next document to look at; nil if there is none for now. `dueMs` is the time in the document that has come.
@@ -71,6 +91,36 @@ package struct DocumentsToCheck: Sendable {
     /// A node that cannot decide anything is given documents that have changed, for its lists, and gets them again once
     /// it can decide: `Engine.canDecide`.
     package mutating func next(
+        _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) -> (key: [UInt8], dueMs: UInt64?)? {
+        let wasInterrupted = resumeAt.take() != nil
+        if lastTurn == reaction.now {
+            engine.settings.marker?.end()
+            guard !engine.meter.isExhausted else {
+                let isDue = timers.wake.map { $0 <= reaction.now } ?? false
+                let hasMore = wasInterrupted || !queue.isEmpty || !stale.isEmpty || isLiveStale || isDue
+                if hasMore { resumeAt = reaction.now.advanced(milliseconds: 1) }
+                return nil
+            }
+        }
+        while let (key, dueMs) = take(engine, reaction) {
+            guard engine.quarantined.isEmpty || !engine.quarantined.contains(Array(kind.prefix.utf8) + key) else {
+                skipped.insert(key)
+                continue
+            }
+            lastTurn = reaction.now
+            engine.meter.beginUnit()
+            engine.meter.charge(steps: Self.stepsPerDocument)
+            engine.settings.marker?.begin(kind, key: key)
+            return (key, dueMs)
+        }
+        return nil
+    }
+
+    /// The least work of a decision. Services charge more for large documents.
+    private static let stepsPerDocument = 200
+
+    private mutating func take(
         _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) -> (key: [UInt8], dueMs: UInt64?)? {
         if let key = queue.popLast() { return (key, nil) }
@@ -89,6 +139,7 @@ package struct DocumentsToCheck: Sendable {
         if isEverything { keys.formUnion(engine.keys(of: kind) + timers.keys) }
         if isEverything || isLiveStale && canDecide { keys.formUnion(live) }
         isLiveStale = !canDecide
+        round += 1
         queue = keys.sorted { $1.lexicographicallyPrecedes($0) }
         if let key = queue.popLast() { return (key, nil) }
         due = canDecide ? timers.pop(now) : nil

@@ -19,9 +19,9 @@ extension Engine {
         return best.replica
     }
 
-    /// Whether this node may decide anything now. One that has not read everything, cannot write or is about to go must
-    /// not.
-    package var canDecide: Bool { !isCatchingUp && (try? checkWritable()) != nil }
+    /// Whether this node may decide anything now. One that has not read everything, cannot write, is about to go or is
+    /// in safe mode must not.
+    package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && (try? checkWritable()) != nil }
 
     /// This node and the members that are present.
     package var presentNodes: Set<ReplicaID> {

@@ -12,12 +12,15 @@ package struct Declarations: Sendable {
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
     /// Look for more conflicts once members are back and everything they wrote was read.
     package var reviews: [@Sendable (inout Engine) -> Void] = []
+    /// Kinds of documents whose service limits each caller itself. They do not count towards a caller's share.
+    package var selfLimitedKinds: [DocumentKind] = []
 
     package init(
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
-        reviews: [@Sendable (inout Engine) -> Void] = []
+        reviews: [@Sendable (inout Engine) -> Void] = [], selfLimitedKinds: [DocumentKind] = []
     ) {
+        self.selfLimitedKinds = selfLimitedKinds
         self.reportedFields = reportedFields
         self.reports += reports
         self.interpretations = interpretations
@@ -30,6 +33,7 @@ package struct Declarations: Sendable {
         for report in other.reports where !reports.contains(report) { reports.append(report) }
         interpretations.merge(other.interpretations) { $1 }
         reviews += other.reviews
+        selfLimitedKinds += other.selfLimitedKinds
     }
 
     /// Whether clients may not publish on a topic, given as canonical text.

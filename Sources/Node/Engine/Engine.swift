@@ -71,6 +71,9 @@ package struct Engine: ~Copyable, Sendable {
     /// The caller whose grants the engine checks now: a client during its request, and otherwise nobody.
     package var caller = Caller.nobody
     package let meter = Meter()
+    var signalGrowth = SignalGrowth()
+    /// The names of the documents that no service may decide. The service `Quarantine` keeps it.
+    package var quarantined: Set<[UInt8]> = []
     /// Set while a client's request is answered: what it adds has to find room. What nodes decide by themselves goes on.
     package var isAnswering = false
     /// Set while the writes of a request are tried.
@@ -159,6 +162,8 @@ package struct Engine: ~Copyable, Sendable {
     package var entryCount: Int { cluster.log.end - cluster.log.start }
     /// Milliseconds since the Unix epoch, on the cluster's clock.
     package func nowMs(_ reaction: borrowing Reaction) -> UInt64 { cluster.nowMs(reaction.now) }
+    /// The names of the quarantined documents, in order.
+    package var quarantinedNames: [String] { quarantined.map { String(decoding: $0, as: UTF8.self) }.sorted() }
     /// A new random id.
     package mutating func newID() -> UUID { UUID(random: dice.next(), dice.next()) }
 
@@ -201,6 +206,7 @@ package struct Engine: ~Copyable, Sendable {
         (givenWake, clusterWake) = (nil, nil)
         receive(.tick, RawSpan(), &reaction)
         collect(&reaction)
+        signalGrowth.advance(to: reaction.now)
         advanceBackups(&reaction)
         if journal != nil { tickStore(&reaction) }
     }
@@ -534,19 +540,6 @@ package struct Engine: ~Copyable, Sendable {
         reaction.reply(
             id, Reply(status: error.status, retrySeconds: error.retrySeconds),
             .object(said + (isSoorma ? [(key: "detail", value: .string(error.message))] : [])))
-    }
-
-    /// Refuses a client's write that would add to documents or signals which have no room.
-    func checkRoom() throws(NodeError) {
-        // Who had room for the first write of a request may finish it.
-        guard isAnswering, !cluster.hasWrittenInRequest,
-            documents.byteCount + signals.byteCount >= settings.documentsBytes
-        else { return }
-        throw NodeError(
-            status: 507,
-            message:
-                "documents and signals take the \(settings.documentsBytes) bytes that they may here; delete some, or "
-                + "start the nodes with a greater --documents-bytes")
     }
 
     /// Refuses writes while the node leaves, looks for a peer to rejoin, or has no room for them.

@@ -48,6 +48,12 @@ package struct NodeSettings: Sendable {
     package var networkAnonymous = AnonymousRole.none
     /// Fingerprints of the keys whose signatures identify clients.
     package var signers: [SignerSource: Set<String>] = [:]
+    /// The node serves requests and replicates, but makes no decision in the background.
+    package var isSafeMode = false
+    /// Records the decision in progress; nil if the shell has no place for that.
+    package var marker: (any DecisionMarker)?
+    /// The decisions during which earlier processes of this node died.
+    package var deaths: [Death] = []
     /// The most memory for documents and signals together; then clients may only remove.
     package var documentsBytes = 1 << 30
     /// Where to look for the cluster. Announced to for ever while no live peer has the address.

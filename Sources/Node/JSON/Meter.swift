@@ -52,6 +52,9 @@ package final class Meter: @unchecked Sendable {
     /// Whether work that can continue later should stop now.
     package var isExhausted: Bool { total >= yieldAt }
 
+    /// Whether the current unit has used half of its steps. A page ends here if one more item may take the other half.
+    package var isHalfUsed: Bool { total - unitStart >= Self.stepsPerUnit / 2 }
+
     package func charge(steps: Int = 0, bytes: Int = 0) { total &+= steps &+ bytes / Self.bytesPerStep }
 
     /// Charges work before it is done.
@@ -69,10 +72,22 @@ package final class Meter: @unchecked Sendable {
 
     /// Parses stored JSON and charges its values and bytes. Returns nil if it is malformed.
     package func parse(_ bytes: RawSpan) -> JSONValue? {
-        let value = try? JSONValue(bytes)
-        // Building a value and releasing it again take a step each.
-        charge(steps: 2 * (value?.valueCount ?? 0), bytes: 2 * bytes.byteCount)
-        return value
+        charge(steps: Self.steps(toParse: bytes))
+        return try? JSONValue(bytes)
+    }
+
+    /// An upper estimate of the steps for parsing JSON and releasing the tree, found without parsing it.
+    package static func steps(toParse bytes: RawSpan) -> Int {
+        let values = bytes.withUnsafeBytes { bytes in
+            var (count, at) = (1, 0)
+            while at < bytes.count {
+                let byte = bytes[at]
+                if byte == 0x2c || byte == 0x3a || byte == 0x5b { count &+= 1 }  // , : [
+                at &+= 1
+            }
+            return count
+        }
+        return 2 * values + 2 * bytes.byteCount / bytesPerStep
     }
 }
 

@@ -1,5 +1,5 @@
 /// Why a request is refused: a status and a text that says what to do.
-public struct NodeError: Error, Equatable {
+public struct NodeError: Error, Equatable, Sendable {
     /// HTTP status.
     package let status: UInt16
     /// What is wrong and what to do.

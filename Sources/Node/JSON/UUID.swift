@@ -22,6 +22,9 @@ package struct UUID: Hashable, Comparable {
         low = b & ~(0b11 << 62) | 0b10 << 62
     }
 
+    /// Whether it has the version of `init(computed:_:)`.
+    package var isComputed: Bool { high & 0xf000 == 0x8000 }
+
     /// Reads 8-4-4-4-12 hexadecimal digits in either case; nil for anything else.
     package init?(_ text: RawSpan) {
         guard text.byteCount == 36 else { return nil }

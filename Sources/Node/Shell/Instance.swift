@@ -26,6 +26,12 @@ final class Instance {
         self.core = core
     }
 
+    /// Releases its files when it stops in good order.
+    func close() {
+        store?.close()
+        (core.engine.settings.marker as? MarkerFile)?.remove()
+    }
+
     /// Adds an input. What follows from it waits in `effects`.
     func handle(_ input: NodeCore.Input, _ bytes: RawSpan, at now: UInt64) {
         core.handle(input, bytes, now: Instant(microseconds: now), into: &effects)

@@ -37,6 +37,7 @@ struct ServeCommand: Command, Equatable {
     ///
     /// Nil: everything on this machine, and nothing from others.
     var anonymous: AnonymousRole?
+    var isSafeMode = false
     var networkAnonymous: AnonymousRole?
     /// A certificate and its key, for clients of other machines; empty for one of the cluster's own.
     var tlsCertificate = ""
@@ -161,6 +162,7 @@ struct ServeCommand: Command, Equatable {
                 Read.text),
             .toggle(
                 "accept-loss", \.acceptsLoss, "Start although --data is damaged and no peer is known", variable: false),
+            .toggle("safe-mode", \.isSafeMode, "Decide nothing, so that a harmful document can be removed"),
             .value("cluster", "NAME", \.cluster, "Peers of another cluster are refused", default: "hypha", Read.name),
             .value(
                 "cluster-size", "COUNT", \.clusterSize, "How many nodes ack=majority takes for granted", default: "1",

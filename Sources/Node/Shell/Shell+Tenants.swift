@@ -81,7 +81,7 @@ extension Shell {
             case .log(let level, let text): log(level, "tenant \(tenant.tenant): \(text)")
             case .disk(let job): tenant.store?.add(job)
             case .left:
-                tenant.store?.close()
+                tenant.close()
                 tenants.remove(tenant)
                 stopIfDone()
             // The node's own core does this for all.

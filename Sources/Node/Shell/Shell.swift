@@ -148,6 +148,7 @@ final class Shell {
         settings.anonymous = options.anonymous ?? .operator
         settings.networkAnonymous = options.networkRole
         settings.signers = [.certificates: certificates.clientAuthorities]
+        settings.isSafeMode = options.isSafeMode
         settings.documentsBytes = options.documentsBytes
         settings.limits.forgetAfterMs = options.forgetAfterMs
         settings.clusterSize = options.clusterSize
@@ -196,6 +197,9 @@ final class Shell {
         }
         let addresses = urls.joined(separator: ", ")
         log(.info, "node \(options.name) (\(own.core.engine.replica)) serves \(addresses), gossip on \(bound)")
+        if options.isSafeMode {
+            log(.warning, "safe mode: this node decides nothing until it starts without --safe-mode")
+        }
         if found.isNew, let key = found.secrets?.ring.live.first { tellHowToJoin(key, options, port: bound.port) }
     }
 
@@ -216,6 +220,8 @@ final class Shell {
     func start(_ settings: NodeSettings, _ store: DurableStore?, number: UInt32 = 0) throws -> Instance {
         let dice = Dice(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
         let wall = WallClock.milliseconds()
+        var settings = settings
+        openMarker(&settings, directory: store?.path)
         guard let store else {
             let now = Instant(microseconds: loop.now)
             return Instance(
@@ -225,6 +231,20 @@ final class Shell {
         return Instance(
             tenant: settings.tenant ?? "", number: number, store: store,
             try store.open(settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker))
+    }
+
+    /// Lets a core mark its decisions, and gives it the deaths of its earlier processes. A node without a data directory
+    /// is recognised by its address for peers.
+    private func openMarker(_ settings: inout NodeSettings, directory: String?) {
+        let name = Array("\(geteuid()) \(datagrams.address) \(settings.cluster)".utf8)
+        let path =
+            directory.map { "\($0)/deciding" } ?? "/dev/shm/hypha-\(String(XXH64.hash(name.span.bytes), radix: 16))"
+        do throws(Problem) {
+            let marker = try MarkerFile(path: path)
+            (settings.marker, settings.deaths) = (marker, marker.deaths)
+        } catch {
+            log(.info, "this node cannot record which document ends it: \(error)")
+        }
     }
 
     // MARK: - Keys
@@ -402,7 +422,7 @@ final class Shell {
         links.shutDown()
         threads?.shutDown()
         for side in sides { side.server.shutDown() }
-        for instance in [own!] + tenants.instances.values { instance.store?.close() }
+        for instance in [own!] + tenants.instances.values { instance.close() }
         log(.info, "stopped")
         return exitCode
     }

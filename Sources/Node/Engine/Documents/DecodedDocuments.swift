@@ -1,4 +1,5 @@
 import CRDT
+import JSON
 
 /// Documents as a service has read them last, so that it decodes each version of a document once.
 ///
@@ -7,27 +8,31 @@ import CRDT
 package struct DecodedDocuments<Value: Sendable>: Sendable {
     /// The most documents. When there are more, all are forgotten: those in use are soon back.
     private static var maximum: Int { 4_096 }
-    /// Larger documents are decoded each time, so that the memory has a bound.
+    /// Of larger documents only the last one is kept, which limits the memory.
     private static var maximumBytes: Int { 32 << 10 }
 
     private var known: [String: (version: UInt64, value: Value)] = [:]
+    private var large: (name: String, version: UInt64, value: Value)?
 
     package init() {}
 
     package subscript(name: String, version: UInt64) -> Value? {
-        known[name].flatMap { $0.version == version ? $0.value : nil }
+        if let large, large.version == version, large.name == name { return large.value }
+        return known[name].flatMap { $0.version == version ? $0.value : nil }
     }
 
     package mutating func note(_ name: String, _ version: UInt64, _ value: Value, bytes: Int) {
-        guard bytes <= Self.maximumBytes else { return }
+        guard bytes <= Self.maximumBytes else { return large = (name, version, value) }
         if known.count >= Self.maximum { known.removeAll(keepingCapacity: true) }
         known[name] = (version, value)
     }
 
-    package mutating func removeAll() { known.removeAll() }
+    package mutating func removeAll() { (known, large) = ([:], nil) }
 }
 
 extension [DocumentMap.Field] {
+    /// The steps of the `Meter` for parsing all values.
+    package var parseSteps: Int { reduce(0) { $0 + Meter.steps(toParse: $1.value.span.bytes) } }
     /// The bytes of all names and values.
     package var byteCount: Int { reduce(0) { $0 + $1.name.utf8.count + $1.value.count } }
 }

@@ -17,7 +17,6 @@ extension Engine {
                     + "\(DocumentMap.maximumNameBytes); use shorter ids")
         }
         let changes = changes.lastOfEachField
-        if changes.contains(where: { if case .set = $0 { true } else { false } }) { try checkRoom() }
         // Each side of a partition keeps to the bounds of a document, and both together may have made more than one write takes.
         guard changes.count <= DocumentMap.maximumChanges else {
             throw NodeError(
@@ -26,7 +25,10 @@ extension Engine {
                     + "\(changes.count); change fewer members at once")
         }
         scratch.removeAll(keepingCapacity: true)
-        DocumentMap.encode(document, changes, into: &scratch)
+        DocumentMap.encode(document, changes, by: owner(of: document), into: &scratch)
+        if changes.contains(where: { if case .set = $0 { true } else { false } }) {
+            try checkRoom(forPut: scratch.count)
+        }
         // A patch merged into what is there may be longer than any body.
         guard scratch.count <= LogEntry.maximumBodyBytes else {
             throw NodeError(
@@ -91,7 +93,9 @@ extension Engine {
 
     /// The keys of all documents of a kind.
     package func keys(of kind: DocumentKind) -> [[UInt8]] {
-        documents.names(prefix: kind.prefix)
+        let keys = documents.names(prefix: kind.prefix)
+        meter.charge(steps: documents.count / 8 + 4 * keys.count)
+        return keys
     }
 }
 

@@ -87,7 +87,10 @@ extension Engine {
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
         let id = draft.id ?? newID()
+        let owner = patterns.isEmpty || caller.isOperator ? nil : Self.owner(caller)
+        let before = owner == nil ? 0 : signals.byteCount
         guard try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction) != nil else { return false }
+        if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
         counters.accepted += 1
         return true
     }

@@ -127,7 +127,7 @@ package struct Access: Service {
             }
         }
         if anonymous[role]?.count ?? 0 >= Self.maximumKnown { anonymous[role] = nil }
-        let found = try Self.rights(name, isProven: false, roles: role == .none ? [] : [role.rawValue], documents)
+        let found = try Self.rights(name, isProven: false, roles: Self.roles(role), documents)
         anonymous[role, default: [:]][name] = found
         return found
     }

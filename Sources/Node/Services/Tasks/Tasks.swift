@@ -40,6 +40,9 @@ package struct Tasks: DecidingService {
 
     package init() {}
 
+    /// See `DocumentsToCheck.backlog`.
+    package var backlog: Int? { documents.backlog }
+
     /// How many tasks an agent does now.
     package func claimedCount(by agent: [UInt8]) -> Int { index.claimed(by: agent).count }
 

@@ -31,6 +31,9 @@ package struct Votes: Service {
 
     package init() {}
 
+    /// See `DocumentsToCheck.backlog`.
+    package var backlog: Int? { documents.backlog }
+
     // MARK: - Requests
 
     package mutating func answer(

@@ -20,8 +20,8 @@ package struct Execution: Sendable {
         var error: String?
         /// Its parts that are not over, in order.
         var open: [Part] = []
-        /// For how many elements of a list it is done; nil without one.
-        var count: Int?
+        /// The list for whose elements it is done; nil without one.
+        var items: [JSONValue]?
 
         var isOver: Bool { status == .completed || status == .failed || status == .skipped }
     }
@@ -34,7 +34,13 @@ package struct Execution: Sendable {
         let item: JSONValue?
         let index: Int?
         var isUndo = false
+        /// For an open part: the agent or topic that its step names, and the correlation id that it waits for.
+        var target: String?
+        var correlation: String?
     }
+
+    /// The most steps of the `Meter` for parsing one execution: 16 MiB of text, or 500,000 values.
+    static let maximumWeight = 1_000_000
 
     let id: String
     let terms: ExecutionTerms
@@ -52,6 +58,9 @@ package struct Execution: Sendable {
     private(set) var updatedMs: UInt64
     /// What its document holds.
     let byteCount: Int
+    /// The steps of the `Meter` that parsing its document takes, and those that its expressions took.
+    let weight: Int
+    private(set) var foldSteps = 0
     /// By step.
     private(set) var steps: [StepView]
     /// Parts that are to be done or under way, in order.
@@ -64,7 +73,7 @@ package struct Execution: Sendable {
         _ fields: [DocumentMap.Field]
     ) {
         (self.id, self.terms, self.workflow, self.created) = (id, terms, workflow, created)
-        (updatedMs, byteCount) = (created.milliseconds, fields.byteCount)
+        (updatedMs, byteCount, weight) = (created.milliseconds, fields.byteCount, fields.parseSteps)
         steps = .init(repeating: StepView(), count: workflow.steps.count)
         for field in fields where field.name != ExecutionField.terms {
             guard let value = try? JSONValue(field.value) else { continue }
@@ -148,22 +157,22 @@ package struct Execution: Sendable {
 
     /// The part of this name; nil if the workflow has none.
     func part(_ name: String) -> Part? {
-        if let at = workflow.steps.firstIndex(where: { $0.id == name }) {
-            return Part(name: name, step: at, item: nil, index: nil)
-        }
-        if let at = workflow.steps.firstIndex(where: { "undo.\($0.id)" == name }) {
+        if let at = workflow.numbers[name] { return Part(name: name, step: at, item: nil, index: nil) }
+        guard let dot = name.lastIndex(of: ".") else { return nil }
+        let (head, tail) = (String(name[..<dot]), String(name[name.index(after: dot)...]))
+        if head == "undo", let at = workflow.numbers[tail] {
             return Part(name: name, step: at, item: nil, index: nil, isUndo: true)
         }
-        guard let dot = name.lastIndex(of: "."), let index = Int(name[name.index(after: dot)...]),
-            let at = workflow.steps.firstIndex(where: { $0.id == name[..<dot] }),
-            let items = workflow.steps[at].forEach?.value(names()).elements, items.indices.contains(index)
+        guard let at = workflow.numbers[head], let index = Int(tail), let items = steps[at].items,
+            items.indices.contains(index)
         else { return nil }
         return Part(name: name, step: at, item: items[index], index: index)
     }
 
-    /// What the expressions of a step know.
-    func names(_ item: JSONValue? = nil, _ index: Int? = nil) -> (String) -> JSONValue? {
-        { name in
+    /// The names that the expressions of a part can use, or those of a whole step.
+    private func scope(_ part: Part?, _ budget: Budget) -> Scope {
+        let (item, index) = (part?.item, part?.index)
+        return Scope(budget: budget) { [terms, id, steps, numbers = workflow.numbers] name in
             switch name {
             case "input": return terms.input
             case "item": return item
@@ -171,7 +180,7 @@ package struct Execution: Sendable {
             case "execution": return .object([("id", .string(id)), ("workflow", .string(terms.workflow))])
             default: break
             }
-            guard let at = workflow.steps.firstIndex(where: { $0.id == name }) else { return nil }
+            guard let at = numbers[name] else { return nil }
             let step = steps[at]
             var members: [(key: String, value: JSONValue)] = [
                 ("output", step.output), ("status", .string(step.status.rawValue)),
@@ -188,17 +197,18 @@ package struct Execution: Sendable {
     // MARK: - The fold
 
     private mutating func fold() {
-        guard end == nil else {
-            for at in workflow.order { steps[at] = view(of: at) }
-            return
-        }
+        let budget = Budget()
+        defer { foldSteps = budget.used }
         var failure: (step: String, error: String)?
         for at in workflow.order {
-            steps[at] = view(of: at)
+            do throws(NodeError) { steps[at] = try view(of: at, budget) } catch {
+                steps[at] = StepView(status: .failed, error: error.message)
+            }
             if steps[at].status == .failed, workflow.steps[at].onFailure == .fail, failure == nil {
                 failure = (workflow.steps[at].id, steps[at].error ?? "failed")
             }
         }
+        guard end == nil else { return }
         guard failure == nil, !isCancelled else {
             open = undoing()
             guard open.isEmpty else { return }
@@ -223,7 +233,7 @@ package struct Execution: Sendable {
         return .object(all.map { (workflow.steps[$0].id, steps[$0].output) })
     }
 
-    private func view(of at: Int) -> StepView {
+    private func view(of at: Int, _ budget: Budget) throws(NodeError) -> StepView {
         let step = workflow.steps[at]
         var view = StepView()
         let before = step.dependsOn.map { (number: $0, view: steps[$0]) }
@@ -241,31 +251,51 @@ package struct Execution: Sendable {
         }
         let isCutOff = !before.isEmpty && before.allSatisfy { $0.view.status == .skipped }
         guard isNeeded, !isVoid, !isCutOff else { return skipped() }
-        if let when = step.when, !when.value(names()).isTrue { return skipped() }
-        guard let list = step.forEach else {
-            fill(&view, [Part(name: step.id, step: at, item: nil, index: nil)])
-            if view.status == .completed { view.output = result(step.id)?.value ?? .null }
-            return view
+        if let when = step.when, try !when.value(in: scope(nil, budget)).isTrue { return skipped() }
+        var parts = [Part(name: step.id, step: at, item: nil, index: nil)]
+        if let list = step.forEach {
+            guard let items = try list.value(in: scope(nil, budget)).elements, items.count <= Self.maximumParts else {
+                throw NodeError(
+                    status: 422, message: "forEach: expected a list of at most \(Self.maximumParts) elements")
+            }
+            try budget.spend(steps: 10 * items.count)
+            parts = items.enumerated().map { Part(name: "\(step.id).\($0)", step: at, item: $1, index: $0) }
+            view.items = items
         }
-        guard let elements = list.value(names()).elements, elements.count <= Self.maximumParts else {
-            view.status = .failed
-            view.error = "forEach: expected a list of at most \(Self.maximumParts) elements"
-            return view
-        }
-        let parts = elements.enumerated().map { Part(name: "\(step.id).\($0)", step: at, item: $1, index: $0) }
-        view.count = parts.count
         fill(&view, parts)
-        if view.status == .completed { view.output = .array(parts.map { result($0.name)?.value ?? .null }) }
+        // The steps that handle a rejection can read who rejected, and why.
+        if view.status == .completed || view.status == .failed && step.isApproval {
+            let values = parts.map { result($0.name)?.value ?? .null }
+            view.output = step.forEach == nil ? values[0] : .array(values)
+        }
         // At most so many at once.
-        view.open = Array(view.open.prefix(step.maximumParallel))
+        view.open = try view.open.prefix(step.maximumParallel).map { (part) throws(NodeError) in try named(part, budget)
+        }
         return view
+    }
+
+    /// A part with its target and correlation id.
+    private func named(_ part: Part, _ budget: Budget) throws(NodeError) -> Part {
+        func text(_ template: Template?) throws(NodeError) -> String? {
+            guard let template else { return nil }
+            if let constant = template.constant { return constant }
+            return try template.render(in: scope(part, budget), limit: 2 * RequestBody.maximumTextBytes).plain
+        }
+        var named = part
+        named.target = try text(work(part).target)
+        if case .event(_, let correlation, _) = work(part) { named.correlation = try text(correlation) }
+        return named
     }
 
     private static let maximumParts = 10_000
 
     private func fill(_ view: inout StepView, _ parts: [Part]) {
-        for part in parts where result(part.name) == nil {
-            if let claim = claim(part.name), claim.state == .failed {
+        for part in parts {
+            if let result = result(part.name) {
+                guard workflow.steps[part.step].isApproval, result.value?["approved"] != .bool(true) else { continue }
+                let reason = result.value?["by"]?.string.map { "rejected by \($0.isEmpty ? "an operator" : $0)" }
+                (view.status, view.error) = (.failed, view.error ?? reason ?? "nobody approved in time")
+            } else if let claim = claim(part.name), claim.state == .failed {
                 (view.status, view.error) = (.failed, view.error ?? claim.reason)
             } else {
                 view.open.append(part)
@@ -286,16 +316,41 @@ package struct Execution: Sendable {
         for at in workflow.order.reversed() where workflow.steps[at].undo != nil && steps[at].status == .completed {
             let name = "undo.\(workflow.steps[at].id)"
             if result(name) == nil, claim(name)?.state != .failed {
-                return [Part(name: name, step: at, item: nil, index: nil, isUndo: true)]
+                // Without a target the part fails in `Workflows.facts`.
+                let part = Part(name: name, step: at, item: nil, index: nil, isUndo: true)
+                return [(try? named(part, Budget())) ?? part]
             }
         }
         return []
     }
 
-    /// What a part is given.
-    func input(_ part: Part) -> JSONValue {
+    /// The input of a part.
+    ///
+    /// - Throws: 422 if it is too large or takes too much work.
+    func input(_ part: Part, _ meter: Meter) throws(NodeError) -> JSONValue {
         let step = workflow.steps[part.step]
-        return (part.isUndo ? step.undo?.input ?? .constant(.null) : step.input).render(names(part.item, part.index))
+        return try render(part.isUndo ? step.undo?.input ?? .constant(.null) : step.input, for: part, meter)
+    }
+
+    /// Renders a template of a part. The meter is charged for that, and for encoding the value.
+    func render(
+        _ template: Template, for part: Part, limit: Int = Budget.maximumBytes, _ meter: Meter
+    ) throws(NodeError) -> JSONValue {
+        let budget = Budget()
+        defer { meter.charge(steps: 2 * budget.used) }
+        return try template.render(in: scope(part, budget), limit: limit)
+    }
+
+    /// Refuses a value that would make the execution too large to read in one turn.
+    ///
+    /// - Parameter added: The weight of other values that are about to be written.
+    func checkRoom(for value: [UInt8], added: Int = 0) throws(NodeError) {
+        guard weight + added + Meter.steps(toParse: value.span.bytes) > Self.maximumWeight else { return }
+        throw NodeError(
+            status: 413,
+            message:
+                "execution \(id.shown) would hold more than 16 MiB or 500,000 values; store large results elsewhere "
+                + "and pass a reference")
     }
 
     func work(_ part: Part) -> Step.Work {

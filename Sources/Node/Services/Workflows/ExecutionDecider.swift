@@ -14,6 +14,10 @@ struct ExecutionDecider: Sendable {
         var workers: [ConsumerID: Workers.Worker] = [:]
         /// What came of other executions, and which events came, by the part that waits for them.
         var outcomes: [String: PartOutcome] = [:]
+        /// Why the authors may not do a part, by part.
+        var refusals: [String: String] = [:]
+        /// Parts whose outcome was not looked up, because that would have taken too long. Nothing is decided about them.
+        var unknown: Set<String> = []
     }
 
     enum PartOutcome: Sendable {
@@ -29,15 +33,25 @@ struct ExecutionDecider: Sendable {
         /// Another execution begins for this part.
         case begin(Execution.Part, workflow: String)
         /// Somebody is asked.
-        case ask(Execution.Part, question: JSONValue)
+        case ask(Execution.Part, question: Template)
         /// An agent is asked by an event of this type.
         case request(Execution.Part, type: String, attempt: Int)
         case end(Execution.Status, JSONValue, error: String?)
+
+        /// The part that it is about. The effects about one part follow each other and belong together.
+        var part: String? {
+            switch self {
+            case .claim(let name, _), .result(let name, _): name
+            case .offer(let part, _, _), .begin(let part, _), .ask(let part, _), .request(let part, _, _): part.name
+            case .end: nil
+            }
+        }
     }
 
     /// How long an agent may be gone before its part goes to another one, in milliseconds.
     static let reconnectMs: UInt64 = 10_000
     private static let maximumLost = 10
+    private static let maximumEarlierAgents = 16
 
     let execution: Execution
     let cluster: ClusterView
@@ -55,8 +69,10 @@ struct ExecutionDecider: Sendable {
             return effects.append(.end(outcome.status, outcome.output, error: outcome.error))
         }
         let isPaused = execution.status == .paused
-        for part in execution.open {
-            if let outcome = facts.outcomes[part.name] {
+        for part in execution.open where !facts.unknown.contains(part.name) {
+            if let reason = facts.refusals[part.name] {
+                settle(part, .failure(reason), into: &effects)
+            } else if let outcome = facts.outcomes[part.name] {
                 if case .failure(let reason) = outcome, case .request = execution.work(part),
                     let claim = execution.claim(part.name)
                 {
@@ -82,12 +98,26 @@ struct ExecutionDecider: Sendable {
         return claim
     }
 
+    /// Fails a part without another attempt.
+    func fail(_ part: String, _ reason: String) -> PartClaim {
+        var claim = new(part, .failed)
+        claim.reason = String(decoding: reason.utf8.prefix(RequestBody.maximumTextBytes), as: UTF8.self)
+        return claim
+    }
+
+    private func new(_ part: Execution.Part, _ state: PartClaim.State) -> PartClaim { new(part.name, state) }
+
     /// A claim of this node, under the next token.
-    private func new(_ part: Execution.Part, _ state: PartClaim.State) -> PartClaim {
-        let known = execution.claims[part.name] ?? []
+    private func new(_ part: String, _ state: PartClaim.State) -> PartClaim {
+        let known = execution.claims[part] ?? []
         let token = FencingToken.next(after: known.highest.map { ($0.token, $0.node) }, by: cluster.me)
         var claim = PartClaim(node: cluster.me, token: token, state: state)
         (claim.atMs, claim.seen) = (cluster.nowMs, known.seen(by: cluster.me, at: cluster.nowMs))
+        if let last = known.highest {
+            let agents =
+                last.earlierAgents.filter { !$0.isSame(as: last.agent) } + (last.agent.isEmpty ? [] : [last.agent])
+            claim.earlierAgents = agents.suffix(Self.maximumEarlierAgents)
+        }
         return claim
     }
 
@@ -103,7 +133,7 @@ struct ExecutionDecider: Sendable {
             return effects.append(.claim(part.name, new(part, .running)))
         case .approval(let question, _, let withinMs, _):
             waiting.untilMs = withinMs.map { cluster.nowMs + $0 } ?? 0
-            effects.append(.ask(part, question: question.render(execution.names(part.item, part.index))))
+            effects.append(.ask(part, question: question))
         case .pause(let ms): waiting.untilMs = cluster.nowMs + ms
         case .event(_, _, let withinMs): waiting.untilMs = withinMs.map { cluster.nowMs + $0 } ?? 0
         }
@@ -191,7 +221,9 @@ struct ExecutionDecider: Sendable {
         let retry = execution.workflow.steps[part.step].retry
         let isOver = isFinal || claim.attempt >= retry.attempts
         var next = new(part, isOver ? .failed : .waiting)
-        (next.agent, next.attempt, next.lost, next.reason) = (claim.agent, claim.attempt, claim.lost, reason)
+        (next.agent, next.attempt, next.lost, next.reason) = (
+            claim.agent, claim.attempt, claim.lost, fail(part.name, reason).reason
+        )
         if !isOver { next.untilMs = cluster.nowMs + (afterMs ?? retry.delayMs(after: claim.attempt)) }
         wake(at: next.untilMs)
         effects.append(.claim(part.name, next))
@@ -202,10 +234,7 @@ struct ExecutionDecider: Sendable {
         switch outcome {
         case .value(let value):
             effects.append(.result(part.name, PartResult(node: cluster.me, token: token, agent: "", value: value)))
-        case .failure(let reason):
-            var claim = new(part, .failed)
-            claim.reason = reason
-            effects.append(.claim(part.name, claim))
+        case .failure(let reason): effects.append(.claim(part.name, fail(part.name, reason)))
         }
     }
 }

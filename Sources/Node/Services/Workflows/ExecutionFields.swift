@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Deciding
 import Engine
@@ -53,6 +54,10 @@ struct ExecutionTerms: Equatable, Sendable {
     let version: String
     let input: JSONValue
     let by: String
+    /// The caller who started it, its parent or its schedule.
+    let author: Author
+    /// The callers who defined the workflows above it and, last, its own workflow (`Mandate`).
+    let definers: [Author]
     /// The workflow itself, for an execution that brings its own.
     var definition: JSONValue?
     /// The execution whose results it began with.
@@ -60,25 +65,32 @@ struct ExecutionTerms: Equatable, Sendable {
     /// The part of another execution that waits for this one, `ID/PART`, and how deep it lies.
     var parent: String?
     var depth = 0
+    /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
+    /// children, so the size of a tree is limited without any node having to count it.
+    var descendants = Workflows.maximumDescendants
+}
 
-    init(workflow: String, version: String, input: JSONValue, by: String, parent: String? = nil, depth: Int = 0) {
-        (self.workflow, self.version, self.input, self.by) = (workflow, version, input, by)
-        (self.parent, self.depth) = (parent, depth)
-    }
-
+extension ExecutionTerms {
     init?(_ value: JSONValue) {
         guard let workflow = value["workflow"]?.string, let version = value["version"]?.string else { return nil }
+        let author = Author(value["author"])
         self.init(
             workflow: workflow, version: version, input: value["input"] ?? .null, by: value["by"]?.string ?? "",
-            parent: value["parent"]?.string, depth: value["depth"]?.double.flatMap { Int(exactly: $0) } ?? 0)
-        (definition, forkOf) = (value["definition"], value["fork_of"]?.string)
+            author: author, definers: value["definers"]?.elements?.map { Author($0) } ?? [author],
+            definition: value["definition"], forkOf: value["fork_of"]?.string, parent: value["parent"]?.string)
+        depth = Int(value["depth"]?.whole ?? 0)
+        if let given = value["descendants"]?.whole { descendants = Int(given) }
     }
 
     var json: JSONValue {
         var members: [(key: String, value: JSONValue)] = [
             ("workflow", .string(workflow)), ("version", .string(version)), ("input", input), ("by", .string(by)),
+            ("author", author.json),
         ]
-        if let parent { members += [("parent", .string(parent)), ("depth", .number(depth))] }
+        if definers != [author] { members.append(("definers", .array(definers.map(\.json)))) }
+        if let parent {
+            members += [("parent", .string(parent)), ("depth", .number(depth)), ("descendants", .number(descendants))]
+        }
         if let definition { members.append(("definition", definition)) }
         if let forkOf { members.append(("fork_of", .string(forkOf))) }
         return .object(members)
@@ -111,6 +123,8 @@ struct PartClaim: FencedDecision, Equatable {
     /// When the attempt began.
     var atMs: UInt64 = 0
     var seen = SeenTokens()
+    /// Other agents that had the part before, the latest last. Their results may still come.
+    var earlierAgents: [String] = []
 
     func holds(at nowMs: UInt64) -> Bool { state == .running }
 
@@ -129,6 +143,7 @@ struct PartClaim: FencedDecision, Equatable {
         (attempt, lost) = (max(1, Int(min(number("attempt"), 1 << 31))), Int(min(number("lost"), 1 << 31)))
         seen = SeenTokens(value["seen"])
         seat = ConsumerID(value)
+        earlierAgents = value["earlier"]?.elements?.compactMap(\.string) ?? []
     }
 
     var json: JSONValue {
@@ -139,6 +154,8 @@ struct PartClaim: FencedDecision, Equatable {
         if let seat { members += seat.members }
         if lost > 0 { members.append(("lost", .number(lost))) }
         if let reason { members.append(("reason", .string(reason))) }
+        let earlier = earlierAgents.filter { !$0.isSame(as: agent) }
+        if !earlier.isEmpty { members.append(("earlier", .texts(earlier))) }
         if seen != SeenTokens() { members.append(("seen", seen.json)) }
         return .object(members)
     }

@@ -45,29 +45,68 @@ struct Expression: Equatable, Sendable {
 
     // MARK: - Evaluating
 
-    /// The value, null for what does not exist.
-    func value(_ names: (String) -> JSONValue?) -> JSONValue { Self.value(root, names) }
+    /// The value, null for what does not exist. It may share memory with other values: measure it before using it whole.
+    ///
+    /// - Throws: 422 if the scope's budget is exhausted.
+    func value(in scope: Scope) throws(NodeError) -> JSONValue { try Self.value(root, scope) }
 
-    private static func value(_ node: Node, _ names: (String) -> JSONValue?) -> JSONValue {
-        func value(_ node: Node) -> JSONValue { Self.value(node, names) }
+    private static func value(_ node: Node, _ scope: Scope) throws(NodeError) -> JSONValue {
+        let budget = scope.budget
+        func value(_ node: Node) throws(NodeError) -> JSONValue {
+            let value = try Self.value(node, scope)
+            // Using a number parses its text, which may be long.
+            if case .number(let text) = value { try budget.spend(bytes: 8 * text.utf8.count) }
+            return value
+        }
+        func member(_ name: String, of base: JSONValue) throws(NodeError) -> JSONValue? {
+            guard case .object(let fields) = base else { return nil }
+            try budget.spend(steps: fields.count / 4, bytes: fields.count * name.utf8.count / 4)
+            return base.member(name)
+        }
+        try budget.spend()
         switch node {
         case .literal(let value): return value
-        case .list(let nodes): return .array(nodes.map(value))
-        case .name(let name): return names(name) ?? .null
-        case .member(let base, let name): return value(base).member(name) ?? .null
+        case .list(let nodes): return .array(try nodes.map(value))
+        case .name(let name):
+            let value = scope.value(name) ?? .null
+            if case .object(let fields) = value { try budget.spend(steps: fields.count / 4) }
+            return value
+        case .member(let base, let name): return try member(name, of: value(base)) ?? .null
         case .element(let base, let index):
-            let (base, index) = (value(base), value(index))
-            if let name = index.string { return base.member(name) ?? .null }
+            let (base, index) = (try value(base), try value(index))
+            if let name = index.string { return try member(name, of: base) ?? .null }
             guard let elements = base.elements, let at = index.double.flatMap({ Int(exactly: $0) }),
                 elements.indices.contains(at)
             else { return .null }
             return elements[at]
-        case .not(let node): return .bool(!value(node).isTrue)
-        case .all(let nodes): return .bool(nodes.allSatisfy { value($0).isTrue })
-        case .any(let nodes): return .bool(nodes.contains { value($0).isTrue })
-        case .compare(let comparison, let left, let right): return .bool(compare(comparison, value(left), value(right)))
-        case .size(let node): return .number(value(node).size)
-        case .has(let node): return .bool(value(node) != .null)
+        case .not(let node): return .bool(try !value(node).isTrue)
+        case .all(let nodes):
+            for node in nodes where try !value(node).isTrue { return .bool(false) }
+            return .bool(true)
+        case .any(let nodes):
+            for node in nodes where try value(node).isTrue { return .bool(true) }
+            return .bool(false)
+        case .compare(let comparison, let left, let right):
+            let (left, right) = (try value(left), try value(right))
+            if comparison == .within, let name = left.string, case .object = right {
+                return .bool(try member(name, of: right) != nil)
+            }
+            // Comparing takes about three times as long as walking: objects are sorted, and numbers parsed.
+            let before = budget.used
+            if left != .null, right != .null {
+                try budget.measure(left, limit: .max)
+                try budget.measure(right, limit: .max)
+            }
+            try budget.spend(steps: 3 * (budget.used - before))
+            if comparison == .within, let count = right.elements?.count {
+                try budget.spend(steps: count, bytes: left.double == nil ? 0 : count * left.plain.utf8.count)
+            }
+            return .bool(compare(comparison, left, right))
+        case .size(let node):
+            let value = try value(node)
+            try budget.spend(bytes: 4 * (value.string?.utf8.count ?? 0))
+            return .number(value.size)
+        case .has(let node): return .bool(try value(node) != .null)
         }
     }
 
@@ -75,9 +114,7 @@ struct Expression: Equatable, Sendable {
         switch comparison {
         case .equal: return left.means(right)
         case .unequal: return !left.means(right)
-        case .within:
-            if let elements = right.elements { return elements.contains { $0.means(left) } }
-            return left.string.flatMap { right.member($0) } != nil
+        case .within: return right.elements?.contains { $0.means(left) } ?? false
         case .less, .atMost, .more, .atLeast: break
         }
         let order: Int
@@ -126,10 +163,10 @@ struct Expression: Equatable, Sendable {
         /// Takes a symbol if it comes next.
         private mutating func take(_ symbol: String) -> Bool {
             skipSpace()
-            let symbol = Array(symbol.utf8)
-            guard text[at...].starts(with: symbol) else { return false }
+            let symbol = symbol.utf8
+            guard at < text.count, text[at] == symbol.first, text[at...].starts(with: symbol) else { return false }
             // `in` is a word, and `input` another.
-            if symbol[0] >= 0x61, at + symbol.count < text.count, Self.isLetter(text[at + symbol.count]) {
+            if text[at] >= 0x61, at + symbol.count < text.count, Self.isLetter(text[at + symbol.count]) {
                 return false
             }
             at += symbol.count
@@ -174,7 +211,11 @@ struct Expression: Equatable, Sendable {
 
         private mutating func postfix() throws(Problem) -> Node {
             var node = try primary()
+            let outer = depth
+            defer { depth = outer }
             while true {
+                depth += 1
+                guard depth <= 2 * Self.maximumDepth else { throw problem("more than \(Self.maximumDepth) levels") }
                 if take(".") {
                     node = .member(node, try word())
                 } else if take("[") {

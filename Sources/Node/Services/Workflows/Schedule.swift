@@ -1,9 +1,11 @@
+import Access
 import CRDT
 import Engine
 import JSON
 
 extension DocumentKind {
-    /// When a workflow is run by itself: the field `plan`, and `ran/<node>` with the last time for which a node has begun one.
+    /// When a workflow is run by itself: the fields `plan` and `author`, `ran/<node>` with the last time for which a
+    /// node has begun one, and `stopped` with the reason if its author has lost access.
     static let schedule = DocumentKind(rawValue: "schedule")
 }
 
@@ -32,6 +34,9 @@ struct Schedule: Sendable {
     let missed: Missed
     /// The last time for which an execution has begun; at first, when the schedule was made.
     var lastMs: UInt64 = 0
+    var author = Author(nil)
+    /// Why it starts no more executions; nil while it does.
+    var stopped: String?
 
     init(_ value: JSONValue) throws(NodeError) {
         guard case .object(let members) = value else { throw .invalid("expected an object") }
@@ -88,11 +93,11 @@ struct Schedule: Sendable {
         while let next = next(after: lastMs), next <= nowMs {
             past.append(next)
             lastMs = next
-            if past.count > Self.maximumMissed { past.removeFirst() }
+            if past.count >= 2 * Self.maximumMissed { past.removeFirst(Self.maximumMissed) }
         }
         guard let last = past.last else { return nil }
         switch missed {
-        case .all: return (past, last)
+        case .all: return (past.suffix(Self.maximumMissed), last)
         case .last: return ([last], last)
         case .none: return (last + Self.graceMs >= nowMs ? [last] : [], last)
         }

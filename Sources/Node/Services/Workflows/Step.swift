@@ -18,6 +18,15 @@ struct Step: Sendable {
         case pause(ms: UInt64)
         /// An event has to come on a topic.
         case event(topic: Template, correlation: Template?, withinMs: UInt64?)
+
+        /// The agent or the topic that it names.
+        var target: Template? {
+            switch self {
+            case .agent(let name), .event(let name, _, _): name
+            case .request(_, let agent): agent
+            case .capability, .workflow, .approval, .pause: nil
+            }
+        }
     }
 
     /// What follows when all attempts have failed.
@@ -63,6 +72,8 @@ struct Step: Sendable {
         default: nil
         }
     }
+
+    var isApproval: Bool { if case .approval = work { true } else { false } }
 
     /// The indices of the steps that have to be over before, and of those whose failure it mends.
     var dependsOn: Set<Int> = []
@@ -161,8 +172,8 @@ struct Step: Sendable {
         if let attempts = try body.number("attempts", 1...1_000) { retry.attempts = attempts }
         if let delays = body["delays_ms"]?.elements {
             retry.delaysMs = delays.compactMap(\.whole)
-            guard retry.delaysMs.count == delays.count, !delays.isEmpty else {
-                throw .invalid("retry.delays_ms: expected milliseconds")
+            guard retry.delaysMs.count == delays.count, retry.delaysMs.max().map({ $0 <= longestMs }) == true else {
+                throw .invalid("retry.delays_ms: expected milliseconds, up to a year")
             }
         } else if let first = try body.number("first_ms", 0...longestMs) {
             let (factor, most) = (

@@ -54,21 +54,46 @@ indirect enum Template: Sendable {
         return .text(pieces)
     }
 
+    /// The text, if the template is one without expressions.
+    var constant: String? { if case .constant(.string(let text)) = self { text } else { nil } }
+
     /// The value that it stands for.
-    func render(_ names: (String) -> JSONValue?) -> JSONValue {
+    ///
+    /// - Throws: 422 if the value would have more than `limit` bytes, or if the scope's budget is exhausted. Both are
+    ///   found before the memory is used.
+    func render(in scope: Scope, limit: Int = Budget.maximumBytes) throws(NodeError) -> JSONValue {
+        var left = limit
+        let value = try render(scope, textBytes: &left)
+        try scope.budget.measure(value, limit: limit)
+        return value
+    }
+
+    /// `textBytes` is the number of bytes that joined texts may still take.
+    private func render(_ scope: Scope, textBytes left: inout Int) throws(NodeError) -> JSONValue {
+        try scope.budget.spend()
         switch self {
         case .constant(let value): return value
-        case .value(let expression): return expression.value(names)
+        case .value(let expression): return try expression.value(in: scope)
         case .text(let pieces):
-            return .string(
-                pieces.map { piece in
-                    switch piece {
-                    case .plain(let text): return text
-                    case .value(let expression): return expression.value(names).plain
-                    }
-                }.joined())
-        case .array(let elements): return .array(elements.map { $0.render(names) })
-        case .object(let members): return .object(members.map { ($0.key, $0.value.render(names)) })
+            var values: [JSONValue] = []
+            for piece in pieces {
+                switch piece {
+                case .plain(let text): values.append(.string(text))
+                case .value(let expression): values.append(try expression.value(in: scope))
+                }
+            }
+            left -=
+                try scope.budget.measure(.array(values), limit: max(0, left) + 2 * values.count + 2) - 2 * values.count
+                - 2
+            return .string(values.map(\.plain).joined())
+        case .array(let elements):
+            var values: [JSONValue] = []
+            for element in elements { values.append(try element.render(scope, textBytes: &left)) }
+            return .array(values)
+        case .object(let fields):
+            var values: [(key: String, value: JSONValue)] = []
+            for (key, field) in fields { values.append((key, try field.render(scope, textBytes: &left))) }
+            return .object(values)
         }
     }
 

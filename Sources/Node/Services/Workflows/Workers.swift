@@ -25,11 +25,13 @@ struct Workers: Sendable {
         var skills: [String] = []
         /// It has told the cluster about itself.
         var isIntroduced = false
+        /// Each of these must allow `write agent` for it.
+        var restrictions: [Grants] = []
 
         func fits(_ agent: String, _ engine: borrowing Engine) -> Bool {
             guard agents.isEmpty || agents.contains(agent), !isIntroduced || engine.isAgent(agent) else { return false }
             for skill in skills where !engine.hasSkill(skill, agent) { return false }
-            return true
+            return restrictions.allSatisfy { $0.allows(.write, .agent, JSONText.canonical(agent).span.bytes) }
         }
 
         /// For messages.
@@ -135,15 +137,16 @@ struct Workers: Sendable {
     }
 
     /// The agent for a part: one of this node if there is any, and of those the one with the most room.
-    /// `given` is what they are about to be given besides.
+    /// `given` is the number of parts that each is about to be given besides.
     func find(
-        _ need: Need, given: [ConsumerID], _ engine: borrowing Engine
+        _ need: Need, given: [ConsumerID: Int] = [:], _ engine: borrowing Engine
     ) -> (seat: ConsumerID, agent: String)? {
         let me = engine.replica
         let agents = need.agents.isEmpty ? byAgent.keys.sorted() : need.agents
+        engine.meter.charge(steps: 4 * agents.count)
         var seats: [ConsumerID] = []
         for agent in agents where byAgent[agent] != nil && need.fits(agent, engine) { seats += byAgent[agent] ?? [] }
-        func room(_ seat: ConsumerID) -> Int { (workers[seat]?.room ?? 0) - given.count { $0 == seat } }
+        func room(_ seat: ConsumerID) -> Int { (workers[seat]?.room ?? 0) - (given[seat] ?? 0) }
         let free = seats.filter { room($0) > 0 }
         func rank(_ seat: ConsumerID) -> (Int, Int) { (seat.node == me ? 1 : 0, room(seat)) }
         let best = free.max { rank($0) != rank($1) ? rank($0) < rank($1) : $0 > $1 }
@@ -176,7 +179,8 @@ struct Workers: Sendable {
         guard let worker = workers[seat], worker.room > 0 else { return [] }
         let needs = queues.keys.filter { $0.fits(worker.agent, engine) }
         var found: [[UInt8]] = []
-        for need in needs.sorted(by: { $0.text < $1.text }) {
+        for need in needs.map({ ($0.text + "\($0.restrictions.map(\.all))", $0) }).sorted(by: { $0.0 < $1.0 }).map(\.1)
+        {
             var (count, seen) = (0, 0)
             for key in queues[need] ?? [] where count < worker.room {
                 seen += 1

@@ -5,13 +5,20 @@ import JSON
 /// time.
 struct Workflow: Sendable {
     static let maximumSteps = 1_000
+    /// The most bytes of all expressions together. Parsing one byte takes up to ten steps of the `Meter`.
+    private static let maximumExpressionBytes = 128 << 10
 
     /// In the order in which they were written.
     let steps: [Step]
     /// The indices of the steps, each behind all that it depends on.
     let order: [Int]
+    /// The index of each step by its id.
+    let numbers: [String: Int]
     /// The definition in the form of section "Steps" of the guide, whichever form it came in.
     let definition: JSONValue
+
+    /// The number of steps and of their `undo` that start other workflows.
+    let childSteps: Int
 
     /// Names the definition by what it says.
     var version: String {
@@ -21,12 +28,23 @@ struct Workflow: Sendable {
 
     /// Reads a definition. Throws what is wrong with it, and in which step.
     init(_ value: JSONValue) throws(NodeError) {
+        for field in ["steps", "tasks"] {
+            guard let count = value[field]?.elements?.count, count > Self.maximumSteps else { continue }
+            throw .invalid("\(field): there are \(count), and may be \(Self.maximumSteps)")
+        }
         definition = try Self.normal(value)
         guard let list = definition["steps"]?.elements, !list.isEmpty else {
             throw .invalid(field: "steps", "required, an array of steps; or agents, an array of names")
         }
-        guard list.count <= Self.maximumSteps else {
-            throw .invalid(field: "steps", "there are \(list.count), and may be \(Self.maximumSteps)")
+        let expressionBytes = list.reduce(0) { sum, step in
+            sum + Self.expressionBytes(in: step)
+                + ["when", "forEach"].reduce(0) { $0 + (step[$1]?.string?.utf8.count ?? 0) }
+        }
+        guard expressionBytes <= Self.maximumExpressionBytes else {
+            throw NodeError(
+                status: 413,
+                message: "steps: the expressions have \(expressionBytes) bytes together, and may have "
+                    + "\(Self.maximumExpressionBytes); split the workflow")
         }
         var steps: [Step] = []
         for (number, value) in list.enumerated() {
@@ -63,17 +81,43 @@ struct Workflow: Sendable {
             }
         }
         order = try Self.sorted(steps)
-        self.steps = steps
+        (self.steps, self.numbers) = (steps, numbers)
+        childSteps = (steps.map(\.work) + steps.compactMap(\.undo?.work)).count {
+            if case .workflow = $0 { true } else { false }
+        }
+    }
+
+    /// The bytes from each `{{` to its `}}` in the texts of a value.
+    private static func expressionBytes(in value: JSONValue) -> Int {
+        switch value {
+        case .null, .bool, .number: return 0
+        case .array(let elements): return elements.reduce(0) { $0 + expressionBytes(in: $1) }
+        case .object(let fields): return fields.reduce(0) { $0 + expressionBytes(in: $1.value) }
+        case .string(let text):
+            var (count, isInside, previous) = (0, false, UInt8(0))
+            for byte in text.utf8 {
+                if byte == previous, byte == UInt8(ascii: isInside ? "}" : "{") {
+                    (count, isInside, previous) = (count + 2, !isInside, 0)
+                } else {
+                    (count, previous) = (count + (isInside ? 1 : 0), byte)
+                }
+            }
+            return count
+        }
     }
 
     private static let ownNames: Set<String> = ["input", "item", "index", "execution"]
 
     private static func sorted(_ steps: [Step]) throws(NodeError) -> [Int] {
         var (order, isPlaced) = ([Int](), [Bool](repeating: false, count: steps.count))
+        var unplaced = steps.map(\.dependsOn.count)
+        var dependents = [[Int]](repeating: [], count: steps.count)
+        for (at, step) in steps.enumerated() { for other in step.dependsOn { dependents[other].append(at) } }
         while order.count < steps.count {
             let before = order.count
-            for (at, step) in steps.enumerated() where !isPlaced[at] && step.dependsOn.allSatisfy({ isPlaced[$0] }) {
+            for at in steps.indices where !isPlaced[at] && unplaced[at] == 0 {
                 isPlaced[at] = true
+                for other in dependents[at] { unplaced[other] -= 1 }
                 order.append(at)
             }
             guard order.count > before else {
@@ -189,17 +233,20 @@ struct Workflow: Sendable {
         func next(_ step: JSONValue) -> [String] {
             step["next"]?.string.map { [$0] } ?? step["next"]?.elements?.compactMap(\.string) ?? []
         }
+        var (successors, predecessors): ([String: [String]], [String: [String]]) = ([:], [:])
+        for step in steps {
+            guard let id = step["id"]?.string, successors[id] == nil else { continue }
+            successors[id] = next(step)
+            for other in next(step) where predecessors[other]?.last != id {
+                predecessors[other, default: []].append(id)
+            }
+        }
         var reached: Set<String> = []
         var open = [entry ?? steps.first?["id"]?.string ?? ""]
-        while let id = open.popLast() {
-            guard reached.insert(id).inserted, let step = steps.first(where: { $0["id"]?.string == id }) else {
-                continue
-            }
-            open += next(step)
-        }
+        while let id = open.popLast() { if reached.insert(id).inserted { open += successors[id] ?? [] } }
         return steps.map { step in
             guard case .object(let members) = step, let id = step["id"]?.string else { return step }
-            let before = steps.filter { next($0).contains(id) }.compactMap { $0["id"]?.string }
+            let before = predecessors[id] ?? []
             var kept = members.filter { !["next", "condition", "parallel"].contains($0.key) }
             if !before.isEmpty { kept.append(("dependsOn", .texts(before))) }
             if entry != nil, !reached.contains(id) {

@@ -134,7 +134,7 @@ package enum DashboardRequest: ServiceRequest {
         // A trace may be one of events, which are shown by themselves.
         // The gateway checks who asks.
         case .trace, .gateway: []
-        case .logStream: [.all(.read, .task, ">")]
+        case .logStream: Workflows.watching
         case .log, .count: [.write(.task, Workflows.unnamed)]
         case .estimate(let name): [.read(.task, name)]
         }

@@ -15,7 +15,7 @@ extension Workflows {
     ) throws(NodeError) {
         if command == "channels" {
             try message.checkMembers([], bytes)
-            try engine.check(.read, .task, ">")
+            try engine.check(Self.watching)
             watchers[session] = .channels
             if message.ref != nil { engine.send("channels", to: session, ref: message.ref, &reaction) }
             return
@@ -103,6 +103,11 @@ extension Workflows {
         _ task: String, _ known: Execution, _ part: String, _ verb: WorkflowRequest.Verb, _ body: RequestBody,
         by agent: String, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
+        try engine.check(.write, .task, known.terms.workflow)
+        let claims = known.claims[part] ?? []
+        guard claims.contains(where: { ([$0.agent] + $0.earlierAgents).contains { $0.isSame(as: agent) } }) else {
+            throw .conflict("\(agent.shown) was not given \(task.shown), as far as this node has read")
+        }
         if verb == .log { return try say(task, verb, body, known, by: agent, &engine, &reaction) }
         guard let token = try body.token() else {
             throw .invalid(field: "token", "required, the token that came with the task")
@@ -112,12 +117,13 @@ extension Workflows {
             guard done.token != token || !done.agent.isSame(as: agent) else { return }
             throw .conflict("\(done.agent.shown) has done \(task.shown) already, and that result counts")
         }
-        guard let claim = known.claims[part]?.first(where: { $0.token == token }) ?? known.claim(part),
-            claim.token >= token,
-            verb == .complete || claim.token == token, known.part(part) != nil
+        // The result of an earlier attempt counts, too. Everything else needs the claim that is current at some node.
+        let isCurrent = claims.contains { $0.token == token && $0.agent.isSame(as: agent) }
+        guard isCurrent || verb == .complete && claims.contains(where: { $0.token > token }), known.part(part) != nil
         else {
             throw .conflict(
-                "nobody was given \(task.shown) under the token \(token.rawValue), as far as this node has read")
+                "\(agent.shown) was not given \(task.shown) under the token \(token.rawValue), as far as this node has read"
+            )
         }
         guard known.end == nil else {
             throw .conflict("execution \(known.id.shown) is \(known.status.rawValue); nobody needs this any more")
@@ -133,21 +139,29 @@ extension Workflows {
         case .output, .ask, .log: return try say(task, verb, body, known, by: agent, &engine, &reaction)
         case .checkpoint:
             let note = JSONValue.object([("token", .number(token.rawValue)), ("value", body["value"] ?? .null)])
-            try engine.put(
-                DocumentKind.execution.name(known.id),
-                [.set(field: "\(ExecutionField.note)\(engine.replica)/\(part)", value: note.encoded())], &reaction)
-            return
+            return try write(note, Self.field(ExecutionField.note, part, engine), of: known, &engine, &reaction)
         }
         flush(task, &engine, &reaction)
         try put(result, part, known, &engine, &reaction)
     }
 
+    /// Writes a client's value into an execution, if that has room for it.
+    private func write(
+        _ value: JSONValue, _ field: String, of execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        let (name, text) = (DocumentKind.execution.name(execution.id), value.encoded())
+        let replaced = engine.documents.value(of: field, in: name).map { Meter.steps(toParse: $0.span.bytes) } ?? 0
+        if text.count > 1_024 {
+            try execution.checkRoom(for: text, added: -replaced)
+            try checkRoom(for: execution.terms.author, isNew: false, engine)
+        }
+        try engine.put(name, [.set(field: field, value: text)], &reaction)
+    }
+
     func put(
         _ result: PartResult, _ part: String, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        try engine.put(
-            DocumentKind.execution.name(execution.id),
-            [.set(field: "\(ExecutionField.result)\(engine.replica)/\(part)", value: result.json.encoded())], &reaction)
+        try write(result.json, Self.field(ExecutionField.result, part, engine), of: execution, &engine, &reaction)
         // What the gateway has counted, the agent need not say.
         if result.usage != .null, execution.usages[part] == nil {
             let isFirst =
@@ -185,15 +199,20 @@ extension Workflows {
     /// Sends the agents here the parts of an execution that they were given, and tells them what nobody needs any more.
     mutating func deliver(_ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction) {
         var current: Set<String> = []
+        let start = engine.meter.total
         for part in execution.open {
             guard let claim = execution.claim(part.name), claim.state == .running, let seat = claim.seat,
                 seat.node == engine.replica
             else { continue }
             let task = "\(execution.id):\(part.name)"
             current.insert(task)
+            guard engine.meter.total - start < Self.stepsPerDecision else {
+                documents.note(Array(execution.id.utf8))
+                continue
+            }
             let isWanted = hand(task, claim.token, to: claim.agent, at: seat.session, &engine, &reaction) {
                 engine in
-                Self.task(task, part, claim, execution, Self.prompt(of: part, claim, execution, engine))
+                Self.task(task, part, claim, execution, Self.prompt(of: part, claim, execution, engine), engine.meter)
             }
             if !isWanted, execution.failure(part.name) == nil {
                 release(part.name, claim, execution, &engine, &reaction)
@@ -258,14 +277,14 @@ extension Workflows {
     private static func prompt(
         of part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ engine: borrowing Engine
     ) -> JSONValue? {
-        guard case .agent(let template) = execution.work(part) else { return nil }
-        let agent = template.render(execution.names(part.item, part.index)).plain
+        guard case .agent = execution.work(part), let agent = part.target else { return nil }
         guard !agent.isSame(as: claim.agent), case .object(let members) = settings(agent, engine) else { return nil }
         return .object([("agent", .string(agent))] + members)
     }
 
     private static func task(
-        _ id: String, _ part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ prompt: JSONValue?
+        _ id: String, _ part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ prompt: JSONValue?,
+        _ meter: Meter
     ) -> JSONValue {
         var capability: String?
         if case .capability(let skill) = execution.work(part) { capability = skill }
@@ -274,7 +293,7 @@ extension Workflows {
                 ("id", .string(id)), ("execution_id", .string(execution.id)),
                 ("workflow", .string(execution.terms.workflow)), ("capability", .optional(capability)),
                 ("step", .string(execution.workflow.steps[part.step].id)), ("attempt", .number(claim.attempt)),
-                ("token", .number(claim.token.rawValue)), ("input", execution.input(part)),
+                ("token", .number(claim.token.rawValue)), ("input", (try? execution.input(part, meter)) ?? .null),
                 ("checkpoint", execution.note(part.name)), ("deadline", .time(claim.untilMs)),
             ] + (prompt.map { [("prompt", $0)] } ?? []))
     }

@@ -12,7 +12,7 @@ extension Workflows {
     ) throws(NodeError) {
         switch request {
         case .agents:
-            reaction.reply(call.id, list: agentNames(engine)) { name, out in
+            reaction.reply(call.id, list: try agentNames(engine)) { name, out in
                 guard engine.may(.read, .agent, name) else { return false }
                 out += agent(name, engine).encoded()
                 return true
@@ -33,17 +33,13 @@ extension Workflows {
             )
         case .traces(let limit):
             let found = index.all.newest(limit, before: nil) { engine.may(.read, .task, $0.workflow) }
-            var copy = self
-            reaction.reply(call.id, list: found) { key, out in
-                let id = String(decoding: key, as: UTF8.self)
-                guard let trace = try? copy.trace(id, engine) else { return false }
-                out += trace.tree.json(of: id).encoded()
-                return true
+            page(found, call, engine, &reaction) { workflows, id, engine in
+                (try? workflows.trace(id, for: call.caller, engine))?.tree.json(of: id)
             }
         case .trace(let id, let format):
-            let (tree, execution) = try trace(id, engine)
+            let (tree, execution) = try trace(id, for: call.caller, engine)
             reaction.reply(call.id, format == .otlp ? tree.otlp : tree.json(of: execution))
-        case .logs(let page): reaction.reply(call.id, logs(page, engine))
+        case .logs(let page): reaction.reply(call.id, try logs(page, engine))
         case .logStream: try openLogs(call, &engine, &reaction)
         case .log:
             let input = try RequestBody(body)
@@ -53,7 +49,7 @@ extension Workflows {
             try log(
                 input, known, by: try call.caller.agent(or: try input.text("agentId"), "agentId"), &engine, &reaction)
             reaction.reply(call.id, Reply(status: 201), .object([("message", .string("Logged"))]))
-        case .costs(let page): reaction.reply(call.id, .array(costs(page, engine)))
+        case .costs(let page): reaction.reply(call.id, .array(try costs(page, engine)))
         case .gateway(let path):
             guard let url = gateway(engine) else {
                 throw NodeError(status: 503, message: "no gateway to models is connected; start one with hypha llm")
@@ -67,9 +63,10 @@ extension Workflows {
     // MARK: - Agents
 
     /// Agents that were introduced, that are a model and a prompt, or that take work.
-    private func agentNames(_ engine: borrowing Engine) -> [String] {
-        let known = (engine.keys(of: .agent) + engine.keys(of: .prompt)).map { String(decoding: $0, as: UTF8.self) }
-        return Set(known + workers.agents).sorted()
+    private func agentNames(_ engine: borrowing Engine) throws(NodeError) -> [String] {
+        let known = engine.keys(of: .agent) + engine.keys(of: .prompt)
+        try engine.meter.require(steps: 20 * known.count, for: "looking through all \(known.count) agents")
+        return Set(known.map { String(decoding: $0, as: UTF8.self) } + workers.agents).sorted()
     }
 
     /// An id for programs that expect one of this form: the same at every node.
@@ -80,8 +77,10 @@ extension Workflows {
 
     /// The agent with this name or id.
     func name(of id: String, _ engine: borrowing Engine) throws(NodeError) -> String {
-        let names = agentNames(engine)
-        guard let name = names.first(where: { $0 == id }) ?? names.first(where: { Self.id(of: $0) == id.lowercased() })
+        if engine.isAgent(id) || engine.documents.exists(DocumentKind.prompt.name(id)) || workers.seat(of: id) != nil {
+            return id
+        }
+        guard UUID(id) != nil, let name = try agentNames(engine).first(where: { Self.id(of: $0) == id.lowercased() })
         else {
             throw .notFound("there is no agent \(id.shown); GET /api/agents lists those that are here")
         }
@@ -162,7 +161,7 @@ extension Workflows {
     /// Where models are asked: at a gateway that is connected here, or else at any.
     private func gateway(_ engine: borrowing Engine) -> String? {
         let need = Workers.Need(skills: [Self.gatewaySkill])
-        guard let (_, agent) = workers.find(need, given: [], engine) else { return nil }
+        guard let (_, agent) = workers.find(need, engine) else { return nil }
         return engine.documents.fields(of: DocumentKind.agent.name(agent)).lazy.compactMap { field in
             field.name.hasSuffix("url") ? (try? JSONValue(field.value))?.string : nil
         }.first
@@ -216,7 +215,7 @@ extension Workflows {
     private static let maximumUsages = 1_000
 
     /// What the newest executions took, each question to a model by itself.
-    private mutating func costs(_ page: CostPage, _ engine: borrowing Engine) -> [JSONValue] {
+    private mutating func costs(_ page: CostPage, _ engine: borrowing Engine) throws(NodeError) -> [JSONValue] {
         let prices = Spending.prices(engine)
         var found: [JSONValue] = []
         let keys = index.all.newest(1_000, before: nil) { entry in
@@ -224,6 +223,7 @@ extension Workflows {
                 && entry.created.milliseconds >= page.fromMs ?? 0 && entry.created.milliseconds <= page.toMs ?? .max
         }
         for key in keys where found.count < page.limit {
+            try engine.meter.require(steps: 20, for: "listing the costs of so many executions")
             guard let execution = try? execution(String(decoding: key, as: UTF8.self), for: engine.caller, engine)
             else { continue }
             for (part, _) in execution.results.sorted(by: { $0.key < $1.key }) {
@@ -258,7 +258,10 @@ extension Workflows {
         let (_, workflow) = try workflow(name, engine)
         let prices = Spending.prices(engine)
         let past = index.all.newest(100, before: nil) { $0.workflow == name && $0.status == .completed }
-            .compactMap { try? execution(String(decoding: $0, as: UTF8.self), for: engine.caller, engine) }
+            .compactMap {
+                engine.meter.isHalfUsed
+                    ? nil : try? execution(String(decoding: $0, as: UTF8.self), for: engine.caller, engine)
+            }
         var (cost, prompt, completion, known) = (0.0, 0, 0, 0)
         let steps = workflow.steps.compactMap { step -> JSONValue? in
             guard let agent = step.agentName else { return nil }

@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Deciding
 import Engine
@@ -18,13 +19,19 @@ extension Workflows {
         // What follows from that step is done anew.
         var isNew = steps.indices.map { $0 == first }
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
-        var terms = ExecutionTerms(
+        let terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: body["input"] ?? old.terms.input,
-            by: call.caller.agent ?? call.caller.subject ?? "")
-        (terms.definition, terms.forkOf) = (old.terms.definition, id)
+            by: call.caller.agent ?? call.caller.subject ?? "", author: Author(call.caller, engine),
+            definers: old.terms.definers, definition: old.terms.definition, forkOf: id)
+        try mandate(of: terms, engine, reaction).check(old.workflow, engine)
+        // An approval was given for the old execution, so the fork asks again.
+        var visited: [String: Bool] = [:]
+        let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, engine) }
         var results: [(part: String, result: PartResult)] = []
         for part in old.results.keys.sorted() {
-            guard let known = old.part(part), !known.isUndo, !isNew[known.step], let result = old.result(part) else {
+            guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step],
+                let result = old.result(part)
+            else {
                 continue
             }
             results.append((part, result))
@@ -33,9 +40,14 @@ extension Workflows {
             guard case .object(let members) = given else {
                 throw .invalid(field: "outputs", "expected an object: {step: output}")
             }
-            for (step, value) in members {
-                guard steps.contains(where: { $0.id == step }) else {
+            for (step, value) in try RequestBody(members: members).members {
+                guard let at = old.workflow.numbers[step] else {
                     throw .invalid(field: "outputs", "execution \(id.shown) has no step \(step.shown)")
+                }
+                guard !asks[at] else {
+                    throw NodeError(
+                        status: 403,
+                        message: "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
                 }
                 results.removeAll { $0.part == step }
                 let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: engine.replica)
@@ -43,16 +55,30 @@ extension Workflows {
             }
         }
         let new = engine.newID().text
-        try begin(new, terms, &engine, &reaction)
-        let stamp = try engine.put(
-            DocumentKind.execution.name(new),
-            results.map { part, result in
-                // The tokens were counted when they were used.
-                var free = result
-                free.usage = .null
-                return .set(field: "\(ExecutionField.result)\(engine.replica)/\(part)", value: free.json.encoded())
-            }, &reaction)
+        let fields = results.map { part, result in
+            // The tokens were counted when they were used.
+            var free = result
+            free.usage = .null
+            return DocumentMap.Change.set(
+                field: Self.field(ExecutionField.result, part, engine), value: free.json.encoded())
+        }
+        let stamp = try begin(new, terms, fields: fields, &engine, &reaction)
         reaction.reply(
-            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, for: engine.caller, engine), engine))
+            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, for: call.caller, engine), engine))
+    }
+
+    /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so far.
+    private mutating func asks(
+        _ work: Step.Work, _ known: inout [String: Bool], depth: Int = 0, _ engine: borrowing Engine
+    ) throws(NodeError) -> Bool {
+        guard case .workflow(let name) = work else { return if case .approval = work { true } else { false } }
+        if let answer = known[name] { return answer }
+        try engine.meter.require(steps: 1_000, for: "looking for approvals in the workflows of this execution")
+        // A workflow that is unknown, too deep or part of a cycle may contain one.
+        known[name] = true
+        guard depth < Self.maximumDepth, let (_, child) = try? workflow(name, engine) else { return true }
+        for step in child.steps where try asks(step.work, &known, depth: depth + 1, engine) { return true }
+        known[name] = false
+        return false
     }
 }

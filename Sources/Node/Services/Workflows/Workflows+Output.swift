@@ -95,6 +95,7 @@ extension Workflows {
         let positions = inputs
         inputs = []
         for position in positions where engine.cluster.log.holds(position) {
+            // A worker may read all tasks.
             guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
             for (session, tasks) in sent.sorted(by: { $0.key < $1.key }) where engine.sessions[session] != nil {
                 for task in tasks.keys.sorted() where event["topic"]?.string == Tasks.topic(of: task, .input) {

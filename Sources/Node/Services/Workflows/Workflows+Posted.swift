@@ -13,18 +13,14 @@ extension Workflows {
 
     /// Somebody may have room for it now, or it may go on otherwise.
     mutating func goOn(_ key: [UInt8]) {
-        if key.first == 0 { posted.insert(Array(key.dropFirst())) } else { documents.note(key) }
+        if key.first == 0 { posted.note(Array(key.dropFirst())) } else { documents.note(key) }
     }
 
     /// Gives posted tasks to agents, and brings those to them that they were given.
     package mutating func handOut(_ tasks: inout Tasks, _ engine: inout Engine, _ reaction: inout Reaction) {
-        posted.formUnion(tasks.takeChanged())
-        for (key, due) in absent where due <= reaction.now { posted.insert(key) }
-        while !posted.isEmpty {
-            let keys = posted.sorted { $0.lexicographicallyPrecedes($1) }
-            posted.removeAll()
-            for key in keys { handOut(key, &tasks, &engine, &reaction) }
-        }
+        for key in tasks.takeChanged() { posted.note(key) }
+        for (key, due) in absent where due <= reaction.now { posted.note(key) }
+        while let (key, _) = posted.next(engine, reaction) { handOut(key, &tasks, &engine, &reaction) }
         answerPolls(&engine, &reaction)
     }
 

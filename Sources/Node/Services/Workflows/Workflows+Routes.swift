@@ -207,7 +207,7 @@ extension Workflows {
                 .required("output", .any, "Of the last step; of each by its id if there are several."),
                 .required("error", .optional(.object([.required("message", .text())]))),
                 .maybe("agentId", .uuid, "Of the only agent."), .maybe("tokenUsage", .object([])),
-                .maybe("forkOf", .text()),
+                .required("author", .text(), "The caller with whose grants its steps run."), .maybe("forkOf", .text()),
                 .maybe("input", .any), .maybe("stepResults", .object([])),
                 .maybe("steps", .array(.object([]))),
                 .maybe(

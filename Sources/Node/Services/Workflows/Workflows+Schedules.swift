@@ -1,4 +1,5 @@
 import API
+import Access
 import CRDT
 import Deciding
 import Engine
@@ -41,11 +42,15 @@ extension Workflows {
     ) throws(NodeError) {
         switch request {
         case .schedules:
-            reaction.reply(call.id, list: engine.keys(of: .schedule).map { String(decoding: $0, as: UTF8.self) }) {
-                name, out in
+            var views: [JSONValue] = []
+            for name in engine.keys(of: .schedule).map({ String(decoding: $0, as: UTF8.self) }) {
+                try engine.meter.require(steps: 50, for: "listing all schedules")
                 guard let schedule = try? Self.schedule(name, engine), engine.may(.read, .task, schedule.workflow)
-                else { return false }
-                out += Self.view(of: schedule, name).encoded()
+                else { continue }
+                views.append(Self.view(of: schedule, name))
+            }
+            reaction.reply(call.id, list: views) { view, out in
+                out += view.encoded()
                 return true
             }
         case .schedule(let name):
@@ -56,7 +61,9 @@ extension Workflows {
             try Self.check(name: name)
             let schedule = try Schedule(.object(try RequestBody(body).members))
             try engine.check(.write, .task, schedule.workflow)
-            _ = try workflow(schedule.workflow, engine)
+            let author = Author(call.caller, engine)
+            let (terms, workflow) = try terms(of: schedule, name, by: author, engine)
+            try mandate(of: terms, engine, reaction).check(workflow, engine)
             if let old = try? Self.schedule(name, engine) { try engine.check(.write, .task, old.workflow) }
             let document = DocumentKind.schedule.name(name)
             let isNew = !engine.documents.exists(document)
@@ -65,8 +72,11 @@ extension Workflows {
                     status: 507, message: "there are \(Self.maximumWorkflows) schedules, which is the most; delete some"
                 )
             }
-            let change = DocumentMap.Change.set(field: "plan", value: JSONValue.object(schedule.json).encoded())
-            let stamp = try engine.putOrCreate(document, [change], &reaction)
+            let changes: [DocumentMap.Change] = [
+                .set(field: "plan", value: JSONValue.object(schedule.json).encoded()),
+                .set(field: "author", value: author.json.encoded()), .unset(field: "stopped"),
+            ]
+            let stamp = try engine.putOrCreate(document, changes, &reaction)
             reaction.reply(
                 call.id, Reply(status: isNew ? 201 : 200, stamp: stamp),
                 Self.view(of: try Self.schedule(name, engine), name))
@@ -79,10 +89,16 @@ extension Workflows {
 
     private static func schedule(_ name: String, _ engine: borrowing Engine) throws(NodeError) -> Schedule {
         let document = DocumentKind.schedule.name(name)
-        guard let plan = engine.documents.field("plan", of: document), let value = try? JSONValue(plan.value) else {
+        guard let plan = engine.documents.field("plan", of: document),
+            let value = engine.meter.parse(plan.value.span.bytes)
+        else {
             throw .notFound("there is no schedule \(name.shown); make it with PUT /api/schedules/\(name)")
         }
         var schedule = try Schedule(value)
+        func stored(_ field: String) -> JSONValue? {
+            engine.documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
+        }
+        (schedule.author, schedule.stopped) = (Author(stored("author")), stored("stopped")?.string)
         schedule.lastMs = engine.documents.fields(of: document, prefix: "ran/").reduce(plan.stamp.milliseconds) {
             last, field in
             max(last, (try? JSONValue(field.value))?.whole ?? 0)
@@ -94,7 +110,11 @@ extension Workflows {
         .object(
             [("name", .string(name))] + schedule.json + [
                 ("last_at", .time(schedule.lastMs)),
-                ("next_at", schedule.next(after: schedule.lastMs).map { .time($0) } ?? .null),
+                (
+                    "next_at",
+                    schedule.stopped == nil ? schedule.next(after: schedule.lastMs).map { .time($0) } ?? .null : .null
+                ),
+                ("author", .string(schedule.author.name)), ("stopped", .optional(schedule.stopped)),
                 ("last_execution", .string(execution(of: name, at: schedule.lastMs))),
             ])
     }
@@ -104,17 +124,37 @@ extension Workflows {
         child("schedule/\(schedule)", "\(ms)")
     }
 
-    /// Begins what is due.
+    /// The terms of a schedule's next execution, and its workflow.
+    private mutating func terms(
+        of schedule: Schedule, _ name: String, by author: Author, _ engine: borrowing Engine
+    ) throws(NodeError) -> (ExecutionTerms, Workflow) {
+        let (version, workflow) = try workflow(schedule.workflow, engine)
+        let terms = ExecutionTerms(
+            workflow: schedule.workflow, version: version, input: schedule.input, by: "schedule \(name)",
+            author: author,
+            definers: [Self.definer(of: schedule.workflow, engine)])
+        return (terms, workflow)
+    }
+
+    /// Begins what is due, or stops the schedule if its author may no longer run its workflow.
     mutating func checkSchedule(_ key: [UInt8], _ dueMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction) {
         let name = String(decoding: key, as: UTF8.self)
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try? Self.schedule(name, engine), let created = engine.documents.created(document) else {
-            return schedules.forget(key, reaction)
-        }
+        guard let schedule = try? Self.schedule(name, engine), let created = engine.documents.created(document),
+            schedule.stopped == nil
+        else { return schedules.forget(key, reaction) }
         var lastMs = schedule.lastMs
         let decides =
             engine.coordinator(of: Array(document.utf8), preferred: created.replica) == engine.replica
             && engine.canDecide
+        if decides {
+            do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, engine, reaction) } catch {
+                reaction.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
+                _ = try? engine.put(
+                    document, [.set(field: "stopped", value: JSONValue.string(error.message).encoded())], &reaction)
+                return schedules.forget(key, reaction)
+            }
+        }
         if decides, let (start, last) = schedule.due(at: max(dueMs ?? 0, engine.nowMs(reaction))) {
             let before = try? execution(Self.execution(of: name, at: lastMs), for: .node, engine)
             let isUnderWay = before.map { $0.end == nil } ?? false
@@ -122,19 +162,22 @@ extension Workflows {
             engine.beginRequest()
             defer { engine.endRequest(&reaction) }
             do throws(NodeError) {
-                let (version, _) = try workflow(schedule.workflow, engine)
+                let (terms, _) = try terms(of: schedule, name, by: schedule.author, engine)
+                let work = engine.meter.total
                 for ms in isUnderWay && schedule.overlap == .skip ? [] : start {
                     let id = Self.execution(of: name, at: ms)
                     guard !engine.documents.exists(DocumentKind.execution.name(id)) else { continue }
-                    let terms = ExecutionTerms(
-                        workflow: schedule.workflow, version: version, input: schedule.input, by: "schedule \(name)")
                     try begin(id, terms, &engine, &reaction)
+                    // The next decision begins the other missed ones.
+                    guard engine.meter.total - work > Self.stepsPerDecision else { continue }
+                    lastMs = ms
+                    break
                 }
             } catch {
                 reaction.log(.warning, "schedule \(name.shown): \(error.message)")
             }
             let ran = DocumentMap.Change.set(
-                field: "ran/\(engine.replica)", value: JSONValue.number("\(last)").encoded())
+                field: "ran/\(engine.replica)", value: JSONValue.number("\(lastMs)").encoded())
             _ = try? engine.put(document, [ran], &reaction)
         }
         schedules.follow(key, isLive: true, dueMs: decides ? schedule.next(after: lastMs) : nil, engine, reaction)
@@ -193,6 +236,9 @@ extension Workflows {
                 .required(
                     "last_at", .time, "The last time for which one has begun; at first, when the schedule was made."),
                 .required("next_at", .optional(.time)), .required("last_execution", .text()),
+                .required("author", .text(), "The caller with whose grants its executions run."),
+                .required(
+                    "stopped", .optional(.text()), "Why it starts no more executions. Setting it again resumes it."),
             ]))
     ]
 }

@@ -7,11 +7,14 @@ import Spending
 /// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
 /// `correlation_id`.
 extension Workflows {
-    mutating func trace(_ id: String, _ engine: borrowing Engine) throws(NodeError) -> (
+    mutating func trace(_ id: String, for reader: Caller, _ engine: borrowing Engine) throws(NodeError) -> (
         tree: TraceTree, execution: String?
     ) {
         if engine.documents.exists(DocumentKind.execution.name(id)) {
-            return (TraceTree(id, events(of: try execution(id, for: engine.caller, engine), below: nil, engine)), id)
+            return (
+                TraceTree(id, try events(of: try execution(id, for: reader, engine), below: nil, for: reader, engine)),
+                id
+            )
         }
         let text = JSONText.canonical(id)
         let found = engine.newest(
@@ -23,11 +26,14 @@ extension Workflows {
             case .message, .chat: false
             }
         }
-        let events = found.reversed().compactMap { position in
-            engine.readEvent(at: position, for: .node) { json in
-                (try? JSONValue(json)).flatMap {
-                    TracedEvent($0, atMs: engine.cluster.log.stamp(at: position).milliseconds)
-                }
+        var events: [TracedEvent] = []
+        for position in found.reversed() {
+            try engine.meter.require(for: "showing this trace")
+            let atMs = engine.cluster.log.stamp(at: position).milliseconds
+            if let event = engine.readEvent(at: position, for: reader, engine.meter.parse).flatMap({
+                TracedEvent($0, atMs: atMs)
+            }) {
+                events.append(event)
             }
         }
         guard !events.isEmpty else {
@@ -38,8 +44,8 @@ extension Workflows {
 
     /// An execution, its parts, and what models were asked for them; also those of executions within it.
     private mutating func events(
-        of execution: Execution, below parent: String?, _ engine: borrowing Engine
-    ) -> [TracedEvent] {
+        of execution: Execution, below parent: String?, for reader: Caller, _ engine: borrowing Engine
+    ) throws(NodeError) -> [TracedEvent] {
         var events = [
             TracedEvent(
                 "workflow", execution.id, execution.terms.workflow, agent: execution.terms.by,
@@ -52,6 +58,7 @@ extension Workflows {
             execution.part(name).map { (part: $0, from: execution.startMs(name)) }
         }
         for (part, fromMs) in parts.sorted(by: { $0.from < $1.from }) where events.count < TraceTree.maximumEvents {
+            try engine.meter.require(steps: 100, for: "showing this trace")
             let (claim, result) = (execution.claim(part.name), execution.result(part.name))
             let id = "\(execution.id):\(part.name)"
             var kind = "agent"
@@ -62,7 +69,8 @@ extension Workflows {
                     kind, id, part.name, agent: result?.agent ?? claim?.agent ?? "", from: fromMs,
                     to: result?.stamp.milliseconds ?? (claim?.state == .failed ? claim?.atMs : nil),
                     below: execution.id,
-                    input: execution.input(part), output: result?.value ?? .null, error: error))
+                    input: (try? execution.input(part, engine.meter)) ?? .null, output: result?.value ?? .null,
+                    error: error))
             for (number, usage) in Usage.all(in: execution.usage(part.name)).enumerated() {
                 events.append(
                     TracedEvent(
@@ -70,8 +78,8 @@ extension Workflows {
                         to: result?.stamp.milliseconds, below: id, usage: usage))
             }
             let child = Self.child(execution.id, part.name)
-            if kind == "workflow", let inner = try? self.execution(child, for: engine.caller, engine) {
-                events += self.events(of: inner, below: id, engine)
+            if kind == "workflow", let inner = try? self.execution(child, for: reader, engine) {
+                events += try self.events(of: inner, below: id, for: reader, engine)
             }
         }
         return events

@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Deciding
 import Engine
@@ -14,13 +15,14 @@ extension Workflows {
             ("status", .string(execution.status.rawValue)), ("startedAt", .time(started)),
             ("completedAt", end.map { .time($0.atMs) } ?? .null),
             ("duration", end.map { .number(Int($0.atMs - min($0.atMs, started))) } ?? .null),
-            ("output", end?.output ?? .null),
+            ("output", end?.output ?? .null), ("author", .string(execution.terms.author.name)),
             ("error", end?.error.map { .object([("message", .string($0))]) } ?? .null),
         ]
         if execution.workflow.steps.count == 1, let agent = execution.workflow.steps[0].agentName {
             members.append(("agentId", .string(Self.id(of: agent))))
         }
         if let other = execution.terms.forkOf { members.append(("forkOf", .string(other))) }
+        engine.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
         guard !isShort else { return .object(members) }
         let parts = Set(execution.results.keys).union(execution.usages.keys)
         let usages = parts.flatMap { Usage.all(in: execution.usage($0)) }
@@ -55,7 +57,8 @@ extension Workflows {
 
     /// For what an execution waits, in words.
     private func waiting(_ execution: Execution, _ engine: borrowing Engine) -> [JSONValue] {
-        execution.open.prefix(100).compactMap { part in
+        let start = engine.meter.total
+        return execution.open.prefix(100).compactMap { part in
             let claim = execution.claim(part.name)
             let why: String
             switch (execution.work(part), claim?.state) {
@@ -77,11 +80,17 @@ extension Workflows {
             case (.agent, .waiting?), (.capability, .waiting?):
                 why = "tried again at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0)): \(claim?.reason ?? "")"
             case (.approval(let question, let by, _, _), _):
-                let who = by.isEmpty ? "somebody" : by.joined(separator: " or ")
-                why = "\(who) is to answer: \(question.render(execution.names(part.item, part.index)).plain)"
+                let who =
+                    by.isEmpty
+                    ? (execution.terms.definers.last ?? execution.terms.author).name : by.joined(separator: " or ")
+                // Every question is in its event `asked`, too.
+                let hasTime = engine.meter.total - start < Self.stepsPerDecision
+                let text =
+                    hasTime
+                    ? try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, engine.meter) : nil
+                why = "\(who) is to answer\(text.map { ": \($0.plain)" } ?? "")"
             case (.pause, _): why = "goes on at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0))"
-            case (.event(let topic, _, _), _):
-                why = "an event on \(topic.render(execution.names(part.item, part.index)).plain)"
+            case (.event, _): why = "an event on \(part.target ?? "")"
             case (.request(let type, _), .running?): why = "an answer to the event \(type)"
             case (.request, .waiting?):
                 why = "asked again at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0)): \(claim?.reason ?? "")"

@@ -49,7 +49,7 @@ extension Workflows {
         ])
     }
 
-    func logs(_ wanted: LogPage, _ engine: borrowing Engine) -> JSONValue {
+    func logs(_ wanted: LogPage, _ engine: borrowing Engine) throws(NodeError) -> JSONValue {
         var topics = engine.keys(of: .workflow).map { Self.logTopic + String(decoding: $0, as: UTF8.self) }
         topics.append(Self.logTopic + Self.unnamed)
         let addresses = topics.map { JSONText.canonical($0) }
@@ -67,13 +67,20 @@ extension Workflows {
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
                 && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
         }
-        let page = found.dropFirst(wanted.offset).prefix(wanted.limit).compactMap { position in
-            engine.readEvent(at: position, for: .node, engine.meter.parse).map(Self.line)
+        var page: [JSONValue] = []
+        for position in found.dropFirst(wanted.offset).prefix(wanted.limit) {
+            try engine.meter.require(steps: 20, for: "showing so many log lines")
+            if let event = engine.readEvent(at: position, for: engine.caller, engine.meter.parse) {
+                page.append(Self.line(event))
+            }
         }
         return .object([("logs", .array(page)), ("total", .number(found.count))])
     }
 
     // MARK: - Watching
+
+    /// The grant of a client that watches.
+    static let watching: [Need] = [.all(.read, .task, ">")]
 
     /// What a client is told as it happens.
     enum Watch: Sendable {
@@ -93,12 +100,23 @@ extension Workflows {
 
     /// Tells those who watch what has happened.
     mutating func tellWatchers(_ engine: inout Engine, _ reaction: inout Reaction) {
-        let positions = news
-        news = []
-        guard !watchers.isEmpty else { return }
-        engine.caller = .node
-        defer { engine.caller = .nobody }
-        for position in positions where engine.cluster.log.holds(position) {
+        // All watchers get the same frames, so each needs the grant for all of them.
+        for session in watchers.keys.sorted() {
+            do throws(NodeError) {
+                try engine.acting(as: engine.caller(of: session)) { (engine) throws(NodeError) in
+                    try engine.check(Self.watching)
+                }
+            } catch {
+                watchers[session] = nil
+                engine.end(session, code: 1_008, "the grant `read task >` was taken away", &reaction)
+            }
+        }
+        guard !watchers.isEmpty else { return news = [] }
+        var told = 0
+        defer { news.removeFirst(told) }
+        for position in news where told == 0 || !engine.meter.isExhausted {
+            told += 1
+            engine.meter.beginUnit()
             guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
             let isLog = event["topic"]?.string?.hasPrefix(Self.logTopic) ?? false
             for (type, data) in isLog ? [("log", Self.line(event))] : frames(of: event, engine) {
@@ -131,7 +149,7 @@ extension Workflows {
     /// What an event on `Executions.…` says, for those who watch.
     private mutating func frames(of event: JSONValue, _ engine: borrowing Engine) -> [(String, JSONValue)] {
         guard let data = event["data"], let id = data["executionId"]?.string,
-            let execution = try? execution(id, for: engine.caller, engine)
+            let execution = try? execution(id, for: .node, engine)
         else {
             return []
         }
@@ -158,7 +176,7 @@ extension Workflows {
             ]
         case "ended":
             guard case .object(var members) = view(of: execution, engine) else { return [] }
-            if let trace = try? trace(id, engine) { members.append(("trace", trace.tree.json(of: id))) }
+            if let trace = try? trace(id, for: .node, engine) { members.append(("trace", trace.tree.json(of: id))) }
             return [(execution.status == .completed ? "workflow:completed" : "workflow:failed", .object(members))]
         default: return []
         }

@@ -1,4 +1,5 @@
 import API
+import Access
 import CRDT
 import Deciding
 import Engine
@@ -16,7 +17,8 @@ package struct Workflows: Service {
 
     package static let declarations = Declarations(
         reportedFields: [.execution: .only([ExecutionField.terms]), .workflow: .only(["current"])],
-        reports: [Report(executionTopic, on: .task, isSegment: true), Report(logTopic, on: .task, isSegment: true)])
+        reports: [Report(executionTopic, on: .task, isSegment: true), Report(logTopic, on: .task, isSegment: true)],
+        selfLimitedKinds: [.execution])
 
     static let maximumWorkflows = 10_000
     private static let maximumVersions = 100
@@ -24,6 +26,7 @@ package struct Workflows: Service {
     /// Executions may take this part of the memory for documents. Then those that have ended go, the oldest first.
     private static let documentsShare = 4
     static let maximumDepth = 16
+    static let maximumDescendants = 25_000
     /// How long an execution is kept after its end, in milliseconds.
     static let keptMs: UInt64 = 7 * 86_400_000
     /// What a request waits for.
@@ -38,8 +41,8 @@ package struct Workflows: Service {
     var schedules = DocumentsToCheck(.schedule)
     var index = ExecutionIndex()
     var workers = Workers()
-    /// Definitions that were read, by version.
-    private var parsed: [String: Workflow] = [:]
+    var authors = Authors()
+    private var parsed = ParsedWorkflows()
     /// Executions as they were read last.
     private var decoded = DecodedDocuments<Execution>()
     var waits = LongPolls<Awaited>()
@@ -49,7 +52,7 @@ package struct Workflows: Service {
     var ready: [SessionID: [JSONValue]] = [:]
     /// Posted tasks to look at, those that anybody may do, and those whose agents are gone, with the time until which they are
     /// waited for.
-    var posted: Set<[UInt8]> = []
+    var posted = DocumentsToCheck(.task)
     var open: Set<[UInt8]> = []
     var absent: [[UInt8]: Instant] = [:]
     /// What agents have said lately, by task, and events that tell them something.
@@ -66,6 +69,9 @@ package struct Workflows: Service {
 
     package init() {}
 
+    /// See `DocumentsToCheck.backlog`.
+    package var backlog: Int? { documents.backlog }
+
     // MARK: - Definitions
 
     private static func name(_ workflow: String) -> String { DocumentKind.workflow.name(workflow) }
@@ -81,15 +87,18 @@ package struct Workflows: Service {
                 "there is no workflow \(name.shown); make it with POST /api/workflows; if that was done at another node, send "
                     + "that answer's Hypha-Clock along")
         }
-        if let known = parsed[version] { return (version, known) }
-        guard let text = engine.documents.value(of: "v/\(version)", in: document), let value = try? JSONValue(text)
+        if let known = parsed["\(name)/\(version)"] { return (version, known) }
+        guard let text = engine.documents.value(of: "v/\(version)", in: document),
+            let value = engine.meter.parse(text.span.bytes)
         else {
             throw .notFound("version \(version.shown) of workflow \(name.shown) is not here")
         }
-        let workflow = try Workflow(value)
-        if parsed.count >= 1_000 { parsed.removeAll() }
-        parsed[version] = workflow
-        return (version, workflow)
+        return (version, try parsed.parse(value, as: "\(name)/\(version)", engine.meter))
+    }
+
+    /// The caller who defined the newest version of a workflow.
+    static func definer(of name: String, _ engine: borrowing Engine) -> Author {
+        Author(engine.documents.value(of: "author", in: Self.name(name)).flatMap { try? JSONValue($0) })
     }
 
     /// The definition with which an execution began.
@@ -97,11 +106,7 @@ package struct Workflows: Service {
         guard let definition = terms.definition else {
             return try workflow(terms.workflow, version: terms.version, engine).1
         }
-        if let known = parsed[terms.version] { return known }
-        let workflow = try Workflow(definition)
-        if parsed.count >= 1_000 { parsed.removeAll() }
-        parsed[terms.version] = workflow
-        return workflow
+        return try parsed.parse(definition, as: terms.version, engine.meter)
     }
 
     private mutating func define(
@@ -113,6 +118,7 @@ package struct Workflows: Service {
         try Self.check(name: name)
         try engine.check(.write, .task, name)
         let workflow = try Workflow(.object(members.members))
+        try Mandate(callers: [call.caller]).check(workflow, engine)
         let (document, version) = (Self.name(name), workflow.version)
         let known = engine.documents.fields(of: document, prefix: "v/")
         guard !known.isEmpty || engine.keys(of: .workflow).count < Self.maximumWorkflows else {
@@ -120,7 +126,10 @@ package struct Workflows: Service {
                 status: 507, message: "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
         }
         let isNew = !known.contains { $0.name == "v/\(version)" }
-        var changes: [DocumentMap.Change] = [.set(field: "current", value: JSONValue.string(version).encoded())]
+        var changes: [DocumentMap.Change] = [
+            .set(field: "current", value: JSONValue.string(version).encoded()),
+            .set(field: "author", value: Author(call.caller, engine).json.encoded()),
+        ]
         if isNew { changes.append(.set(field: "v/\(version)", value: workflow.definition.encoded())) }
         // Executions stay with the version that they began with.
         let used = index.versions
@@ -152,11 +161,14 @@ package struct Workflows: Service {
         case .define(let name): try define(name, call, body, &engine, &reaction)
         case .workflows:
             let names = engine.keys(of: .workflow).map { String(decoding: $0, as: UTF8.self) }
-            reaction.reply(call.id, list: names) { name, out in
-                guard engine.may(.read, .task, name), let (_, workflow) = try? self.workflow(name, engine) else {
-                    return false
-                }
-                out += JSONValue.object([("name", .string(name)), ("definition", Self.shown(name, workflow))]).encoded()
+            var list: [JSONValue] = []
+            for name in names where engine.may(.read, .task, name) {
+                guard let (_, workflow) = try? self.workflow(name, engine) else { continue }
+                try engine.meter.require(steps: workflow.definition.valueCount, for: "listing all workflows")
+                list.append(.object([("name", .string(name)), ("definition", Self.shown(name, workflow))]))
+            }
+            reaction.reply(call.id, list: list) { item, out in
+                out += item.encoded()
                 return true
             }
         case .workflow(let name):
@@ -209,23 +221,33 @@ package struct Workflows: Service {
         _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) -> String {
-        var version = ""
+        let author = Author(call.caller, engine)
+        let (version, workflow): (String, Workflow)
         if let definition {
-            version = try Workflow(definition).version
+            workflow = try Workflow(definition)
+            version = workflow.version
         } else {
-            version = try workflow(name, engine).version
+            (version, workflow) = try self.workflow(name, engine)
         }
         let given = try body.text("id", limit: 256)
         guard given.map({ $0.utf8.allSatisfy { $0 > 0x20 && $0 < 0x7f && !":/".utf8.contains($0) } }) ?? true else {
             throw .invalid(field: "id", "expected characters without spaces, : and /")
         }
+        guard given.flatMap({ UUID($0) })?.isComputed != true else {
+            throw .invalid(
+                field: "id", "UUIDs of version 8 are reserved for children and scheduled runs; choose another id")
+        }
         let id = given ?? engine.newID().text
-        var terms = ExecutionTerms(
+        let terms = ExecutionTerms(
             workflow: name, version: version, input: body["input"] ?? .null,
-            by: call.caller.agent ?? call.caller.subject ?? "")
-        terms.definition = definition
-        if let known = try? execution(id, for: engine.caller, engine) {
-            guard known.terms.workflow == name, known.terms.input.means(terms.input),
+            by: call.caller.agent ?? call.caller.subject ?? "", author: author,
+            definers: [definition == nil ? Self.definer(of: name, engine) : author], definition: definition)
+        // The response shows the execution, so a caller who could not read it must not start it.
+        try engine.check(.read, .task, name)
+        try mandate(of: terms, engine, reaction).check(workflow, engine)
+        if engine.documents.exists(DocumentKind.execution.name(id)) {
+            guard let known = try? execution(id, for: call.caller, engine), known.terms.workflow == name,
+                known.terms.input.means(terms.input),
                 definition == nil || known.terms.version == version
             else {
                 throw .conflict("execution \(id.shown) exists with another workflow or input; choose another id")
@@ -236,25 +258,48 @@ package struct Workflows: Service {
         return id
     }
 
+    /// Writes a new execution. `fields` are further fields of its document.
+    @discardableResult
     mutating func begin(
-        _ id: String, _ terms: ExecutionTerms, _ engine: inout Engine, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        guard index.runningCount < Self.maximumExecutions else {
+        _ id: String, _ terms: ExecutionTerms, fields: [DocumentMap.Change] = [], _ engine: inout Engine,
+        _ reaction: inout Reaction
+    ) throws(NodeError) -> HybridTimestamp {
+        do throws(NodeError) { try checkRoom(for: terms.author, isNew: true, engine) } catch {
             counters.refused += 1
+            throw error
+        }
+        let text = terms.json.encoded()
+        guard Meter.steps(toParse: text.span.bytes) <= Execution.maximumWeight * 9 / 10 else {
+            throw NodeError(status: 413, message: "the input has more than 400,000 values; pass a reference instead")
+        }
+        let stamp = try engine.create(
+            DocumentKind.execution.name(id), [.set(field: ExecutionField.terms, value: text)] + fields, &reaction)
+        counters.started += 1
+        publish("started", id, terms, [("by", .string(terms.by))], &engine, &reaction)
+        return stamp
+    }
+
+    /// Refuses more data for the executions under way. An author who is no operator may use half of their room.
+    func checkRoom(for author: Author, isNew: Bool, _ engine: borrowing Engine) throws(NodeError) {
+        let limit = engine.settings.documentsBytes / Self.documentsShare
+        let own = author.account.flatMap { index.running[$0] } ?? (0, 0)
+        guard !isNew || index.runningCount < Self.maximumExecutions else {
             throw NodeError(
                 status: 507,
                 message: "\(index.runningCount) executions are under way, which is the most; try again later")
         }
-        guard index.hasRoom(in: engine.settings.documentsBytes / Self.documentsShare) else {
-            counters.refused += 1
+        // Those under way get more, so that they can end.
+        guard index.runningBytes < (isNew ? limit : 2 * limit) else {
             throw NodeError(
                 status: 507, message: "executions under way take the memory that there is for them; try again later")
         }
-        counters.started += 1
-        try engine.create(
-            DocumentKind.execution.name(id), [.set(field: ExecutionField.terms, value: terms.json.encoded())], &reaction
-        )
-        publish("started", id, terms, [("by", .string(terms.by))], &engine, &reaction)
+        guard own.bytes < (isNew ? limit / 2 : limit), !isNew || own.count < Self.maximumExecutions / 2 else {
+            throw NodeError(
+                status: 507,
+                message:
+                    "the executions of \(author.name.shown) take its share of the memory for executions; wait until "
+                    + "some end, or cancel some")
+        }
     }
 
     func publish(
@@ -280,7 +325,9 @@ package struct Workflows: Service {
         let known = version.flatMap { decoded[name, $0] }
         guard let created = engine.documents.created(name),
             let terms = known?.terms
-                ?? engine.documents.value(of: ExecutionField.terms, in: name).flatMap({ try? JSONValue($0) })
+                ?? engine.documents.value(of: ExecutionField.terms, in: name).flatMap({
+                    engine.meter.parse($0.span.bytes)
+                })
                 .flatMap({ ExecutionTerms($0) })
         else {
             throw .notFound(
@@ -292,6 +339,7 @@ package struct Workflows: Service {
         if let known { return known }
         let fields = engine.documents.fields(of: name)
         let execution = Execution(id, terms, try workflow(of: terms, engine), created: created, fields)
+        engine.meter.charge(steps: execution.weight + execution.foldSteps + 10 * execution.steps.count)
         if let version { decoded.note(name, version, execution, bytes: execution.byteCount) }
         return execution
     }
@@ -318,27 +366,29 @@ package struct Workflows: Service {
         _ id: String, _ step: String, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let (known, body) = (try execution(id, for: engine.caller, engine), try RequestBody(bytes))
-        guard let asked = known.workflow.steps.first(where: { $0.id == step }),
-            case .approval(_, let by, _, _) = asked.work
-        else {
+        try engine.checkWritable()
+        try engine.check(.write, .task, known.terms.workflow)
+        guard let part = known.part(step), case .approval(_, let approvers, _, _) = known.work(part) else {
             throw .notFound("execution \(id.shown) asks nobody in a step \(step.shown)")
         }
-        let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") ?? ""
-        guard by.isEmpty || by.contains(where: { $0.isSame(as: agent) }) else {
-            throw NodeError(
-                status: 403, message: "\(by.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
-        }
+        let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") ?? call.caller.subject ?? ""
+        // A caller who may act as no agent is not the agent of its name.
+        try Self.check(
+            call.caller, as: call.caller.may(.act, .agent, agent) ? agent : "", mayApprove: approvers, known.terms)
         guard let isApproved = try body.bool("approved") else {
             throw .invalid(field: "approved", "required, true or false")
         }
         let value = JSONValue.object([
             ("approved", .bool(isApproved)), ("by", .string(agent)), ("data", body["data"] ?? .null),
         ])
-        if let said = known.result(step)?.value {
+        if let said = known.result(part.name)?.value {
             guard said["approved"] == value["approved"] else {
                 throw .conflict("\(said["by"]?.plain ?? "somebody") has answered already, and otherwise")
             }
         } else {
+            guard known.open.contains(where: { $0.name == step }) else {
+                throw .conflict("execution \(id.shown) does not wait for an answer in \(step.shown) now")
+            }
             let token = known.claim(step)?.token ?? FencingToken.next(after: nil, by: engine.replica)
             try put(
                 PartResult(node: engine.replica, token: token, agent: agent, value: value), step, known, &engine,
@@ -347,7 +397,7 @@ package struct Workflows: Service {
         reaction.reply(call.id, view(of: try execution(id, for: engine.caller, engine), engine))
     }
 
-    private func list(
+    private mutating func list(
         _ workflow: String?, _ status: String?, _ before: String?, _ limit: Int, _ call: Call, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) {
@@ -364,13 +414,30 @@ package struct Workflows: Service {
             wanted.map { $0 == entry.status } ?? true && workflow.map { $0.isSame(as: entry.workflow) } ?? true
                 && engine.may(.read, .task, entry.workflow)
         }
-        var copy = self
-        reaction.reply(call.id, list: found) { key, out in
-            guard let execution = try? copy.execution(String(decoding: key, as: UTF8.self), for: engine.caller, engine)
-            else {
-                return false
+        page(found, call, engine, &reaction) { workflows, id, engine in
+            guard let execution = try? workflows.execution(id, for: call.caller, engine) else { return nil }
+            return workflows.view(of: execution, engine, isShort: true)
+        }
+    }
+
+    /// Responds with one item for each execution. If the meter ends the list early, `Hypha-More` has the value of
+    /// `before` for the next page.
+    mutating func page(
+        _ keys: [[UInt8]], _ call: Call, _ engine: borrowing Engine, _ reaction: inout Reaction,
+        item: (inout Workflows, _ id: String, borrowing Engine) -> JSONValue?
+    ) {
+        var (items, reply, bytes) = ([[UInt8]](), Reply(status: 200), 0)
+        for (number, key) in keys.enumerated() {
+            guard number == 0 || bytes < Reaction.maximumListBytes && !engine.meter.isHalfUsed else {
+                reply.more = index.all[keys[number - 1]]?.created
+                break
             }
-            out += copy.view(of: execution, engine, isShort: true).encoded()
+            guard let text = item(&self, String(decoding: key, as: UTF8.self), engine)?.encoded() else { continue }
+            items.append(text)
+            bytes += text.count
+        }
+        reaction.reply(call.id, reply, list: items, atMost: .max) { text, out in
+            out += text
             return true
         }
     }
@@ -394,10 +461,11 @@ package struct Workflows: Service {
     private mutating func forgetOldest(_ engine: inout Engine, _ reaction: inout Reaction) {
         let excess = index.bytes - engine.settings.documentsBytes / Self.documentsShare
         guard excess > 0, engine.canDecide else { return }
-        for key in index.oldestEnded(excess) {
+        // Removing one is a change, which leads here again.
+        for key in index.oldestEnded(min(excess, 1 << 20)) {
             let name = DocumentKind.execution.name(String(decoding: key, as: UTF8.self))
-            let preferred = engine.documents.created(name)?.replica
-            guard engine.coordinator(of: Array(name.utf8), preferred: preferred) == engine.replica,
+            guard let preferred = engine.documents.created(name)?.replica,
+                engine.coordinator(of: Array(name.utf8), preferred: preferred) == engine.replica,
                 (try? engine.put(name, [.remove], &reaction)) != nil
             else { continue }
             counters.dropped += 1
@@ -407,9 +475,13 @@ package struct Workflows: Service {
     /// Answers requests that wait for an execution.
     mutating func tell(_ requests: [RequestID], _ id: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         for request in requests {
-            guard let known = try? execution(id, for: engine.caller(of: request), engine) else { continue }
-            reaction.reply(request, Reply(status: known.end == nil ? 202 : 200), view(of: known, engine))
-            engine.complete(request, isWritten: false, &reaction)
+            do throws(NodeError) {
+                let known = try execution(id, for: engine.caller(of: request), engine)
+                reaction.reply(request, Reply(status: known.end == nil ? 202 : 200), view(of: known, engine))
+                engine.complete(request, isWritten: false, &reaction)
+            } catch {
+                engine.refuseDeferred(request, error, &reaction)
+            }
         }
     }
 
@@ -420,10 +492,14 @@ package struct Workflows: Service {
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         documents.note(change)
         schedules.note(change)
+        if authors.note(change) {
+            documents.noteLive()
+            schedules.noteLive()
+        }
         switch change {
         case .everything:
             index = ExecutionIndex()
-            parsed.removeAll()
+            parsed = ParsedWorkflows()
             decoded.removeAll()
         case .event(let event):
             let topic = engine.readEvent(at: event.position, for: .node) {
@@ -456,7 +532,7 @@ package struct Workflows: Service {
         case .membersChanged:
             workers.noteChange()
             // This node may decide about them now.
-            if workers.count > 0 { posted.formUnion(open) }
+            if workers.count > 0 { for key in open { posted.note(key) } }
         case .closed(let session, _):
             (sent[session], watchers[session]) = (nil, nil)
             workers.noteChange()
@@ -503,7 +579,7 @@ package struct Workflows: Service {
     package var wake: Instant? {
         if !news.isEmpty || !inputs.isEmpty { return Instant(microseconds: 0) }
         let due = Instant.earliest(workers.wake, .earliest(absent.values.min(), outputs.values.map(\.due).min()))
-        return .earliest(.earliest(documents.wake, schedules.wake), .earliest(waits.wake, due))
+        return .earliest(.earliest(documents.wake, schedules.wake), .earliest(.earliest(waits.wake, posted.wake), due))
     }
 
     // MARK: - Metrics

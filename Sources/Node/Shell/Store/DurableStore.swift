@@ -21,6 +21,8 @@ final class DurableStore {
         for warning in lock.warnings { log(.warning, warning) }
     }
 
+    var path: String { lock.path }
+
     /// Starts the node from the directory. If reading takes long, its progress is logged once a second.
     func open(
         _ settings: NodeSettings, acceptsLoss: Bool, wallMilliseconds: UInt64, dice: Dice, waker: EventLoop.Waker

@@ -1,0 +1,87 @@
+import CRDT
+import Gossip
+import JSON
+
+/// Limits the memory of documents and signals, in total and for each caller.
+///
+/// Each field records the account that wrote it (`DocumentMap.Owner`), so a caller's share is the same at every node
+/// and after a restart. Signals have no single writer: each node estimates how much they grew by the events that it
+/// accepted from a caller.
+extension Engine {
+    /// The part of `--documents-bytes` that a caller may fill unless its role sets `documents_bytes`.
+    private static let defaultShare = 4
+    /// The part of it that only operators may fill, so that they can always act.
+    private static let operatorsReserve = 16
+    /// Writes up to this size always succeed if they end something, such as a task or a token.
+    private static let smallWriteBytes = 1_024
+
+    /// Refuses a request that would add to documents or signals which have no room.
+    ///
+    /// - Throws: 507.
+    package func checkRoom() throws(NodeError) {
+        // A request that had room for its first write may finish.
+        guard isAnswering, !cluster.hasWrittenInRequest else { return }
+        try checkRoom(for: caller, isEnding: false)
+    }
+
+    /// The same for a put of this size. A put that completes a client's earlier work may exceed the limits somewhat.
+    func checkRoom(forPut bytes: Int) throws(NodeError) {
+        guard !isAnswering else { return try checkRoom() }
+        guard bytes > Self.smallWriteBytes, !cluster.hasWrittenInRequest, caller.grants?.all.isEmpty == false else {
+            return
+        }
+        try checkRoom(for: caller, isEnding: true)
+    }
+
+    private func checkRoom(for writer: Caller, isEnding: Bool) throws(NodeError) {
+        let (limit, used) = (settings.documentsBytes, documents.byteCount + signals.byteCount)
+        let excess = isEnding ? limit / 4 : writer.isOperator ? 0 : -limit / Self.operatorsReserve
+        guard used - excess < limit else {
+            throw NodeError(
+                status: 507,
+                message:
+                    "documents and signals take the \(limit) bytes that they may here; delete some, or "
+                    + "start the nodes with a greater --documents-bytes")
+        }
+        guard let owner = Self.owner(writer) else { return }
+        let share = writer.rights.limits.documentsBytes ?? limit / Self.defaultShare
+        let own = documents.byteCount(of: owner) + min(signalGrowth[owner], signals.byteCount)
+        guard own / (isEnding ? 2 : 1) >= share else { return }
+        throw NodeError(
+            status: 507,
+            message:
+                "\(writer.rights.subject.shown) has filled its share of \(share) bytes of --documents-bytes; delete "
+                + "some of its data, or ask an operator for a role with a greater limits.documents_bytes")
+    }
+
+    /// The account that the current caller's writes to a document count for; nil if they count for none.
+    func owner(of document: String) -> DocumentMap.Owner? {
+        guard let owner = Self.owner(caller) else { return nil }
+        return declarations.selfLimitedKinds.contains { document.utf8.starts(with: $0.prefix.utf8) } ? nil : owner
+    }
+
+    static func owner(_ writer: Caller) -> DocumentMap.Owner? {
+        guard writer.grants?.all.isEmpty == false else { return nil }
+        return DocumentMap.Owner(name: writer.rights.account)
+    }
+}
+
+/// The bytes by which each caller's events have enlarged the signals at this node. An untouched signal is deleted within
+/// 90 minutes, so growth counts for the current window of that length and the previous one.
+struct SignalGrowth: Sendable {
+    private static let windowMs: UInt64 = 90 * 60_000
+    private var current: [DocumentMap.Owner: Int] = [:]
+    private var previous: [DocumentMap.Owner: Int] = [:]
+    private var windowEnd = Instant(microseconds: 0)
+
+    subscript(owner: DocumentMap.Owner) -> Int { (current[owner] ?? 0) + (previous[owner] ?? 0) }
+
+    mutating func add(_ bytes: Int, to owner: DocumentMap.Owner) {
+        if bytes > 0 { current[owner, default: 0] += bytes }
+    }
+
+    mutating func advance(to now: Instant) {
+        guard now >= windowEnd else { return }
+        (previous, current, windowEnd) = (current, [:], now.advanced(milliseconds: Self.windowMs))
+    }
+}

@@ -1,0 +1,87 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+
+/// Finds the events that the parts of one execution wait for, as far as its authors may see them.
+struct EventFinder {
+    /// Without a correlation id, an event counts if it is older than the execution by no more than this, as clocks differ.
+    private static let earlyMs: UInt64 = 2_000
+    /// The most events that are considered for one correlation id or topic.
+    private static let maximumCandidates = 10_000
+
+    private let since: HybridTimestamp
+    private let mandate: Mandate
+    /// The candidates for each correlation id, and for each topic without one. Many parts may wait for the same.
+    private var correlated: [String: [String: [Int]]] = [:]
+    private var onTopic: [String: [Int]] = [:]
+
+    /// `since` is the creation of the execution.
+    init(since: HybridTimestamp, _ mandate: Mandate) { (self.since, self.mandate) = (since, mandate) }
+
+    /// The first event on a topic with a correlation id, or without one the first since the execution began.
+    ///
+    /// - Parameter agent: The only source that counts; nil for any.
+    mutating func first(
+        on topic: String, correlation: String?, from agent: String? = nil, _ engine: borrowing Engine
+    ) -> JSONValue? {
+        let address = JSONText.canonical(topic)
+        let positions =
+            correlation.map { candidates(correlation: $0, engine)[topic] ?? [] } ?? candidates(on: topic, engine)
+        for position in positions {
+            let event = engine.readEvent(at: position, for: mandate.starter) { json -> JSONValue? in
+                guard let view = EventView(json), view.kind == .bus, json.extracting(view.address).isEqual(to: address),
+                    agent.map({ Self.isSource(JSONText.text(canonical: json.extracting(view.agent)) ?? "", $0) })
+                        ?? true
+                else { return nil }
+                return engine.meter.parse(json)
+            }
+            if let event, mandate.mayRead(position, engine) { return event }
+        }
+        return nil
+    }
+
+    /// Whether a source is an agent. Soorma's SDK gives each process the agent's name, a hyphen and 8 hexadecimal digits.
+    private static func isSource(_ source: String, _ agent: String) -> Bool {
+        func isProcess(_ name: String, of agent: String) -> Bool {
+            name.utf8.count == agent.utf8.count + 9 && name.hasPrefix(agent + "-")
+                && name.suffix(8).allSatisfy(\.isHexDigit)
+        }
+        return source.isSame(as: agent) || isProcess(source, of: agent) || isProcess(agent, of: source)
+    }
+
+    private static func oldestFirst(_ positions: [Int], _ engine: borrowing Engine) -> [Int] {
+        positions.map { (engine.cluster.log.stamp(at: $0), $0) }.sorted { $0.0 < $1.0 }.map(\.1)
+    }
+
+    private mutating func candidates(on topic: String, _ engine: borrowing Engine) -> [Int] {
+        if let known = onTopic[topic] { return known }
+        let all = engine.index.candidates(.bus, address: JSONText.canonical(topic).span.bytes)
+        engine.meter.charge(steps: all.count / 2)
+        let recent = Self.oldestFirst(
+            all.filter { engine.cluster.log.stamp(at: $0).milliseconds + Self.earlyMs > since.milliseconds }.suffix(
+                Self.maximumCandidates),
+            engine)
+        onTopic[topic] = recent
+        return recent
+    }
+
+    /// The events with a correlation id, by topic.
+    private mutating func candidates(correlation: String, _ engine: borrowing Engine) -> [String: [Int]] {
+        if let known = correlated[correlation] { return known }
+        let wanted = JSONText.canonical(correlation)
+        var found: [String: [Int]] = [:]
+        let all = engine.index.candidates(trace: wanted.span.bytes, most: Self.maximumCandidates)
+        for position in Self.oldestFirst(all, engine) {
+            let topic = engine.readEvent(at: position, for: mandate.starter) { json -> String? in
+                guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: wanted) else {
+                    return nil
+                }
+                return JSONText.text(canonical: json.extracting(view.address))
+            }
+            if let topic { found[topic, default: []].append(position) }
+        }
+        correlated[correlation] = found
+        return found
+    }
+}

@@ -1,0 +1,26 @@
+import CRDT
+import JSON
+
+/// A cache of parsed definitions, limited by their size.
+struct ParsedWorkflows: Sendable {
+    private static let maximumSteps = 4 * Meter.stepsPerUnit
+
+    private var known: [String: (source: JSONValue, workflow: Workflow)] = [:]
+    private var steps = 0
+
+    /// The workflow that was parsed under a key.
+    subscript(key: String) -> Workflow? { known[key]?.workflow }
+
+    /// Parses a definition, unless the same one was parsed under this key. Versions are not cryptographic hashes, so a
+    /// key alone must not stand for a definition that any caller can supply.
+    mutating func parse(_ source: JSONValue, as key: String, _ meter: Meter) throws(NodeError) -> Workflow {
+        if let found = known[key], found.source == source { return found.workflow }
+        let workflow = try Workflow(source)
+        let cost = Meter.steps(toParse: source.encoded().span.bytes) + 100 * workflow.steps.count
+        meter.charge(steps: cost)
+        if steps + cost > Self.maximumSteps { self = ParsedWorkflows() }
+        known[key] = (source, workflow)
+        steps += cost
+        return workflow
+    }
+}

@@ -1,0 +1,189 @@
+import Access
+import CRDT
+import Deciding
+import Engine
+import Gossip
+import JSON
+import Soorma
+
+/// Carries out the decisions about an execution.
+extension Workflows {
+    /// The changes of one decision, which are written as one put.
+    private struct Decided {
+        var changes: [DocumentMap.Change] = []
+        var bytes = 0
+        /// The steps of the `Meter` that parsing the changes will take.
+        var weight = 0
+        var events: [(type: String, fields: [(key: String, value: JSONValue)])] = []
+        /// The connection that each part was given to, and the number of parts for each connection.
+        var seats: [String: ConsumerID] = [:]
+        var given: [ConsumerID: Int] = [:]
+        /// Needs for which no agent has room.
+        var unmet: Set<Workers.Need> = []
+
+        mutating func set(_ field: String, _ value: [UInt8]) {
+            changes.append(.set(field: field, value: value))
+            bytes += field.utf8.count + value.count
+            weight += Meter.steps(toParse: value.span.bytes)
+        }
+    }
+
+    /// The most bytes of a result or an output, and of the other changes in the same put. Together they fit into an entry.
+    private static let maximumValueBytes = 1_152 << 10
+    private static let maximumOtherBytes = 192 << 10
+
+    /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds the
+    /// others again. A part whose effect is refused fails. Returns whether anything was written.
+    mutating func carryOut(
+        _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
+        _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) -> Bool {
+        guard !effects.isEmpty else { return false }
+        let (execution, start) = (decider.execution, engine.meter.total)
+        var decided = Decided()
+        var (current, failed): (String?, String?) = (nil, nil)
+        engine.beginRequest()
+        defer { engine.endRequest(&reaction) }
+        for effect in effects where failed == nil || effect.part != failed {
+            let isFull = decided.bytes > Self.maximumOtherBytes || engine.meter.total - start > Self.stepsPerDecision
+            if effect.part != current, isFull, !decided.changes.isEmpty { break }
+            current = effect.part
+            do throws(NodeError) {
+                try carryOut(effect, of: decider, key, mandate, &decided, &engine, &reaction)
+            } catch {
+                guard error.status != 503, let part = effect.part else { throw error }
+                failed = part
+                decided.set(
+                    Self.field(ExecutionField.claim, part, engine), decider.fail(part, error.message).json.encoded())
+            }
+        }
+        guard !decided.changes.isEmpty else { return false }
+        try engine.put(DocumentKind.execution.name(execution.id), decided.changes, &reaction)
+        if !decided.seats.isEmpty { noteSeats(key, execution, given: decided.seats, engine) }
+        for (type, fields) in decided.events {
+            if type == "ended" { counters.ended += 1 }
+            publish(type, execution.id, execution.terms, fields, &engine, &reaction)
+        }
+        return true
+    }
+
+    static func field(_ prefix: String, _ part: String, _ engine: borrowing Engine) -> String {
+        "\(prefix)\(engine.replica)/\(part)"
+    }
+
+    private mutating func carryOut(
+        _ effect: ExecutionDecider.Effect, of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
+        _ decided: inout Decided, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        let execution = decider.execution
+        switch effect {
+        case .claim(let part, let claim):
+            decided.set(Self.field(ExecutionField.claim, part, engine), claim.json.encoded())
+        case .result(let part, let result):
+            let value = try Self.encode(result.json, "the result")
+            try execution.checkRoom(for: value, added: decided.weight)
+            if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, engine) }
+            decided.set(Self.field(ExecutionField.result, part, engine), value)
+        case .offer(let part, let attempt, let lost):
+            if execution.workflow.steps[part.step].isStrict, !decider.cluster.majority.isHere { return }
+            var wanted = Self.need(of: part, execution)
+            wanted.restrictions = mandate.restrictions
+            guard !decided.unmet.contains(wanted) else { return }
+            // A gateway stands in for the agent that was named, whose grant was checked.
+            var need = need(of: part, execution, engine)
+            if need == Self.need(of: part, execution) { need = wanted }
+            guard let (seat, agent) = workers.find(need, given: decided.given, engine) else {
+                decided.unmet.insert(wanted)
+                workers.wait(key, for: need)
+                // Where that is a gateway, a program that takes work under the agent's name may come first.
+                return workers.wait(key, for: wanted)
+            }
+            // The node of the agent renders the input again, and must not fail then.
+            _ = try execution.input(part, engine.meter)
+            counters.given += 1
+            if lost > 0 { counters.lost += 1 }
+            let claim = decider.give(part, to: agent, at: seat, attempt: attempt, lost: lost)
+            decided.set(Self.field(ExecutionField.claim, part.name, engine), claim.json.encoded())
+            decided.seats[part.name] = seat
+            decided.given[seat, default: 0] += 1
+        case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &engine, &reaction)
+        case .request(let part, let type, let attempt):
+            try request(part, type, attempt, execution, as: mandate.starter, &engine, &reaction)
+        case .ask(let part, let question):
+            let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, engine.meter)
+            engine.meter.charge(bytes: 4 * text.encoded().count)
+            decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
+        case .end(let status, let output, let error):
+            let end = JSONValue.object([
+                ("status", .string(status.rawValue)), ("output", output), ("error", .optional(error)),
+                ("at", .number(Int(decider.cluster.nowMs))),
+            ])
+            decided.set("\(ExecutionField.end)\(engine.replica)", try Self.encode(end, "the output"))
+            decided.events.append(("ended", [("status", .string(status.rawValue)), ("error", .optional(error))]))
+        }
+    }
+
+    static let maximumQuestionBytes = 1 << 20
+
+    private static func encode(_ value: JSONValue, _ subject: String) throws(NodeError) -> [UInt8] {
+        let text = value.encoded()
+        guard text.count > maximumValueBytes else { return text }
+        throw NodeError(
+            status: 413,
+            message: "\(subject) has \(text.count) bytes and may have \(maximumValueBytes); pass a reference instead")
+    }
+
+    /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.
+    private mutating func begin(
+        child name: String, for part: Execution.Part, _ execution: Execution, _ engine: inout Engine,
+        _ reaction: inout Reaction
+    ) throws(NodeError) {
+        let (id, parent) = (Self.child(execution.id, part.name), execution.terms)
+        guard !engine.documents.exists(DocumentKind.execution.name(id)) else { return documents.note(Array(id.utf8)) }
+        guard parent.depth < Self.maximumDepth else {
+            throw .conflict("workflows within workflows may be \(Self.maximumDepth) deep")
+        }
+        let siblings = part.isUndo ? 1 : execution.steps[part.step].items?.count ?? 1
+        let share = parent.descendants / max(1, execution.workflow.childSteps) / max(1, siblings)
+        guard share > 0 else {
+            throw .conflict(
+                "a tree of executions has at most \(Self.maximumDescendants), and this branch has \(parent.descendants) of "
+                    + "them left; use fewer levels or shorter lists")
+        }
+        let (version, _) = try workflow(name, engine)
+        let definer = Self.definer(of: name, engine)
+        let terms = ExecutionTerms(
+            workflow: name, version: version, input: try execution.input(part, engine.meter), by: parent.by,
+            author: parent.author,
+            definers: parent.definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer],
+            parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1, descendants: share - 1)
+        try begin(id, terms, &engine, &reaction)
+    }
+
+    /// Asks an agent by an event, as agents of Soorma's SDK are asked. Only an operator's events have the workflow's name
+    /// as their source.
+    private func request(
+        _ part: Execution.Part, _ type: String, _ attempt: Int, _ execution: Execution, as author: Caller,
+        _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        let input = try execution.input(part, engine.meter)
+        var data: [(key: String, value: JSONValue)] = [("input", input)]
+        if case .object(let members) = input { data = members }
+        let asked = Self.correlation(execution, part, attempt)
+        var more: [(key: String, value: JSONValue)] = [("task_id", .string(asked)), ("task_name", .string(type))]
+        if let agent = part.target { more.append(("assigned_to", .string(agent))) }
+        data = more.filter { member in !data.contains { $0.key == member.key } } + data
+        let source = author.isOperator ? execution.terms.workflow : author.agent ?? author.rights.subject
+        let event = JSONValue.object([
+            ("topic", .string(Self.requestTopic)), ("type", .string(type)), ("source", .string(source)),
+            ("correlation_id", .string(asked)), ("response_event", .string("\(type).done")),
+            ("response_topic", .string(Self.answerTopic)),
+            ("tenant_id", .string(Tenancy.defaultTenant)),
+            ("user_id", .string(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by)),
+            ("data", .object(data)),
+        ]).encoded()
+        _ = try engine.acting(as: author) { (engine) throws(NodeError) in
+            try engine.postEvent(event.span.bytes, &reaction)
+        }
+    }
+}

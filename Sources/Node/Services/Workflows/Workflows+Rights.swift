@@ -1,0 +1,116 @@
+import Access
+import CRDT
+import Engine
+import JSON
+
+/// The rights with which the steps of an execution run.
+///
+/// A step may do only what each of the execution's authors could do directly: the caller who started it, and the callers
+/// who defined its workflow and the workflows above it. Without the definers, a caller who may change a definition could
+/// use the rights of everybody who runs it.
+struct Mandate: Sendable {
+    /// The starter comes first. Events are published in its name.
+    let callers: [Caller]
+
+    var starter: Caller { callers.first ?? .nobody }
+    /// The grants of the callers that may not give work to every agent.
+    var restrictions: [Grants] { callers.compactMap(\.grants).filter { !$0.allows(.write, .agent, all: .everything) } }
+
+    /// Refuses a workflow with a step that the authors may not run, as far as that is known before it runs.
+    func check(_ workflow: Workflow, _ engine: borrowing Engine) throws(NodeError) {
+        guard !callers.allSatisfy(\.isOperator) else { return }
+        for step in workflow.steps {
+            for work in [step.work] + (step.undo.map { [$0.work] } ?? []) {
+                do throws(NodeError) { try check(work, target: work.target?.constant, engine) } catch {
+                    throw error.located(at: "step \(step.id)")
+                }
+            }
+        }
+    }
+
+    /// Refuses work that an author may not do. `target` is its agent or topic; nil if that is not known yet.
+    func check(_ work: Step.Work, target: String?, _ engine: borrowing Engine) throws(NodeError) {
+        for caller in callers where !caller.isOperator {
+            switch work {
+            case .agent, .capability: try caller.require(.write, .agent, target)
+            case .request(_, let agent):
+                try caller.require(.write, .topic, Workflows.requestTopic)
+                try caller.require(.read, .topic, Workflows.answerTopic)
+                if agent != nil { try caller.require(.write, .agent, target) }
+            case .workflow(let name):
+                try caller.require(.write, .task, name)
+                try caller.require(.read, .task, name)
+            case .event:
+                try caller.require(.read, .topic, target)
+                if let target, let grant = engine.missingGrant(toRead: target, caller) { throw caller.lacking(grant) }
+            case .approval, .pause: break
+            }
+        }
+    }
+
+    /// Whether every author may see the event at a position.
+    func mayRead(_ position: Int, _ engine: borrowing Engine) -> Bool {
+        for caller in callers where !engine.isReadable(position, for: caller) { return false }
+        return !callers.isEmpty
+    }
+}
+
+extension Caller {
+    /// Refuses the caller unless it has a grant for a name, or for some name if that is nil.
+    fileprivate func require(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
+        guard !(name.map { may(verb, kind, $0) } ?? grants?.allowsSome(verb, kind) ?? isOperator) else { return }
+        throw lacking("\(verb) \(kind)\(name.map { " \($0.shown)" } ?? "")")
+    }
+
+    fileprivate func lacking(_ grant: String) -> NodeError {
+        NodeError(
+            status: 403,
+            message: "its author \(rights.subject.shown) lacks the grant `\(grant)`; an operator can give it")
+    }
+}
+
+extension Workflows {
+    /// The current rights of an execution's authors.
+    ///
+    /// - Throws: 403 if the access of one was revoked, or if the starter may no longer run the workflow.
+    mutating func mandate(
+        of terms: ExecutionTerms, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) throws(NodeError) -> Mandate {
+        var callers = [try check(terms.author, mayRun: terms.workflow, engine, reaction)]
+        for definer in terms.definers where definer != terms.author {
+            callers.append(try authors.caller(definer, engine, nowMs: engine.nowMs(reaction)))
+        }
+        return Mandate(callers: callers)
+    }
+
+    /// The caller that an author is now. Throws 403 if it may no longer run a workflow.
+    @discardableResult
+    mutating func check(
+        _ author: Author, mayRun workflow: String, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) throws(NodeError) -> Caller {
+        let caller = try authors.caller(author, engine, nowMs: engine.nowMs(reaction))
+        try caller.require(.write, .task, workflow)
+        return caller
+    }
+
+    /// Refuses a caller who may not answer an approval: one who is not named, or, if nobody is named, one who is neither
+    /// the workflow's definer nor an operator.
+    static func check(
+        _ caller: Caller, as agent: String, mayApprove approvers: [String], _ terms: ExecutionTerms
+    ) throws(NodeError) {
+        guard approvers.isEmpty else {
+            guard !approvers.contains(where: { $0.isSame(as: agent) }) else { return }
+            throw NodeError(
+                status: 403,
+                message: "\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
+        }
+        let definer = terms.definers.last ?? terms.author
+        let isDefiner = definer.account == caller.rights.account && definer.subject.isSame(as: caller.rights.subject)
+        guard !caller.isOperator, !isDefiner else { return }
+        throw NodeError(
+            status: 403,
+            message:
+                "the step names no approver in `by`, so only \(definer.name.shown), who defined the workflow, or an "
+                + "operator may answer")
+    }
+}
