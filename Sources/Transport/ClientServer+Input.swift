@@ -136,7 +136,10 @@ extension ClientServer {
                 refuse(connection, .badMethod)
                 used = bytes.count
             case .needMore(let drop):
-                if connection.requestStart == 0 { connection.requestStart = max(1, seconds) }
+                if connection.requestStart == 0 {
+                    connection.requestStart = max(1, seconds)
+                    connection.creditedBytes = 0
+                }
                 if connection.parser.awaitsContinue {
                     connection.parser.sentContinue()
                     connection.output.append("HTTP/1.1 100 Continue\r\n\r\n")

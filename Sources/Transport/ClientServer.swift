@@ -495,12 +495,17 @@ public final class ClientServer: EventHandler, LoopPart {
     }
 
     /// Why the request that is arriving has taken too long; nil if it is in time.
+    ///
+    /// A request starts with `requestSeconds`. Each `bodyBytesPerSecond` bytes that arrive earn one more second, but the
+    /// time left never exceeds `requestSeconds`. So neither a large declared length nor a fast start lets a client trickle.
     private func lateness(of connection: ClientConnection) -> HTTPRefusal? {
-        let taken = seconds &- connection.requestStart
-        guard connection.parser.hasHead else { return taken >= settings.headSeconds ? .slowHead : nil }
-        let allowed = max(Int(settings.requestSeconds), connection.parser.bodyBytes / settings.bodyBytesPerSecond)
-        // A large body has reserved its memory, so a client that is gone must not hold it for a quarter of an hour.
-        let isSilent = seconds &- connection.lastActivity >= settings.idleSeconds
-        return taken >= allowed || isSilent ? .slowBody : nil
+        guard connection.parser.hasHead else {
+            return seconds &- connection.requestStart >= settings.headSeconds ? .slowHead : nil
+        }
+        let received = connection.input.count + connection.parser.decoded.count
+        let earned = max(0, received - connection.creditedBytes) / settings.bodyBytesPerSecond
+        connection.creditedBytes += earned * settings.bodyBytesPerSecond
+        connection.requestStart += min(UInt32(clamping: earned), seconds &- connection.requestStart)
+        return seconds &- connection.requestStart >= settings.requestSeconds ? .slowBody : nil
     }
 }

@@ -83,10 +83,9 @@ public struct ClientSettings: Sendable {
     public var messageBytes = 1 << 20
     /// How long a head may take to arrive (408), in seconds.
     public var headSeconds: UInt32 = 10
-    /// How long a request may take from its first byte to its last (408), in seconds. A long body has more time:
-    /// `bodyBytesPerSecond`.
+    /// How far a request may fall behind the rate `bodyBytesPerSecond` before it gets 408, in seconds.
     public var requestSeconds: UInt32 = 30
-    /// The slowest average rate at which a body may arrive: a body of 100 KiB has 100 s.
+    /// The slowest sustained rate at which a body may arrive.
     public var bodyBytesPerSecond = 1 << 10
     /// How long a connection may be silent before it is closed, in seconds.
     public var idleSeconds: UInt32 = 75
@@ -248,8 +247,10 @@ final class ClientConnection {
     var closeCode: UInt16 = 1006
     /// When the last byte came or went, in seconds of the loop's clock.
     var lastActivity: UInt32
-    /// When the first byte of the arriving request came; 0 for none.
+    /// When the first byte of the arriving request came, plus the seconds that its body has earned; 0 for none.
     var requestStart: UInt32 = 0
+    /// The bytes of that request that have already earned time.
+    var creditedBytes = 0
     /// When to stop waiting for the client, while closing.
     var deadline: UInt32 = .max
 

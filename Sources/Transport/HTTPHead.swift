@@ -228,11 +228,7 @@ public enum HTTPRefusal: Error, Equatable, Sendable, CaseIterable {
         case .headTooLong: "the head of the request is above 16 KiB; send shorter or fewer headers"
         case .bodyTooLong: "the body is above the limit of 1 MiB, or 4 MiB for a batch; split it into several requests"
         case .slowHead: "the head of the request did not arrive within 10 s; send it at once"
-        case .slowBody:
-            """
-            the request came too slowly: it has 30 s, or as long as its body takes at 1 KiB/s, and may not pause for \
-            75 s; send it faster, or in several parts
-            """
+        case .slowBody: "the body fell 30 s behind a rate of 1 KiB/s; send it faster, or in several requests"
         case .unknownExpectation: "the only expectation met here is 100-continue; leave the Expect header out"
         case .repeatedHeader: "a header that may stand only once stands twice; send it once"
         }

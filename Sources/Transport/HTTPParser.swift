@@ -72,9 +72,6 @@ public struct HTTPParser: Sendable {
     /// Whether the body was chunked and lies in `decoded`.
     public var isChunked: Bool { head.flags.contains(.chunked) }
 
-    /// The length of the body; of a chunked one, how much has arrived.
-    var bodyBytes: Int { isChunked ? decoded.count : Int(head.contentLength) }
-
     /// How many bytes the whole request takes, if that is known.
     var expectedBytes: Int? { hasHead && !isChunked ? bodyRange.upperBound : nil }
 

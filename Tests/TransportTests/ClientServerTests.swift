@@ -336,17 +336,17 @@ struct ClientServerTests {
     }
 
     @Test(
-        "A request that trickles in has 30 s, or as long as its body takes at 1 KiB/s; then 408, and the connection ends",
+        "A request that trickles in gets 408 after 30 s, whatever length it declares, and the connection ends",
         arguments: [
-            ("Content-Length: 4000", "x", 30), ("Content-Length: 40960", "x", 40),
-            ("Content-Length: 1048576", "x", 1_024), ("Transfer-Encoding: chunked", "1\r\nx\r\n", 30),
+            ("Content-Length: 4000", "x"), ("Content-Length: 40960", "x"), ("Content-Length: 1048576", "x"),
+            ("Transfer-Encoding: chunked", "1\r\nx\r\n"),
         ])
-    func trickle(length: String, piece: String, allowed: Int) throws {
+    func trickle(length: String, piece: String) throws {
         let world = try ServerWorld()
         let peer = world.connect()
         peer.send("POST / HTTP/1.1\r\nHost: a\r\n\(length)\r\n\r\n")
         world.world.turn { world.server.counters.bytesIn > 0 }
-        for _ in 1..<allowed {
+        for _ in 1..<30 {
             peer.send(piece)
             world.world.pass(seconds: 1)
         }
@@ -354,10 +354,26 @@ struct ClientServerTests {
         world.world.pass(seconds: 1)
         let answer = world.receiveAll(peer)
         #expect(status(answer) == 408 && answer.contains("\r\nConnection: close\r\n"))
-        #expect(body(answer).contains("30 s, or as long as its body takes at 1 KiB/s"))
+        #expect(body(answer).contains("30 s behind a rate of 1 KiB/s"))
         world.world.pass(seconds: 2)
         #expect(world.server.counters.open == 0 && world.server.counters.timeouts == 1)
         #expect(world.handler.requests.isEmpty)
+    }
+
+    @Test("A fast start earns no time for trickling afterwards")
+    func fastStart() throws {
+        let world = try ServerWorld()
+        let peer = world.connect()
+        peer.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1048576\r\n\r\n")
+        for kibibytes in 1...60 {
+            peer.send(String(repeating: "x", count: 1 << 10))
+            world.world.turn { world.server.counters.bytesIn > kibibytes << 10 }
+        }
+        for _ in 0..<32 {
+            if world.server.counters.timeouts == 0 { peer.send("x") }
+            world.world.pass(seconds: 1)
+        }
+        #expect(world.server.counters.timeouts == 1)
     }
 
     @Test("A long body that comes slowly but steadily is taken, and one whose client falls silent is not waited for")
@@ -372,7 +388,7 @@ struct ClientServerTests {
             chunked.send("400\r\n\(piece)\r\n")
             world.world.pass(seconds: 1)
             silent.read()
-            #expect(silent.hasEnded == (second >= 75), "after \(second + 1) s")
+            #expect(silent.hasEnded == (second >= 30), "after \(second + 1) s")
         }
         chunked.send("0\r\n\r\n")
         world.world.turn { world.handler.requests.count == 2 }
