@@ -104,7 +104,7 @@ final class Shell {
         let found = try keys.open(options)
         try options.checkPeers(haveKey: found.secrets != nil)
         try options.checkClients(haveKey: found.secrets != nil)
-        certificates = Certificates(options, found.secrets)
+        certificates = Certificates(options, found.secrets, log: log)
         loop = try EventLoop()
         manager = ServiceManager(loop)
         seeds = SeedResolver(loop.waker)
@@ -374,6 +374,12 @@ final class Shell {
         for instance in [own!] + tenants.instances.values { feed(.signers(source, signers), to: instance) }
     }
 
+    /// Updates `/authority.pem` after its name constraints have changed.
+    private func tellAuthorities() {
+        let authorities = Array(certificates.authorities.joined().utf8)
+        clients.run { $0.authorities = authorities }
+    }
+
     /// Lets clients in, here or on threads of their own.
     private func beginServing() {
         if sides[0].loop !== loop {
@@ -431,6 +437,7 @@ final class Shell {
             log(.error, "the keys for JSON Web Tokens stay as they were: \(error)")
         }
         renewCertificate(options)
+        tellAuthorities()
         seeds.seeds = options.join
         seeds.look()
         (settings.clusterSize, settings.clockWaitMs) = (options.clusterSize, options.clockWaitMs)
@@ -529,6 +536,9 @@ final class Shell {
         if now != members {
             members = now
             clients.run { $0.members = now }
+            let before = certificates.constraints
+            certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
+            if certificates.constraints != before { tellAuthorities() }
         }
         let addresses = natsAddress.isEmpty ? [] : own.core.natsAddresses
         if addresses != natsAddresses {

@@ -7,14 +7,17 @@ public struct Authority {
     static let lifetimeSeconds = 90 * 86_400
     private static let unlimitedSeconds = 36_500 * 86_400
     private static let start = 1_577_836_800  // 2020, the same at every node
+    private static let nameConstraints: Int32 = 666  // NID_name_constraints
 
     private let library: OpenSSL
+    private let constraints: NameConstraints
     private let key: PrivateKey
     private let certificate: Certificate
 
     /// `secret` has 32 bytes.
-    public init(_ library: OpenSSL, secret: [UInt8], cluster: String) {
+    public init(_ library: OpenSSL, secret: [UInt8], cluster: String, constraints: NameConstraints) {
         self.library = library
+        self.constraints = constraints
         key = PrivateKey(library, p256: secret)
         certificate = Certificate(
             library, subject: "Hypha cluster \(cluster)", serial: 1, from: Self.start, seconds: Self.unlimitedSeconds,
@@ -23,30 +26,61 @@ public struct Authority {
             [
                 (87, "critical,CA:TRUE,pathlen:0"),  // NID_basic_constraints
                 (83, "critical,keyCertSign,cRLSign"),  // NID_key_usage
+                (126, "serverAuth,clientAuth"),  // NID_ext_key_usage
                 (82, "hash"),  // NID_subject_key_identifier
+                (Self.nameConstraints, constraints.text),
             ])
     }
 
     /// What clients need to trust the nodes: the certificate as PEM (RFC 7468).
     public var text: String { certificate.text }
 
-    /// A short text for each authority in a PEM text, by its public key, so that a client can check what it is told: the first 88
-    /// bits of the key's SHA-256 as digits.
-    public static func fingerprints(_ library: OpenSSL, of text: [UInt8]) -> [String] {
-        let memory = library.BIO_new(library.BIO_s_mem())
-        defer {
-            _ = library.BIO_free(memory)
-            library.ERR_clear_error()
-        }
-        _ = library.BIO_write(memory, text, Int32(text.count))
+    /// Identifies the authority in tokens: the first 88 bits of the SHA-256 of its public key, in hexadecimal.
+    public var fingerprint: String? { Self.keyDigest(library, of: certificate.object) }
+
+    /// The fingerprints of all certificates in a PEM text.
+    static func fingerprints(_ library: OpenSSL, of text: [UInt8]) -> [String] {
         var found: [String] = []
-        while let certificate = library.PEM_read_bio_X509(memory, nil, nil, nil) {
-            var digest = [UInt8](repeating: 0, count: 32)
-            let isMade = library.X509_pubkey_digest(certificate, library.EVP_sha256(), &digest, nil) == 1
-            library.X509_free(certificate)
-            if isMade { found.append(digest.prefix(11).map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()) }
+        library.forEachCertificate(in: text) { certificate in
+            if let digest = keyDigest(library, of: certificate) { found.append(digest) }
         }
         return found
+    }
+
+    private static func keyDigest(_ library: OpenSSL, of certificate: OpaquePointer?) -> String? {
+        var digest = [UInt8](repeating: 0, count: 32)
+        guard library.X509_pubkey_digest(certificate, library.EVP_sha256(), &digest, nil) == 1 else { return nil }
+        return digest.prefix(11).map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }.joined()
+    }
+
+    /// Picks the authority with a fingerprint out of untrusted PEM text, and returns that certificate alone; nil if there is none.
+    ///
+    /// The fingerprint covers only the public key, and a holder of the cluster's key can sign any certificate for it. So the
+    /// certificate must also be self-signed and have constraints that `NameConstraints` produces.
+    public static func find(_ library: OpenSSL, fingerprint wanted: String, in text: [UInt8]) -> String? {
+        var found: String?
+        library.forEachCertificate(in: text) { certificate in
+            guard found == nil, keyDigest(library, of: certificate) == wanted,
+                library.X509_self_signed(certificate, 1) == 1, isConstrained(library, certificate)
+            else { return }
+            found = library.written { library.PEM_write_bio_X509($0, certificate) }
+        }
+        return found
+    }
+
+    /// Rebuilds the constraints from the host names that the certificate lists, and compares the encodings.
+    private static func isConstrained(_ library: OpenSSL, _ certificate: OpaquePointer) -> Bool {
+        let index = library.X509_get_ext_by_NID(certificate, nameConstraints, -1)
+        guard index >= 0, library.X509_get_ext_by_NID(certificate, nameConstraints, index) < 0 else { return false }
+        let actual = library.X509_get_ext(certificate, index)
+        let printed = library.written { library.X509V3_EXT_print($0, actual, 0, 0) } ?? ""
+        let words = printed.split(whereSeparator: { $0.isWhitespace })
+        let hosts = words.filter { $0.hasPrefix("DNS:.") }.map { String($0.dropFirst(5)) }
+        guard let expected = library.X509V3_EXT_conf_nid(nil, nil, nameConstraints, NameConstraints(hosts).text)
+        else { return false }
+        defer { library.X509_EXTENSION_free(expected) }
+        return library.ASN1_OCTET_STRING_cmp(
+            library.X509_EXTENSION_get_data(actual), library.X509_EXTENSION_get_data(expected)) == 0
     }
 
     /// A certificate with which a client proves its name, and its key, as PEM. `random` are 40 random bytes, and the name has 1 to 64
@@ -59,6 +93,8 @@ public struct Authority {
             signer: key, issuer: certificate,
             [
                 (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"), (126, "clientAuth"),  // NID_ext_key_usage
+                // Without a DNS name here, OpenSSL would apply the name constraints to a subject such as `ada.lovelace`.
+                (85, "DNS:client.hypha.internal"),  // NID_subject_alt_name
                 (82, "hash"), (90, "keyid:always"),
             ])
         return mine.text + own.text
@@ -68,21 +104,32 @@ public struct Authority {
         random[32..<40].reduce(0) { $0 << 8 | UInt64($1) } >> 1
     }
 
-    /// What a node proves with that clients reach it under these names and addresses. `random` are 40 random bytes.
-    public func identity(names: [String], addresses: [String], random: [UInt8]) -> TLSIdentity {
-        let own = PrivateKey(library, p256: Array(random[..<32]))
-        let list = (names.map { "DNS:\($0)" } + addresses.map { "IP:\($0)" }).joined(separator: ",")
-        let mine = Certificate(
-            library, subject: names.first ?? "hypha", serial: Self.serial(random), from: time(nil) - 86_400,
-            seconds: Self.lifetimeSeconds, key: own, signer: key, issuer: certificate,
-            [
-                (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"), (126, "serverAuth"),  // NID_ext_key_usage
-                (85, list),  // NID_subject_alt_name
-                (82, "hash"), (90, "keyid:always"),  // NID_authority_key_identifier
-            ])
-        let identity = TLSIdentity(library)
-        identity.use(mine.object, own.object)
-        return identity
+    /// A node's certificates for `localhost` and for those names and addresses that the constraints permit. `random` is a source
+    /// of 40 random bytes.
+    ///
+    /// One name outside a client's copy of the constraints invalidates a whole certificate. So each single-label name gets a
+    /// certificate of its own, and the main one is valid under the constraints of every node.
+    public func identity(for hosts: [String], random: () -> [UInt8]) -> TLSIdentity {
+        let own = PrivateKey(library, p256: Array(random()[..<32]))
+        func make(_ names: [String], byHost: [String: TLSIdentity]) -> TLSIdentity {
+            let list = names.map { SocketAddress.isNumeric($0[...]) ? "IP:\($0)" : "DNS:\($0)" }.joined(separator: ",")
+            let mine = Certificate(
+                library, subject: names[0], serial: Self.serial(random()), from: time(nil) - 86_400,
+                seconds: Self.lifetimeSeconds, key: own, signer: key, issuer: certificate,
+                [
+                    (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"), (126, "serverAuth"),  // NID_ext_key_usage
+                    (85, list),  // NID_subject_alt_name
+                    (82, "hash"), (90, "keyid:always"),  // NID_authority_key_identifier
+                ])
+            let identity = TLSIdentity(library, byHost: byHost)
+            identity.use(mine.object, own.object)
+            return identity
+        }
+        let names = Set(hosts.map { $0.lowercased() })
+        var byHost: [String: TLSIdentity] = [:]
+        for host in constraints.hosts where names.contains(host) { byHost[host] = make([host], byHost: [:]) }
+        let common = names.filter { $0 != "localhost" && NameConstraints().permits($0) }
+        return make(["localhost"] + common.sorted(), byHost: byHost)
     }
 }
 
@@ -156,14 +203,33 @@ private final class Certificate {
 }
 
 extension OpenSSL {
-    /// What a function writes as PEM.
+    /// The PEM text that a function writes for an object of this process.
     fileprivate func text(_ write: (OpaquePointer?) -> Int32) -> String {
+        guard let text = written(write) else { preconditionFailure("OpenSSL writes no PEM: \(takeError())") }
+        return text
+    }
+
+    /// The text that a function writes to a BIO; nil if it fails or writes 32 KiB or more.
+    fileprivate func written(_ write: (OpaquePointer?) -> Int32) -> String? {
         let memory = BIO_new(BIO_s_mem())
         defer { _ = BIO_free(memory) }
-        var text = [UInt8](repeating: 0, count: 16 << 10)
-        let isWritten = write(memory) == 1
-        let count = BIO_read(memory, &text, Int32(text.count))
-        precondition(isWritten && count > 0, "OpenSSL writes no PEM: \(takeError())")
-        return String(decoding: text[..<Int(count)], as: UTF8.self)
+        var text = [UInt8](repeating: 0, count: 32 << 10)
+        guard write(memory) == 1 else { return nil }
+        let count = Int(BIO_read(memory, &text, Int32(text.count)))
+        return count > 0 && count < text.count ? String(decoding: text[..<count], as: UTF8.self) : nil
+    }
+
+    /// Lends each certificate of a PEM text to `body`.
+    func forEachCertificate(in text: [UInt8], _ body: (OpaquePointer) -> Void) {
+        let memory = BIO_new(BIO_s_mem())
+        defer {
+            _ = BIO_free(memory)
+            ERR_clear_error()
+        }
+        _ = BIO_write(memory, text, Int32(text.count))
+        while let certificate = PEM_read_bio_X509(memory, nil, nil, nil) {
+            body(certificate)
+            X509_free(certificate)
+        }
     }
 }

@@ -101,10 +101,22 @@ public final class OpenSSL: Sendable {
     let SSL_ctrl: @convention(c) @Sendable (Object, Int32, Int, UnsafeMutableRawPointer?) -> Int
     let SSL_shutdown: @convention(c) @Sendable (Object) -> Int32
     let SSL_set1_host: @convention(c) @Sendable (Object, UnsafePointer<CChar>) -> Int32
+    let SSL_set_hostflags: @convention(c) @Sendable (Object, UInt32) -> Void
     let SSL_get0_param: @convention(c) @Sendable (Object) -> Object
     let SSL_get_verify_result: @convention(c) @Sendable (Object) -> Int
     let X509_verify_cert_error_string: @convention(c) @Sendable (Int) -> UnsafePointer<CChar>
     let X509_VERIFY_PARAM_set1_ip_asc: @convention(c) @Sendable (Object, UnsafePointer<CChar>) -> Int32
+    typealias ChooseCertificate = @convention(c) (Object, UnsafeMutableRawPointer?) -> Int32
+    let SSL_CTX_set_cert_cb: @convention(c) @Sendable (Object, ChooseCertificate, UnsafeMutableRawPointer?) -> Void
+    let SSL_CTX_get0_certificate: @convention(c) @Sendable (Object) -> Object
+    let SSL_get_servername: @convention(c) @Sendable (Object, Int32) -> UnsafePointer<CChar>?
+    let SSL_use_certificate: @convention(c) @Sendable (Object, Object) -> Int32
+    let X509_self_signed: @convention(c) @Sendable (Object, Int32) -> Int32
+    let X509_get_ext_by_NID: @convention(c) @Sendable (Object, Int32, Int32) -> Int32
+    let X509_get_ext: @convention(c) @Sendable (Object, Int32) -> Object
+    let X509_EXTENSION_get_data: @convention(c) @Sendable (Object) -> Object
+    let X509V3_EXT_print: @convention(c) @Sendable (Object, Object, UInt, Int32) -> Int32
+    let ASN1_OCTET_STRING_cmp: @convention(c) @Sendable (Object, Object) -> Int32
     let X509_new: @convention(c) @Sendable () -> Object
     let X509_free: @convention(c) @Sendable (Object) -> Void
     let X509_set_version: @convention(c) @Sendable (Object, Int) -> Int32
@@ -240,10 +252,21 @@ public final class OpenSSL: Sendable {
         SSL_ctrl = try find("SSL_ctrl")
         SSL_shutdown = try find("SSL_shutdown")
         SSL_set1_host = try find("SSL_set1_host")
+        SSL_set_hostflags = try find("SSL_set_hostflags")
         SSL_get0_param = try find("SSL_get0_param")
         SSL_get_verify_result = try find("SSL_get_verify_result")
         X509_verify_cert_error_string = try find("X509_verify_cert_error_string")
         X509_VERIFY_PARAM_set1_ip_asc = try find("X509_VERIFY_PARAM_set1_ip_asc")
+        SSL_CTX_set_cert_cb = try find("SSL_CTX_set_cert_cb")
+        SSL_CTX_get0_certificate = try find("SSL_CTX_get0_certificate")
+        SSL_get_servername = try find("SSL_get_servername")
+        SSL_use_certificate = try find("SSL_use_certificate")
+        X509_self_signed = try find("X509_self_signed")
+        X509_get_ext_by_NID = try find("X509_get_ext_by_NID")
+        X509_get_ext = try find("X509_get_ext")
+        X509_EXTENSION_get_data = try find("X509_EXTENSION_get_data")
+        X509V3_EXT_print = try find("X509V3_EXT_print")
+        ASN1_OCTET_STRING_cmp = try find("ASN1_OCTET_STRING_cmp")
         X509_new = try find("X509_new")
         X509_free = try find("X509_free")
         X509_set_version = try find("X509_set_version")

@@ -2,24 +2,38 @@ import Glibc
 
 /// The client's end of a TLS connection over a socket that the caller reads and writes.
 public final class TLSClient {
+    /// The authorities whose certificates a client accepts.
+    public enum Trust: Equatable, Sendable {
+        /// Those of the system, and those in a PEM file.
+        case system(andFile: String?)
+        /// Only those in this PEM text.
+        case only(String)
+        /// The server is not verified. Never send a credential over such a connection.
+        case unverified
+    }
+
     private let library: OpenSSL
     private let context: OpaquePointer?
     private let stream: TLSStream
 
-    /// - Parameters:
-    ///   - host: the name or address that the server has to prove.
-    ///   - authorities: a file with certificates as PEM that are trusted besides those of the system.
-    ///   - isTrusting: the server need prove nothing. Only for asking what can be checked otherwise.
-    public init(
-        _ library: OpenSSL, descriptor: Int32, host: String, authorities: String?, isTrusting: Bool = false
-    ) {
+    /// `host` is the name or address that the server's certificate must have.
+    public init(_ library: OpenSSL, descriptor: Int32, host: String, trust: Trust) {
         self.library = library
         context = library.SSL_CTX_new(library.TLS_method())
         _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, and buffers that move
-        _ = library.SSL_CTX_set_default_verify_paths(context)
-        if let authorities { _ = library.SSL_CTX_load_verify_locations(context, authorities, nil) }
-        library.SSL_CTX_set_verify(context, isTrusting ? 0 : 1, nil)  // SSL_VERIFY_NONE, SSL_VERIFY_PEER
+        switch trust {
+        case .system(let file):
+            _ = library.SSL_CTX_set_default_verify_paths(context)
+            if let file { _ = library.SSL_CTX_load_verify_locations(context, file, nil) }
+        case .only(let text):
+            let store = library.SSL_CTX_get_cert_store(context)
+            library.forEachCertificate(in: Array(text.utf8)) { _ = library.X509_STORE_add_cert(store, $0) }
+        case .unverified: break
+        }
+        library.SSL_CTX_set_verify(context, trust == .unverified ? 0 : 1, nil)  // SSL_VERIFY_NONE, SSL_VERIFY_PEER
         stream = TLSStream(library, context: context, descriptor: descriptor, isClient: true)
+        // OpenSSL matches a wildcard in the common name, but does not apply name constraints to it.
+        if trust != .system(andFile: nil) { library.SSL_set_hostflags(stream.ssl, 0x20) }  // NEVER_CHECK_SUBJECT
         if library.X509_VERIFY_PARAM_set1_ip_asc(library.SSL_get0_param(stream.ssl), host) != 1 {
             _ = library.SSL_set1_host(stream.ssl, host)
             host.withCString { name in

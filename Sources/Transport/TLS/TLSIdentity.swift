@@ -4,6 +4,8 @@ import Synchronization
 public final class TLSIdentity: Sendable {
     private let library: OpenSSL
     private let address: UInt
+    /// Other certificates for the same key, by the server name that a client requests (RFC 6066, section 3).
+    private let byHost: [String: TLSIdentity]
 
     private let authorities = Mutex<[String]>([])
 
@@ -12,8 +14,9 @@ public final class TLSIdentity: Sendable {
 
     var context: OpaquePointer? { OpaquePointer(bitPattern: address) }
 
-    init(_ library: OpenSSL) {
+    init(_ library: OpenSSL, byHost: [String: TLSIdentity] = [:]) {
         self.library = library
+        self.byHost = byHost
         let context = library.SSL_CTX_new(library.TLS_method())
         address = UInt(bitPattern: context)
         // Old clients speak TLS 1.2, and nobody anything older (RFC 8996).
@@ -21,6 +24,20 @@ public final class TLSIdentity: Sendable {
         precondition(isReady, "this OpenSSL has no TLS 1.2: \(library.takeError())")
         // SSL_CTX_set_mode: partial writes, buffers that move, and no buffers for silent clients
         _ = library.SSL_CTX_ctrl(context, 33, 1 | 2 | 0x10, nil)
+        guard !byHost.isEmpty else { return }
+        let choose: OpenSSL.ChooseCertificate = { ssl, identity in
+            guard let identity else { return 0 }
+            return Unmanaged<TLSIdentity>.fromOpaque(identity).takeUnretainedValue().chooseCertificate(for: ssl)
+        }
+        library.SSL_CTX_set_cert_cb(context, choose, Unmanaged.passUnretained(self).toOpaque())
+    }
+
+    /// Called during a handshake. Returns 1 to continue it.
+    private func chooseCertificate(for ssl: OpaquePointer?) -> Int32 {
+        // TLSEXT_NAMETYPE_host_name
+        guard let name = library.SSL_get_servername(ssl, 0), let other = byHost[String(cString: name).lowercased()]
+        else { return 1 }
+        return library.SSL_use_certificate(ssl, library.SSL_CTX_get0_certificate(other.context))
     }
 
     /// Reads a certificate with its chain, and its key, from PEM files. Throws the reason if they do not fit.
@@ -76,6 +93,8 @@ public final class TLSIdentity: Sendable {
 
     /// The server's end of a connection.
     func accept(_ descriptor: Int32) -> TLSStream {
-        TLSStream(library, context: context, descriptor: descriptor, isClient: false)
+        let stream = TLSStream(library, context: context, descriptor: descriptor, isClient: false)
+        stream.identity = self
+        return stream
     }
 }

@@ -35,6 +35,8 @@ final class TLSStream {
 
     let ssl: OpaquePointer?
     let wire: TLSWire
+    /// Keeps a server's identity alive after a renewal, because the handshake calls it back.
+    var identity: TLSIdentity?
     private let library: OpenSSL
 
     /// Sends to this descriptor, and does not close it.

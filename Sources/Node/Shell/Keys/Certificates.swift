@@ -6,7 +6,12 @@ import Transport
 final class Certificates {
     /// Nodes sign with the oldest key: clients have known its authority for longest.
     var secrets: Cluster.Secrets?
+    /// The names and URLs of the cluster's nodes. The authority permits their single-label names, so that one login is valid for all.
+    var members: [(name: String, url: String?)] = []
     private var options: ServeCommand
+    private let log: Log
+    /// The hosts that were last reported as missing from the certificate.
+    private var reported: [String] = []
     /// When the present certificate should be replaced, in seconds of the wall clock; nil if no client needs one.
     private var renewAt: UInt64?
 
@@ -15,7 +20,9 @@ final class Certificates {
 
     private static let lifetimeMs: UInt64 = 60 * 86_400_000
 
-    init(_ options: ServeCommand, _ secrets: Cluster.Secrets?) { (self.options, self.secrets) = (options, secrets) }
+    init(_ options: ServeCommand, _ secrets: Cluster.Secrets?, log: Log) {
+        (self.options, self.secrets, self.log) = (options, secrets, log)
+    }
 
     /// Whether the certificate is old.
     var isDue: Bool { renewAt.map { $0 <= WallClock.milliseconds() } ?? false }
@@ -29,13 +36,35 @@ final class Certificates {
     /// The authorities of all keys in use, as PEM. The first one signs.
     var authorities: [String] {
         guard let secrets, let library = try? OpenSSL.shared.get() else { return [] }
-        return secrets.ring.live.reversed().map { ClusterAuthority.make(library, key: $0.text).text }
+        let constraints = constraints
+        return secrets.ring.live.reversed().map {
+            ClusterAuthority.make(library, key: $0.text, constraints: constraints).text
+        }
     }
 
-    /// What clients know the authority by that signs.
+    /// The fingerprint of the authority that signs.
     var fingerprint: String? {
-        guard secrets != nil, let library = try? OpenSSL.shared.get() else { return nil }
-        return Authority.fingerprints(library, of: Array((authorities.first ?? "").utf8)).first
+        guard let key = secrets?.ring.live.last, let library = try? OpenSSL.shared.get() else { return nil }
+        return ClusterAuthority.make(library, key: key.text).fingerprint
+    }
+
+    /// The name constraints of `authorities`.
+    var constraints: NameConstraints {
+        let others = members.map { $0.name } + members.compactMap { Self.host(ofURL: $0.url ?? "") }
+        return NameConstraints(hosts + others.sorted())
+    }
+
+    /// The names and addresses under which clients are expected to reach this node, besides those of its network interfaces.
+    private var hosts: [String] {
+        var all = [Surroundings.current.hostName] + options.host
+        all += (options.http + options.nats).map { $0.host }
+        if let host = Self.host(ofURL: options.publicURL) { all.append(host) }
+        return all.filter { $0 != "0.0.0.0" && $0 != "::" }
+    }
+
+    private static func host(ofURL url: String) -> String? {
+        guard let place = url.split(separator: "/").dropFirst().first else { return nil }
+        return (HostPort(String(place)) ?? HostPort("\(place):443"))?.host
     }
 
     /// What clients see. They may prove with certificates of their own who they are.
@@ -61,16 +90,19 @@ final class Certificates {
         guard let key = secrets?.ring.live.last else {
             throw Problem("the cluster has no key to sign a certificate with")
         }
-        let authority = ClusterAuthority.make(library, key: key.text)
-        let own = options.publicURL.split(separator: "/").last.flatMap { HostPort(String($0)) }?.host
-        let names =
-            ["localhost", Surroundings.current.hostName] + options.host + options.http.map(\.host) + [own ?? ""]
-        let addresses =
-            ["127.0.0.1", "::1"] + NetworkInterface.addresses().compactMap { HostPort("\($0.address)")?.host }
-        func isAddress(_ name: String) -> Bool { SocketAddress.isNumeric(name[...]) }
-        return authority.identity(
-            names: Set(names.filter { !$0.isEmpty && !isAddress($0) }).sorted(),
-            addresses: Set(addresses + names.filter { isAddress($0) && $0 != "0.0.0.0" && $0 != "::" }).sorted(),
-            random: SystemCipher.randomBytes(40))
+        let constraints = constraints
+        let interfaces = NetworkInterface.addresses().compactMap { HostPort("\($0.address)")?.host }
+        let wanted = Set(hosts + interfaces + ["127.0.0.1", "::1"]).sorted()
+        let missing = wanted.filter { !constraints.permits($0) }
+        if !missing.isEmpty, missing != reported {
+            log(
+                .warning,
+                "the certificate leaves out \(missing.joined(separator: ", ")): the cluster's authority signs only for private "
+                    + "names and addresses; if clients connect there, give the node a certificate with --tls-cert and --tls-key"
+            )
+        }
+        reported = missing
+        let authority = ClusterAuthority.make(library, key: key.text, constraints: constraints)
+        return authority.identity(for: wanted) { SystemCipher.randomBytes(40) }
     }
 }

@@ -41,14 +41,13 @@ struct ClientSocket: ~Copyable {
     /// Nil for a plain connection.
     private let tls: TLSClient?
 
-    /// Connects to the first address of the node that accepts; each has so many milliseconds. `isTrusting`: the node need not prove
-    /// who it is.
-    init(to node: NodeURL, milliseconds: Int, isTrusting: Bool = false) throws(ClientError) {
+    /// Connects to the first address of the node that accepts; each has so many milliseconds.
+    init(to node: NodeURL, milliseconds: Int, trust: TLSClient.Trust = Login.trust) throws(ClientError) {
         let descriptor = try Self.connect(to: node, milliseconds: milliseconds)
         do throws(ClientError) {
             tls =
                 node.isSecure
-                ? try Self.secure(descriptor, node, Deadline(milliseconds: milliseconds), isTrusting: isTrusting) : nil
+                ? try Self.secure(descriptor, node, Deadline(milliseconds: milliseconds), trust: trust) : nil
         } catch {
             close(descriptor)
             throw error
@@ -77,7 +76,7 @@ struct ClientSocket: ~Copyable {
 
     /// Shakes hands for TLS.
     private static func secure(
-        _ descriptor: Int32, _ node: NodeURL, _ deadline: Deadline, isTrusting: Bool
+        _ descriptor: Int32, _ node: NodeURL, _ deadline: Deadline, trust: TLSClient.Trust
     ) throws(ClientError) -> TLSClient {
         // OpenSSL writes without the flag that suppresses the signal.
         signal(SIGPIPE, SIG_IGN)
@@ -86,16 +85,12 @@ struct ClientSocket: ~Copyable {
             throw .unreachable(node, reason: error.description)
         }
         let host = node.target.host.filter { $0 != "[" && $0 != "]" }
-        let authorities = access(Login.authority, R_OK) == 0 ? Login.authority : nil
-        let tls = TLSClient(
-            library, descriptor: descriptor, host: host, authorities: authorities, isTrusting: isTrusting)
+        let tls = TLSClient(library, descriptor: descriptor, host: host, trust: trust)
         var room = [UInt8](repeating: 0, count: 16 << 10)
         while true {
             do throws(TLSIdentity.Refused) { if try tls.shakeHands() { return tls } } catch {
-                throw .unreachable(
-                    node,
-                    reason: "TLS: \(error); if this is your cluster, log in with one of its tokens: hypha login \(node)"
-                )
+                let hint = "; if this is your cluster, log in with one of its tokens: hypha login \(node)"
+                throw .unreachable(node, reason: "TLS: \(error)" + (trust == Login.trust ? hint : ""))
             }
             guard wait(descriptor, POLLIN, deadline) else { throw .tooSlow(node, seconds: 3) }
             let count = room.withUnsafeMutableBytes { recv(descriptor, $0.baseAddress, $0.count, 0) }

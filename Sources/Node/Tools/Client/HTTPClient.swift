@@ -62,6 +62,7 @@ struct HTTPClient {
     var token: String?
     /// The tenant for whom an operator asks; empty for none.
     var tenant = ""
+    var trust = Login.trust
     /// The longest answer that is read.
     static let maximumBytes = 64 << 20
 
@@ -69,11 +70,9 @@ struct HTTPClient {
         (self.node, self.clock, self.token) = (node, clock, token ?? Login.token(for: node))
     }
 
-    /// Sends a request and returns the answer, whatever its status. `isTrusting`: the node need not prove who it is.
-    func ask(
-        _ method: String, _ path: String, body: [UInt8]? = nil, isTrusting: Bool = false
-    ) throws(ClientError) -> HTTPAnswer {
-        let socket = try ClientSocket(to: node, milliseconds: connectMs, isTrusting: isTrusting)
+    /// Sends a request and returns the answer, whatever its status.
+    func ask(_ method: String, _ path: String, body: [UInt8]? = nil) throws(ClientError) -> HTTPAnswer {
+        let socket = try ClientSocket(to: node, milliseconds: connectMs, trust: trust)
         var head =
             "\(method) \(path) HTTP/1.1\r\nHost: \(node.target)\r\nAccept: application/json\r\nConnection: close\r\n"
         if let token, !token.isEmpty { head += "Authorization: Bearer \(token)\r\n" }

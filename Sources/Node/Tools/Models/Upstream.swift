@@ -92,7 +92,10 @@ struct UpstreamRequest {
             }
         }
         let socket: ClientSocket
-        do throws(ClientError) { socket = try ClientSocket(to: node, milliseconds: 10_000) } catch {
+        do throws(ClientError) {
+            // The provider's key must not go to a server that only the authority of `hypha login` has certified.
+            socket = try ClientSocket(to: node, milliseconds: 10_000, trust: .system(andFile: nil))
+        } catch {
             throw UpstreamFailure(error)
         }
         try exchange(UpstreamPool.Connection(socket), begin, take)
