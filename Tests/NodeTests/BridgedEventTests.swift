@@ -21,4 +21,20 @@ struct BridgedEventTests {
         #expect(BridgedEvent.make(of: stored, from: "b", to: "c") == BridgedEvent.make(of: event, from: "a", to: "c"))
         #expect(BridgedEvent.make(of: stored, from: "b", to: "a") == nil)
     }
+
+    @Test("must match the bridge's own filter")
+    func filtering() throws {
+        let filter = BridgeFilter(topics: ["jobs.>", "a.*.c"], scopes: ["ui"])
+        for text in [#"{"topic":"jobs.a.b"}"#, #"{"topic":"a.b.c"}"#, #"{"scope":"ui","topic":"pay"}"#] {
+            let event = try Self.value(text)
+            #expect(filter.includes(event), "\(text)")
+        }
+        for text in [
+            #"{"topic":"jobs"}"#, #"{"topic":"a.b.c.d"}"#, #"{"topic":"ui"}"#, #"{"scope":"jobs.a"}"#,
+            #"{"topic":"jobs.a","scope":"pay"}"#, #"{"topic":7}"#, "{}",
+        ] {
+            let event = try Self.value(text)
+            #expect(!filter.includes(event), "\(text)")
+        }
+    }
 }

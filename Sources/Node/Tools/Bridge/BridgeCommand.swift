@@ -19,7 +19,8 @@ struct BridgeCommand: Command {
         detail: """
             Each event comes once, also after an outage, and never back to where it is from. How far the bridge has come stands in
             each cluster's shared context, so it may be started again anywhere, or run twice. The two clusters need different names
-            (hypha serve --cluster). HYPHA_BRIDGE_TOKEN is the token for the other cluster; without it, that of hypha login counts.
+            (hypha serve --cluster). HYPHA_TOKEN goes only to this cluster. HYPHA_BRIDGE_TOKEN is the token for the other one; by
+            default it is that of a hypha login at one of the nodes in URL.
             """,
         examples: [
             ("bridge https://10.1.0.5:5443 --topic 'jobs.>'", "jobs of both clusters, in both"),
@@ -53,32 +54,48 @@ struct BridgeCommand: Command {
             }
         }
         guard !others.isEmpty else { throw Self.refusal("the other cluster is missing: name one of its nodes") }
-        let token = Surroundings.current.environment["HYPHA_BRIDGE_TOKEN"]
-        let (here, there) = (try BridgeEnd(nodes), try BridgeEnd(others, token: token))
+        let tokens = chooseTokens(others: others)
+        let here = try BridgeEnd(nodes, token: tokens.here)
+        let there = try BridgeEnd(others, token: tokens.there)
         guard here.name != there.name else {
             throw Problem(
                 "both clusters are called \(here.name), so events could go round for ever; start the nodes of one of them with "
                     + "--cluster and another name")
         }
         let stop = StopSignals()
-        let filters = topics.map { ("topic", $0) } + scopes.map { ("scope", $0) }
+        let filter = BridgeFilter(topics: topics, scopes: scopes)
         for (way, source, target) in [(Ways.send, here, there), (.receive, there, here)]
         where ways == .both || ways == way {
-            let lane = BridgeLane(from: source, to: target, filters, isFromStart: isFromStart)
+            let lane = BridgeLane(from: source, to: target, filter, isFromStart: isFromStart)
             BackgroundThread.start { lane.run() }
         }
         while !stop.wait(milliseconds: 60_000) {}
         return 0
+    }
+
+    /// The token for each cluster; empty for none. Neither cluster ever receives the token of the other.
+    private func chooseTokens(others: [NodeURL]) -> (here: String, there: String) {
+        let environment = Surroundings.current.environment
+        func loginToken(at places: [NodeURL]) -> String {
+            guard let login = Login.current, places.contains(login.node) else { return "" }
+            return login.token
+        }
+        var (here, there) = (environment["HYPHA_TOKEN"] ?? "", environment["HYPHA_BRIDGE_TOKEN"] ?? "")
+        // After a login at the other cluster, `hypha env` exports that cluster's token as HYPHA_TOKEN.
+        if here.isEmpty || here == loginToken(at: others) { here = loginToken(at: nodes) }
+        if there.isEmpty { there = loginToken(at: others) }
+        return (here, there)
     }
 }
 
 /// One of the two clusters.
 struct BridgeEnd: Sendable {
     let name: String
-    let token: String?
+    /// Empty for none. It is never optional, because clients fall back to `HYPHA_TOKEN` for nil.
+    let token: String
     let cluster: AnyNode
 
-    init(_ nodes: [NodeURL], token: String? = nil) throws(ClientError) {
+    init(_ nodes: [NodeURL], token: String) throws(ClientError) {
         self.token = token
         cluster = AnyNode(nodes: nodes, token: token)
         name = try cluster.ask("GET", "/api/cluster")["cluster"]?.string ?? ""

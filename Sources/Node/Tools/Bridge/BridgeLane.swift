@@ -17,19 +17,18 @@ final class BridgeLane: Sendable {
 
     private let source: BridgeEnd
     private let target: BridgeEnd
-    private let filters: JSONValue
+    private let filter: BridgeFilter
     private let key: String
     private let isFromStart: Bool
 
-    init(
-        from source: BridgeEnd, to target: BridgeEnd, _ filters: [(kind: String, pattern: String)], isFromStart: Bool
-    ) {
+    init(from source: BridgeEnd, to target: BridgeEnd, _ filter: BridgeFilter, isFromStart: Bool) {
         (self.source, self.target, self.isFromStart) = (source, target, isFromStart)
-        self.filters = .array(filters.map { .object([($0.kind, .string($0.pattern))]) })
-        key = ([source.name] + filters.map(\.pattern).sorted()).joined(separator: " ")
+        self.filter = filter
+        let patterns = filter.topics + filter.scopes
+        key = ([source.name] + patterns.sorted()).joined(separator: " ")
     }
 
-    private func log(_ text: String) { complain("\(source.name) → \(target.name): \(text)") }
+    private func log(_ text: String) { complain(printable("\(source.name) → \(target.name): \(text)")) }
 
     /// Shares events for ever, with whichever nodes answer.
     func run() {
@@ -51,7 +50,7 @@ final class BridgeLane: Sendable {
         var socket = try WebSocketClient(to: node, path: "/ws", token: source.token)
         try socket.send(
             JSONValue.object([
-                ("type", "subscribe"), ("filters", filters),
+                ("type", "subscribe"), ("filters", filter.json),
                 ("cursor", .string(cursor ?? (isFromStart ? "earliest" : ""))),
             ]).encoded())
         var storedAt: UInt64 = 0
@@ -82,6 +81,10 @@ final class BridgeLane: Sendable {
         }
         if let new = message["cursor"]?.string { cursor = new }
         guard message["type"]?.string == "event", let event = message["data"] else { return nil }
+        guard filter.includes(event) else {
+            log("an event is left out: it matches no --topic or --scope of this bridge")
+            return nil
+        }
         return BridgedEvent.make(of: event, from: source.name, to: target.name)
     }
 
@@ -104,10 +107,7 @@ final class BridgeLane: Sendable {
                 .object([
                     (
                         "context",
-                        .object([
-                            ("namespace", .string(Self.namespace)), ("key", .string(key)), ("value", value),
-                            ("agent_name", "bridge"),
-                        ])
+                        .object([("namespace", .string(Self.namespace)), ("key", .string(key)), ("value", value)])
                     )
                 ]))
         }

@@ -31,7 +31,8 @@ struct WebSocketClient: ~Copyable {
         _ socket: borrowing ClientSocket, _ node: NodeURL, _ path: String, token: String? = nil
     ) throws(ClientError) -> ([UInt8], Int) {
         let key = WebSocketHandshake.key(Entropy.next(), Entropy.next())
-        let proof = (token ?? Login.token(for: node)).map { "Authorization: Bearer \($0)\r\n" } ?? ""
+        let bearer = token ?? Login.token(for: node) ?? ""
+        let proof = bearer.isEmpty ? "" : "Authorization: Bearer \(bearer)\r\n"
         let request = WebSocketHandshake.request(host: node.target.description, target: path, key: key, headers: proof)
         try socket.send(request, milliseconds: patienceMs)
         let deadline = Deadline(milliseconds: patienceMs)
