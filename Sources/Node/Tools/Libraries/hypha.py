@@ -46,6 +46,14 @@ class Refused(Exception):
         self.status = status
 
 
+def _open(url, data, headers, timeout, method=None):
+    """Sends a request. By default urllib would repeat the token at whichever host a redirect names."""
+    request = urllib.request.Request(url, data, method=method)
+    for name, value in headers.items():
+        (request.add_unredirected_header if name == "Authorization" else request.add_header)(name, value)
+    return urllib.request.urlopen(request, timeout=timeout)
+
+
 class Hypha:
     """A cluster, through whichever of its nodes answers. Several threads may use one."""
 
@@ -102,7 +110,7 @@ class Hypha:
             headers["Hypha-Clock"] = ",".join(clocks)
         data = None if body is None else json.dumps(body).encode()
         try:
-            with urllib.request.urlopen(urllib.request.Request(node + url, data, headers, method=method), timeout=timeout) as reply:
+            with _open(node + url, data, headers, timeout, method) as reply:
                 text, clock = reply.read(), reply.headers.get("Hypha-Clock")
         except urllib.error.HTTPError as error:
             text = error.read()
@@ -368,7 +376,7 @@ class BaseAgent(Hypha):
                 "messages": messages + [{"role": "user", "content": prompt}], **options}
         headers = {"Content-Type": "application/json", "Authorization": f"Bearer {os.environ['OPENAI_API_KEY']}"}
         url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
-        with urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600) as reply:
+        with _open(url, json.dumps(body).encode(), headers, 600) as reply:
             return json.load(reply)["choices"][0]["message"]["content"]
 
 

@@ -265,7 +265,7 @@ final class AgentRunner: Sendable {
     /// A token with which the agent may do what agents do, where tokens are needed.
     private func token() -> String? {
         let node = around.cluster.nodes[0]
-        guard let mine = Login.token(for: node) else { return nil }
+        guard Login.token(for: node) != nil else { return nil }
         let now = WallClock.milliseconds()
         if let known = state.withLock({ $0.token }), known.until > now { return known.text }
         do throws(ClientError) {
@@ -275,7 +275,7 @@ final class AgentRunner: Sendable {
                     ("subject", .string(program.name)), ("roles", .array(["agent"])),
                     ("expires_at", .number(Int(now + Self.tokenMs))),
                 ]))
-            let token = made["token"]?.string ?? mine
+            guard let token = made["token"]?.string else { throw .notANode(node, reason: "its response has no token") }
             state.withLock { $0.token = (token, now + Self.tokenMs / 2) }
             return token
         } catch {
