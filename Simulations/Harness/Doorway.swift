@@ -144,7 +144,7 @@ extension Effect {
         case .log(let level, let text): "log \(level): \(text)"
         case .left: "left"
         case .keys(let secrets): "use the key \(secrets.sealing)"
-        case .tenants(let names): "tenants: \(names.joined(separator: ", "))"
+        case .tenants(let tenants): "tenants: \(tenants.map { $0.id }.joined(separator: ", "))"
         case .leaving: "begins to leave"
         case .stream(let id): "request \(id.rawValue) becomes a stream"
         case .notify(let id): "say when session \(id.rawValue) has got all"

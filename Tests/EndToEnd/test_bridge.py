@@ -143,7 +143,7 @@ def test_a_bridge_goes_one_way_and_says_what_is_refused(cells):
 
 
 def test_a_bridge_speaks_tls_and_has_rights_of_its_own(edge, make_cluster, tmp_path):  # noqa: F811
-    grants = "read topic jobs.>,write topic jobs.>,relay topic jobs.>,read cluster status,read context bridges,write context bridges"
+    grants = "read topic jobs.>,relay topic jobs.>,read cluster status,read context bridges,write context bridges"
     token = edge.operate("token", "create", "bridge", "--can", grants).strip()
     done = subprocess.run([hypha_binary(), "login", edge.url], env=environment(tmp_path, HYPHA_TOKEN=token), capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -71,7 +71,7 @@ package enum Effect: Sendable {
     /// dropped keys end after what was written to them.
     indirect case keys(Cluster.Secrets)
     /// These are the cluster's tenants now. Each has a core of its own at every node.
-    case tenants([String])
+    case tenants([TenantIdentity])
     /// One line for the log.
     case log(LogLevel, String)
     /// Do this to the data directory; durable nodes only.

@@ -11,6 +11,8 @@ import Transport
 final class Instance {
     /// The tenant; empty for the node's own.
     let tenant: String
+    /// `TenantIdentity.id`, which names the tenant's keys, links and directory; empty for the node's own.
+    let realm: String
     /// Different for each instance of the process, 0 for the node's own.
     let number: UInt32
     let store: DurableStore?
@@ -21,8 +23,8 @@ final class Instance {
     var wake = UInt64.max
     var hasLeft = false
 
-    init(tenant: String = "", number: UInt32 = 0, store: DurableStore?, _ core: consuming NodeCore) {
-        (self.tenant, self.number, self.store) = (tenant, number, store)
+    init(tenant: String, realm: String, number: UInt32, store: DurableStore?, _ core: consuming NodeCore) {
+        (self.tenant, self.realm, self.number, self.store) = (tenant, realm, number, store)
         self.core = core
     }
 
@@ -48,21 +50,21 @@ final class Instance {
     // MARK: - Keys and datagrams of tenants
 
     /// What stands before a tenant's datagrams: a byte with which no other datagram begins that a cluster with keys sends, and the
-    /// hash of the name.
-    static func mark(of tenant: String) -> UInt64 {
-        UInt64(0x74) | XXH64.hash(Array(tenant.utf8).span.bytes) << 8 & 0xff_ffff_ff00
+    /// hash of the realm.
+    static func mark(of realm: String) -> UInt64 {
+        UInt64(0x74) | XXH64.hash(Array(realm.utf8).span.bytes) << 8 & 0xff_ffff_ff00
     }
     static let markBytes = 5
 
     /// The keys of a tenant's cluster. Each node computes them from those of the whole cluster.
-    static func secrets(of tenant: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> Cluster.Secrets {
+    static func secrets(of realm: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> Cluster.Secrets {
         var derived = Cluster.Secrets(
-            ring(of: tenant, from: secrets, library), sealing: secrets.sealing, cipher: secrets.cipher)
+            ring(of: realm, from: secrets, library), sealing: secrets.sealing, cipher: secrets.cipher)
         derived.isDerived = true
         return derived
     }
 
-    static func ring(of tenant: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> KeyRing {
-        secrets.ring.deriving { library.derive($0, for: "hypha tenant \(tenant) 1") }
+    static func ring(of realm: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> KeyRing {
+        secrets.ring.deriving { library.derive($0, for: "hypha tenant \(realm) 1") }
     }
 }

@@ -7,6 +7,8 @@ import Transport
 extension Shell: LinksHandler, DatagramHandler {
     func linkOpened(_ link: TransportLinkID, dialled: SocketAddress?, key: LinkKey?) {
         let tenant = key.flatMap { tenants.instances[$0.realm] }
+        // A tenant can stop during the handshake. Its link must not pass for one of the node's own core.
+        guard tenant != nil || (key?.realm ?? "").isEmpty else { return links.hangUp(link, flush: false) }
         if let tenant { tenants[link] = tenant }
         if !(tenant ?? own).core.engine.cluster.membership.me.gossip.isSpecific, let local = links.localAddress(link) {
             feed(.reached(at: Address(local)), to: tenant)

@@ -2,37 +2,45 @@ import CRDT
 import Engine
 import Gossip
 import NodeCore
+import Tools
 import Transport
 
 /// The cores of tenants start, stop, and share the sockets.
 extension Shell {
     /// Starts the cores of new tenants, and lets those of removed ones leave.
-    func use(tenants names: [String]) {
+    func use(tenants identities: [TenantIdentity]) {
         guard let secrets = certificates.secrets, let library = try? OpenSSL.shared.get() else { return }
-        for name in names where tenants.instances[name] == nil {
+        let removed = tenants.current.values.filter { old in !identities.contains { $0.id == old.id } }
+        tenants.current = [:]
+        for identity in identities { tenants.current[identity.name] = identity }
+        for identity in removed {
+            guard let tenant = tenants.instances[identity.id] else { continue }
+            log(.info, "serves the tenant \(identity.name) no longer")
+            feed(.leave, to: tenant)
+        }
+        for identity in identities where tenants.instances[identity.id] == nil {
             var settings = settings
-            (settings.tenant, settings.replica) = (name, Self.freshReplica())
-            settings.cluster += "/\(name)"
-            settings.secrets = Instance.secrets(of: name, from: secrets, library)
+            (settings.tenant, settings.replica) = (identity.name, Self.freshReplica())
+            settings.cluster += "/\(identity.name)"
+            settings.secrets = Instance.secrets(of: identity.id, from: secrets, library)
             settings.searchesNetwork = false
             (settings.anonymous, settings.networkAnonymous) = (.none, .none)
             settings.seeds = peers
             settings.joins = settings.joins || !peers.isEmpty
             do {
-                let path = "\(directory)/tenants/\(name)"
+                guard let number = tenants.freeNumber else {
+                    throw Problem("too many removed tenants are still stopping; restart this node")
+                }
+                let path = TenantDirectories.path(of: identity.id, in: directory)
                 let store = try directory.isEmpty ? nil : DurableStore(path, log: log)
-                let tenant = try start(settings, store, number: tenants.freeNumber)
+                let tenant = try start(settings, store, realm: identity.id, number: number)
                 tenants.add(tenant)
                 useLinkKeys()
-                log(.info, "serves the tenant \(name)")
+                log(.info, "serves the tenant \(identity.name) (\(identity.id))")
                 feed(.tick, to: tenant)
             } catch {
-                log(.error, "the tenant \(name) is not served: \(error)")
+                log(.error, "the tenant \(identity.name) is not served: \(error)")
             }
-        }
-        for (name, tenant) in tenants.instances where !names.contains(name) {
-            log(.info, "serves the tenant \(name) no longer")
-            feed(.leave, to: tenant)
         }
     }
 
@@ -47,10 +55,9 @@ extension Shell {
     /// A client on `/ws` proves anew who it is. If it belongs to another tenant now, it leaves the one core for the other.
     func authenticate(_ session: SessionID, _ credential: Credential, _ ref: [UInt8]?) {
         let old = tenants[session.rawValue]
-        var (new, plain) = (nil as Instance?, credential)
-        if case .tenant(let name, let inner) = credential, let tenant = tenants.instances[name] {
-            (new, plain) = (tenant, inner)
-        }
+        let resolved = tenants.resolve(credential)
+        let new = resolved?.0
+        let plain = resolved?.1 ?? credential
         if old !== new {
             // A session that was refused or has ended stays closed.
             guard let caller = (old ?? own).core.engine.sessions[session]?.caller else { return }
@@ -69,12 +76,12 @@ extension Shell {
             case .datagram(let to, let range):
                 var marked: [UInt8] = []
                 for at in 0..<Instance.markBytes {
-                    marked.append(UInt8(truncatingIfNeeded: Instance.mark(of: tenant.tenant) >> (8 * at)))
+                    marked.append(UInt8(truncatingIfNeeded: Instance.mark(of: tenant.realm) >> (8 * at)))
                 }
                 marked.append(copying: bytes.extracting(range))
                 datagrams.send(marked.span.bytes, to: SocketAddress(to))
             case .keys: useLinkKeys()
-            case .dial(let address): links.dial(SocketAddress(address), realm: tenant.tenant)
+            case .dial(let address): links.dial(SocketAddress(address), realm: tenant.realm)
             case .wake(let at):
                 tenant.wake = at.microseconds
                 setDeadline()
@@ -83,6 +90,8 @@ extension Shell {
             case .left:
                 tenant.store?.close()
                 tenants.remove(tenant)
+                // Closes the tenant's links, and refuses new ones from nodes that still run it.
+                useLinkKeys()
                 stopIfDone()
             // The node's own core does this for all.
             case .seek, .tenants, .leaving: break

@@ -213,17 +213,19 @@ final class Shell {
     }
 
     /// Starts a core, from its data directory if it has one.
-    func start(_ settings: NodeSettings, _ store: DurableStore?, number: UInt32 = 0) throws -> Instance {
+    func start(_ settings: NodeSettings, _ store: DurableStore?, realm: String = "", number: UInt32 = 0) throws
+        -> Instance
+    {
         let dice = Dice(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
         let wall = WallClock.milliseconds()
         guard let store else {
             let now = Instant(microseconds: loop.now)
             return Instance(
-                tenant: settings.tenant ?? "", number: number, store: nil,
+                tenant: settings.tenant ?? "", realm: realm, number: number, store: nil,
                 NodeCore(settings, wallMilliseconds: wall, now: now, dice: dice))
         }
         return Instance(
-            tenant: settings.tenant ?? "", number: number, store: store,
+            tenant: settings.tenant ?? "", realm: realm, number: number, store: store,
             try store.open(settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker))
     }
 
@@ -231,8 +233,8 @@ final class Shell {
 
     func useLinkKeys() {
         guard let secrets = certificates.secrets else { return }
-        let more = tenants.instances.flatMap { name, tenant in
-            Self.linkKeys(tenant.core.engine.cluster.secrets ?? secrets, realm: name)
+        let more = tenants.instances.flatMap { realm, tenant in
+            Self.linkKeys(tenant.core.engine.cluster.secrets ?? secrets, realm: realm)
         }
         links.use(Self.linkKeys(secrets) + more, isOptional: secrets.isOptional)
     }
@@ -265,8 +267,8 @@ final class Shell {
         }
         certificates.secrets = secrets
         if let library = try? OpenSSL.shared.get() {
-            for (name, tenant) in tenants.instances {
-                feed(.keys(Instance.ring(of: name, from: secrets, library)), to: tenant)
+            for (realm, tenant) in tenants.instances {
+                feed(.keys(Instance.ring(of: realm, from: secrets, library)), to: tenant)
             }
         }
         useLinkKeys()
@@ -609,7 +611,7 @@ final class Shell {
             case .wake(let at):
                 own.wake = at.microseconds
                 setDeadline()
-            case .tenants(let names): use(tenants: names)
+            case .tenants(let identities): use(tenants: identities)
             case .log(let level, let text): log(level, text)
             case .disk(let job): own.store?.add(job)
             case .left:

@@ -4,7 +4,10 @@ import Transport
 
 /// The tenants' cores at this node, and which links and clients are theirs. All others are the node's own.
 struct Tenants {
+    /// The running cores by realm, including those of removed tenants that are still leaving.
     private(set) var instances: [String: Instance] = [:]
+    /// The tenants that exist, by name. New requests reach only these.
+    var current: [String: TenantIdentity] = [:]
     private var marks: [UInt64: Instance] = [:]
     private var links: [TransportLinkID: Instance] = [:]
     /// Clients with a request that waits, and those that listen.
@@ -13,21 +16,21 @@ struct Tenants {
     var isEmpty: Bool { instances.isEmpty }
 
     mutating func add(_ instance: Instance) {
-        instances[instance.tenant] = instance
-        marks[Instance.mark(of: instance.tenant)] = instance
+        instances[instance.realm] = instance
+        marks[Instance.mark(of: instance.realm)] = instance
     }
 
     mutating func remove(_ instance: Instance) {
-        instances[instance.tenant] = nil
-        marks[Instance.mark(of: instance.tenant)] = nil
+        instances[instance.realm] = nil
+        marks[Instance.mark(of: instance.realm)] = nil
         links = links.filter { $0.value !== instance }
         clients = clients.filter { $0.value !== instance }
     }
 
-    /// A number for a new instance that no other one has.
-    var freeNumber: UInt32 {
+    /// A number for a new instance that no other one has. It must fit the 8 bits that `Instance.channel` has for it.
+    var freeNumber: UInt32? {
         let taken = Set(instances.values.map(\.number))
-        return (1...).first { !taken.contains($0) }!
+        return (UInt32(1)...255).first { !taken.contains($0) }
     }
 
     // MARK: - Peers
@@ -84,10 +87,17 @@ struct Tenants {
     }
 
     private func takeTenant(of claim: inout Claim) -> Instance? {
-        guard case .tenant(let name, let credential) = claim.credential, let instance = instances[name] else {
-            return nil
-        }
+        guard let (instance, credential) = resolve(claim.credential) else { return nil }
         claim.credential = credential
         return instance
+    }
+
+    /// The core that a credential is for, and the credential without the tenant's name. Nil if it names no tenant, an unknown
+    /// one, or an earlier tenant of the same name.
+    func resolve(_ credential: Credential) -> (Instance, Credential)? {
+        guard case .tenant(let name, let inner, let issuedMs) = credential, let identity = current[name],
+            issuedMs >= identity.notBeforeMs, let instance = instances[identity.id]
+        else { return nil }
+        return (instance, inner)
     }
 }

@@ -25,8 +25,9 @@ package indirect enum Credential: Hashable, Sendable {
     case token(String, digest: [UInt8])
     /// A JSON Web Token or a client certificate.
     case statement(Statement)
-    /// One of the others, for the core of a tenant.
-    case tenant(String, Credential)
+    /// One of the others, for the core of a tenant. `issuedMs` is when a JSON Web Token or a ticket was issued (see
+    /// `TenantIdentity.notBeforeMs`), and `.max` for a credential that cannot have been meant for an earlier tenant.
+    case tenant(String, Credential, issuedMs: UInt64)
 
     /// An identity that a trusted third party has signed.
     package struct Statement: Hashable, Sendable {

@@ -113,7 +113,8 @@ extension Access {
             ], make: { path, _, _ in .createTenant(try tenantName(path["name"] ?? "")) }),
         Endpoint(
             method: .delete, path: "/api/access/tenants/{name}", tag: tag, summary: "Remove a tenant",
-            about: "Its data stays in the nodes' data directories, and is back if it is created again.",
+            about:
+                "Its tokens end. Its files stay on the nodes' disks, and a new tenant of the same name starts empty.",
             parameters: [tenant],
             answers: [.noContent("No node serves it any more."), unknown],
             make: { path, _, _ in .removeTenant(try tenantName(path["name"] ?? "")) }),

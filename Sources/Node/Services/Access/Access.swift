@@ -15,8 +15,6 @@ package struct Access: Service {
 
     static let maximumTokens = 10_000
     static let maximumRoles = 1_000
-    /// Each has a core at every node.
-    static let maximumTenants = 64
     /// How long a token that is over is listed, in milliseconds.
     private static let memoryMs: UInt64 = 7 * 86_400_000
     private static let maximumKnown = 4_096
@@ -30,7 +28,7 @@ package struct Access: Service {
     package var rates = RateLimiter()
     package var refusals = RefusalAudit()
     /// The tenants that the shell was told.
-    private var tenants: [String] = []
+    var tenants: [TenantIdentity] = []
     /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
     /// When the connections have to be checked, for example because a credential expires.
@@ -78,8 +76,10 @@ package struct Access: Service {
         switch credential {
         case .loopback: return try rights(of: claim.agent, role: engine.settings.anonymous, engine.documents)
         case .network: return try rights(of: claim.agent, role: engine.settings.networkAnonymous, engine.documents)
-        case .tenant(let name, _):
-            throw refusal("is for the tenant \(name.shown), who is unknown here; if it is new, retry in a moment")
+        case .tenant(let name, _, _):
+            throw refusal(
+                "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
+                    + "it is new, retry in a moment")
         case .key(let id):
             guard engine.cluster.secrets?.ring[id]?.isDropped == false else {
                 throw refusal("belongs to a key that was dropped; `hypha key show --token` prints the current one")
@@ -241,13 +241,6 @@ package struct Access: Service {
         return true
     }
 
-    private mutating func tellTenants(_ engine: borrowing Engine, _ reaction: inout Reaction) {
-        let names = Self.names(Self.tenantPrefix, engine.documents)
-        guard names != tenants, engine.settings.tenant == nil else { return }
-        tenants = names
-        reaction.effects.append(.tenants(names))
-    }
-
     /// A caller that is connected or waits, with the rights that it has now. Throws if it has none.
     package mutating func identifyAgain(
         _ caller: Caller, _ engine: borrowing Engine, _ reaction: borrowing Reaction
@@ -319,19 +312,9 @@ package struct Access: Service {
                 return true
             }
         case .setRole(let name): try setRole(name, call, body, &engine, &reaction)
-        case .tenants:
-            reaction.reply(call.id, list: Self.names(Self.tenantPrefix, engine.documents)) { name, out in
-                out += JSONValue.object([("name", .string(name))]).encoded()
-                return true
-            }
+        case .tenants: listTenants(call, engine, &reaction)
         case .createTenant(let name): try createTenant(name, call, &engine, &reaction)
-        case .removeTenant(let name):
-            guard engine.documents.exists(Self.tenant(name)) else {
-                throw .notFound("there is no tenant \(name.shown)")
-            }
-            let stamp = try engine.put(Self.tenant(name), [.remove], &reaction)
-            audit("tenant.removed", call, [("name", .string(name))], &engine, &reaction)
-            reaction.reply(call.id, Reply(status: 204, stamp: stamp))
+        case .removeTenant(let name): try removeTenant(name, call, &engine, &reaction)
         case .removeRole(let name):
             guard engine.documents.exists(Role.document(name)) else {
                 throw .notFound("there is no role \(name.shown)")
@@ -342,30 +325,7 @@ package struct Access: Service {
         }
     }
 
-    private static let tenantPrefix = "tenant/"
-    private static func tenant(_ name: String) -> String { DocumentKind.access.name(tenantPrefix + name) }
-
-    private mutating func createTenant(
-        _ name: String, _ call: Call, _ engine: inout Engine, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        try engine.checkWritable()
-        guard engine.settings.tenant == nil else { throw .conflict("a tenant has no tenants") }
-        guard engine.cluster.hasKeys else {
-            throw .conflict("tenants need a cluster with a key: `hypha key new` makes one, and --key-file names it")
-        }
-        let known = Self.names(Self.tenantPrefix, engine.documents)
-        guard !known.contains(name) else { return reaction.reply(call.id, .object([("name", .string(name))])) }
-        guard known.count < Self.maximumTenants else {
-            throw NodeError(status: 507, message: "there are \(known.count) tenants, which is the most; remove one")
-        }
-        let now = JSONValue.number(Int(engine.nowMs(reaction)))
-        let stamp = try engine.put(
-            Self.tenant(name), [.create, .set(field: "created", value: now.encoded())], &reaction)
-        audit("tenant.created", call, [("name", .string(name))], &engine, &reaction)
-        reaction.reply(call.id, Reply(status: 201, stamp: stamp), .object([("name", .string(name))]))
-    }
-
-    private static func names(_ prefix: String, _ documents: DocumentMap) -> [String] {
+    static func names(_ prefix: String, _ documents: DocumentMap) -> [String] {
         documents.names(prefix: DocumentKind.access.name(prefix)).map { String(decoding: $0, as: UTF8.self) }.sorted()
     }
 

@@ -41,7 +41,7 @@ package struct RefusalAudit: Sendable {
             case .token(let id, _): ("token", id)
             case .statement(let statement): ("subject", statement.subject)
             case .key(let id): ("key", "\(id)")
-            case .tenant(let name, _): ("tenant", name)
+            case .tenant(let name, _, _): ("tenant", name)
             case .loopback, .network: ("subject", "anonymous")
             }
         let type = error.status == 403 ? "access.refused" : "authentication.failed"

@@ -183,6 +183,11 @@ final class NATSClients {
         let token = ["auth_token", "pass", "jwt"].lazy.compactMap { options[$0]?.string }.first { !$0.isEmpty }
         do throws(Refusal) {
             let credential = try side.proof(connection, token: token)
+            // Input on subjects goes to the node's own core, which a tenant's client must never reach.
+            if case .tenant = credential {
+                refuse(connection, "Authorization Violation")
+                return false
+            }
             clients[connection]?.credential = credential
             clients[connection]?.name = settings.name
             clients[connection]?.isOpen = true
@@ -276,6 +281,8 @@ final class NATSClients {
 
     /// Publishes what a door has to say, in the name of its client if that has chosen the subject.
     func publish(_ message: Step.Publication, by credential: Credential) {
+        // The node's own core would show a tenant's data to the cluster's subscribers.
+        if case .tenant = credential { return }
         var message = message
         guard !message.subject.isEmpty,
             [message.subject, message.reply, message.shown].allSatisfy({

@@ -33,8 +33,8 @@ struct Credentials {
         guard let header = head.header("hypha-tenant", in: bytes) else { return found }
         let tenant = bytes.text(header)
         switch found {
-        case .key(let id) where Access.isTenantName(tenant): return .tenant(tenant, .key(id))
-        case .tenant(tenant, _): return found
+        case .key(let id) where Access.isTenantName(tenant): return .tenant(tenant, .key(id), issuedMs: .max)
+        case .tenant(tenant, _, _): return found
         default:
             throw Refusal(
                 status: found == nil ? 401 : 403,
@@ -77,7 +77,7 @@ struct Credentials {
     /// Tokens of others count as long as their keys do.
     func mayChange(_ credential: Credential?) -> Bool {
         switch credential {
-        case .statement, .tenant(_, .statement): true
+        case .statement, .tenant(_, .statement, _): true
         default: false
         }
     }
@@ -121,7 +121,7 @@ struct Credentials {
         let name = parts[1].split(separator: ".", omittingEmptySubsequences: false)
         let proof = Credential.token(
             String(name.last ?? ""), digest: try Self.digest(String(parts[2].prefix { $0 != "." })))
-        return name.count == 2 ? .tenant(String(name[0]), proof) : proof
+        return name.count == 2 ? .tenant(String(name[0]), proof, issuedMs: .max) : proof
     }
 
     /// Takes as long for any text of the right length.

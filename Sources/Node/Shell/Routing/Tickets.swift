@@ -30,8 +30,9 @@ struct Tickets: Sendable {
             ("until", .number("\(WallClock.milliseconds() + Self.lifetimeMs)")), ("path", .string(path)),
         ]
         var proof = credential
-        if case .tenant(let name, let inner) = credential {
+        if case .tenant(let name, let inner, let issuedMs) = credential {
             members.append(("tenant", .string(name)))
+            members.append(("issued", .number("\(min(issuedMs, WallClock.milliseconds()))")))
             proof = inner
         }
         switch proof {
@@ -61,7 +62,8 @@ struct Tickets: Sendable {
             content["until"]?.double ?? 0 > Double(WallClock.milliseconds())
         else { return nil }
         guard let proof = Self.proof(content) else { return nil }
-        return content["tenant"]?.string.map { .tenant($0, proof) } ?? proof
+        guard let tenant = content["tenant"]?.string else { return proof }
+        return .tenant(tenant, proof, issuedMs: content["issued"]?.whole ?? 0)
     }
 
     private static func proof(_ content: RequestBody) -> Credential? {

@@ -173,6 +173,7 @@ struct WebTokens: Sendable {
         let proof = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
         guard let tenant = claims["tenant"] else { return proof }
         guard let name = tenant.string else { throw Refusal(message: "tenant: expected a text") }
-        return .tenant(name, proof)
+        let issuedMs = try moment("iat") ?? 0
+        return .tenant(name, proof, issuedMs: issuedMs)
     }
 }

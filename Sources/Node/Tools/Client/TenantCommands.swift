@@ -48,7 +48,7 @@ struct TenantRemoveCommand: Command {
     static let page = HelpPage(
         name: "tenant remove", summary: "Remove a tenant: no node serves it any more.",
         detail:
-            "Its data stays below `tenants` in the nodes' data directories, and is back if the tenant is created again.",
+            "Its tokens end. Its files stay below `tenants` in the data directories; a new tenant of the same name starts empty.",
         examples: [("tenant remove acme", "")])
     static var operands: [Operand<Self>] { [Operand("NAME", \.name, "The tenant's name")] }
     static var flags: [Flag<Self>] { Administration.flags(\.settings, ofTenants: false) }
