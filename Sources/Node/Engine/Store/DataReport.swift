@@ -37,6 +37,8 @@ package struct DataReport: Sendable {
     package var signals = 0
     /// In one sentence each, what a node started on this would find damaged or missing; empty if all is whole.
     package var damage: [String] = []
+    /// The reports on the directories of tenants, by the directory's name. `of` reads one directory and leaves this empty.
+    package var tenants: [(realm: String, report: DataReport)] = []
 
     /// Reads a directory that nobody else is changing, or a copy of one.
     /// Without keys, sealed messages are only counted.

@@ -98,7 +98,7 @@ struct DataRestoreCommand: Command {
 
     func run() throws -> Int32 {
         let report = try DirectoryCopy.make(of: source, at: directory, as: .renew, acceptsLoss: acceptsLoss)
-        for damage in report.damage { complain("damaged: \(damage)") }
+        for damage in report.allDamage { complain("damaged: \(damage)") }
         say(
             """
             restored \(source) to \(directory): \(report.size)

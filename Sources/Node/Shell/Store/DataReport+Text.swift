@@ -1,39 +1,73 @@
 import CRDT
 import Engine
 import Glibc
+import Gossip
 import JSON
 import Tools
 
 extension DataReport {
-    /// Reads a data directory without locking it. Returns the purpose from its lock file, too.
+    /// Reads a data directory and those of its tenants without locking them. Returns the purpose from its lock file, too.
     static func read(_ path: String) throws -> (DataReport, LockMark.State?) {
+        let secrets = KeyStore(directory: path).secrets
+        let (own, purpose) = try readOne(path, secrets)
+        var report = own
+        for realm in try TenantDirectories.realms(in: path) {
+            let keys = TenantDirectories.secrets(of: realm, from: secrets)
+            let (tenant, _) = try readOne(TenantDirectories.path(of: realm, in: path), keys)
+            report.tenants.append((realm: realm, report: tenant))
+        }
+        return (report, purpose)
+    }
+
+    private static func readOne(_ path: String, _ secrets: Cluster.Secrets?) throws -> (DataReport, LockMark.State?) {
         let directory = try DirectoryPath.open(path)
         defer { close(directory) }
         var reader = try DirectoryReader(directory, path: path)
         guard !(try reader.files()).isEmpty else { throw Problem("\(path) holds no data of a node") }
-        return (try DataReport.of(&reader, KeyStore(directory: path).secrets), DirectoryLock.state(directory))
+        return (try DataReport.of(&reader, secrets), DirectoryLock.state(directory))
+    }
+
+    /// The files of the node and of its tenants, with their paths inside the data directory.
+    var allFiles: [(path: String, file: DataReport.File)] {
+        var all: [(path: String, file: DataReport.File)] = []
+        for file in files { all.append((path: file.file.name, file: file)) }
+        for (realm, report) in tenants {
+            for file in report.files {
+                all.append((path: "\(TenantDirectories.name)/\(realm)/\(file.file.name)", file: file))
+            }
+        }
+        return all
+    }
+
+    /// The damage in the directories of the node and of its tenants.
+    var allDamage: [String] {
+        var all = damage
+        for (realm, report) in tenants { all += report.damage.map { "\(TenantDirectories.name)/\(realm): \($0)" } }
+        return all
     }
 
     /// No file is damaged, and none is missing.
-    var isWhole: Bool { damage.isEmpty && files.allSatisfy { $0.problem == nil } }
+    var isWhole: Bool { allDamage.isEmpty && allFiles.allSatisfy { $0.file.problem == nil } }
 
-    /// `2 files, 4096 bytes, 7 entries`.
+    /// `2 files, 4096 bytes, 7 entries`, followed by `, including 1 tenant` if there are tenants.
     var size: String {
-        let bytes = files.reduce(0) { $0 + $1.size }
-        let entries = files.reduce(0) { $0 + $1.entries }
-        return "\(files.count) file\(files.count == 1 ? "" : "s"), \(bytes) bytes, \(entries) entries"
+        let all = allFiles
+        let bytes = all.reduce(UInt64(0)) { $0 + $1.file.size }
+        let entries = all.reduce(0) { $0 + $1.file.entries }
+        let text = "\(all.count) file\(all.count == 1 ? "" : "s"), \(bytes) bytes, \(entries) entries"
+        return tenants.isEmpty ? text : "\(text), including \(tenants.count) tenant\(tenants.count == 1 ? "" : "s")"
     }
 }
 
 /// What `hypha data check` prints.
 func checkText(_ report: DataReport, directory: String) -> String {
     var table = Table(["FILE", "BYTES", "RECORDS", "ENTRIES", "STATE"], rightAligned: [1, 2, 3])
-    for file in report.files {
+    for (path, file) in report.allFiles {
         let state = file.problem.map { "damaged: \($0)" } ?? file.note ?? "whole"
-        table.add(["\(file.file)", "\(file.size)", "\(file.records)", "\(file.entries)", state])
+        table.add([path, "\(file.size)", "\(file.records)", "\(file.entries)", state])
     }
     if report.isWhole { return table.text + "\(printable(directory)) is whole: \(report.size)\n" }
-    let damage = report.damage.map { "  \(printable($0))\n" }.joined()
+    let damage = report.allDamage.map { "  \(printable($0))\n" }.joined()
     return table.text + "\(printable(directory)) is damaged:\n\(damage)"
 }
 
@@ -57,7 +91,13 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
     for log in report.logs {
         table.add(["\(log.replica)" + (log.replica == report.replica ? " *" : ""), "\(log.head)"])
     }
-    return rows.map { "\(padded($0.0, 9))  \(printable($0.1))\n" }.joined() + table.text
+    let text = rows.map { "\(padded($0.0, 9))  \(printable($0.1))\n" }.joined() + table.text
+    guard !report.tenants.isEmpty else { return text }
+    var tenants = Table(["TENANT", "EVENTS", "DOCUMENTS", "STATE"], rightAligned: [1, 2])
+    for (realm, tenant) in report.tenants {
+        tenants.add([realm, "\(tenant.events)", "\(tenant.documents)", tenant.isWhole ? "whole" : "damaged"])
+    }
+    return text + tenants.text
 }
 
 /// What `hypha data show --json` prints.
@@ -70,11 +110,13 @@ func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
             ("entries", number(file.entries)), ("problem", text(file.problem)), ("note", text(file.note)),
         ])
     }
+    var tenants: [(key: String, value: JSONValue)] = []
+    for (realm, tenant) in report.tenants { tenants.append((key: realm, value: showJSON(tenant, purpose))) }
     return .object([
         ("cluster", .string(report.cluster)), ("replica", text(report.replica.map { "\($0)" })),
         ("epoch", number(report.epoch)), ("purpose", text(purpose?.rawValue)), ("events", number(report.events)),
         ("documents", number(report.documents)), ("signals", number(report.signals)),
         ("logs", .object(report.logs.map { ("\($0.replica)", number($0.head)) })), ("files", .array(files)),
-        ("damage", .array(report.damage.map(JSONValue.string))),
+        ("damage", .array(report.allDamage.map(JSONValue.string))), ("tenants", .object(tenants)),
     ])
 }

@@ -18,7 +18,7 @@ final class DirectoryLock {
     /// The node must take a new id: the directory was restored, or may be a copy.
     var renews: Bool { mark.state == .renew }
 
-    private static let name = "lock"
+    static let name = "lock"
 
     /// Makes the directory if it is missing, locks it, and removes unfinished files of an earlier process.
     init(_ path: String) throws(Problem) {
@@ -67,9 +67,6 @@ final class DirectoryLock {
             throw DirectoryPath.refusal("sync", "\(path)/\(name)", errno)
         }
     }
-
-    /// Removes the lock file of a directory that no process uses.
-    static func unmark(_ directory: Int32) { unlinkat(directory, name, 0) }
 
     /// The purpose of a directory, read without locking it; nil if the lock file is missing or damaged.
     static func state(_ directory: Int32) -> LockMark.State? {
