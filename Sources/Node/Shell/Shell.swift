@@ -104,7 +104,7 @@ final class Shell {
         let found = try keys.open(options)
         try options.checkPeers(haveKey: found.secrets != nil)
         try options.checkClients(haveKey: found.secrets != nil)
-        certificates = Certificates(options, found.secrets)
+        certificates = Certificates(options, found.secrets, log: log)
         loop = try EventLoop()
         manager = ServiceManager(loop)
         seeds = SeedResolver(loop.waker)
@@ -217,7 +217,9 @@ final class Shell {
     }
 
     /// Starts a core, from its data directory if it has one.
-    func start(_ settings: NodeSettings, _ store: DurableStore?, number: UInt32 = 0) throws -> Instance {
+    func start(_ settings: NodeSettings, _ store: DurableStore?, realm: String = "", number: UInt32 = 0) throws
+        -> Instance
+    {
         let dice = Dice(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
         let wall = WallClock.milliseconds()
         var settings = settings
@@ -225,11 +227,11 @@ final class Shell {
         guard let store else {
             let now = Instant(microseconds: loop.now)
             return Instance(
-                tenant: settings.tenant ?? "", number: number, store: nil,
+                tenant: settings.tenant ?? "", realm: realm, number: number, store: nil,
                 NodeCore(settings, wallMilliseconds: wall, now: now, dice: dice))
         }
         return Instance(
-            tenant: settings.tenant ?? "", number: number, store: store,
+            tenant: settings.tenant ?? "", realm: realm, number: number, store: store,
             try store.open(settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker))
     }
 
@@ -251,8 +253,8 @@ final class Shell {
 
     func useLinkKeys() {
         guard let secrets = certificates.secrets else { return }
-        let more = tenants.instances.flatMap { name, tenant in
-            Self.linkKeys(tenant.core.engine.cluster.secrets ?? secrets, realm: name)
+        let more = tenants.instances.flatMap { realm, tenant in
+            Self.linkKeys(tenant.core.engine.cluster.secrets ?? secrets, realm: realm)
         }
         links.use(Self.linkKeys(secrets) + more, isOptional: secrets.isOptional)
     }
@@ -285,8 +287,8 @@ final class Shell {
         }
         certificates.secrets = secrets
         if let library = try? OpenSSL.shared.get() {
-            for (name, tenant) in tenants.instances {
-                feed(.keys(Instance.ring(of: name, from: secrets, library)), to: tenant)
+            for (realm, tenant) in tenants.instances {
+                feed(.keys(Instance.ring(of: realm, from: secrets, library)), to: tenant)
             }
         }
         useLinkKeys()
@@ -394,6 +396,12 @@ final class Shell {
         for instance in [own!] + tenants.instances.values { feed(.signers(source, signers), to: instance) }
     }
 
+    /// Updates `/authority.pem` after its name constraints have changed.
+    private func tellAuthorities() {
+        let authorities = Array(certificates.authorities.joined().utf8)
+        clients.run { $0.authorities = authorities }
+    }
+
     /// Lets clients in, here or on threads of their own.
     private func beginServing() {
         if sides[0].loop !== loop {
@@ -451,6 +459,7 @@ final class Shell {
             log(.error, "the keys for JSON Web Tokens stay as they were: \(error)")
         }
         renewCertificate(options)
+        tellAuthorities()
         seeds.seeds = options.join
         seeds.look()
         (settings.clusterSize, settings.clockWaitMs) = (options.clusterSize, options.clockWaitMs)
@@ -549,6 +558,9 @@ final class Shell {
         if now != members {
             members = now
             clients.run { $0.members = now }
+            let before = certificates.constraints
+            certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
+            if certificates.constraints != before { tellAuthorities() }
         }
         let addresses = natsAddress.isEmpty ? [] : own.core.natsAddresses
         if addresses != natsAddresses {
@@ -619,7 +631,7 @@ final class Shell {
             case .wake(let at):
                 own.wake = at.microseconds
                 setDeadline()
-            case .tenants(let names): use(tenants: names)
+            case .tenants(let identities): use(tenants: identities)
             case .log(let level, let text): log(level, text)
             case .disk(let job): own.store?.add(job)
             case .left:
