@@ -70,6 +70,14 @@ package struct Report: Equatable, Sendable {
         }
         (self.topics, initial, self.isSegment) = (topics, topic.utf8.first, isSegment)
     }
+
+    /// The things that the reports on the topics of a pattern can be about.
+    func names(on pattern: AddressPattern) -> AddressPattern {
+        if let name { return AddressPattern(name) ?? .everything }
+        let rest = Array(pattern.segments.dropFirst(topics.segments.count - 1))
+        guard nameStart != nil, let first = rest.first else { return .everything }
+        return AddressPattern(isSegment ? [first] : rest)
+    }
 }
 
 /// Some of the fields of a document; names that end with a slash stand for all fields that begin so.

@@ -34,7 +34,6 @@ extension Queues {
         default:
             let isAck = command == "ack"
             try message.checkMembers(["group", "id", "ids"] + (isAck ? [] : ["delay_ms"]), bytes)
-            try engine.check(.write, .group, name)
             let unknown = try receive(isAck: isAck, of: name, bytes, engine, &reaction).unknown
             guard message.ref != nil || !unknown.isEmpty else { return }
             confirm(isAck ? "acked" : "nacked", session, name, ref: message.ref, engine, &reaction) { out in
@@ -119,6 +118,10 @@ extension Queues {
         try engine.checkMayRead(all: filter)
         if !stale.isEmpty { readGroups(&engine, &reaction) }
         guard let group = groups[name] else { return try make(name, filter, overrides, &engine, &reaction) }
+        if group.filter == filter, overrides.conflict(with: group.options) == nil { return }
+        // The errors below show the group's filter or options.
+        try checkMayChange(name, engine)
+        try engine.check(.read, .group, name)
         guard group.filter == filter else {
             let known = String(decoding: group.options.filter, as: UTF8.self)
             throw .conflict("group \(name) has another filter, \(known); give the same one, or delete the group first")
@@ -144,7 +147,8 @@ extension Queues {
                     + "dead-letter.builds, without * and >")
         }
         // The nodes publish there in the group's name.
-        if overrides.deadLetterTopic != nil { try engine.check(.write, .topic, options.deadLetterTopic) }
+        if overrides.deadLetterTopic != nil { try engine.checkMayPublish(on: options.deadLetterTopic) }
+        try engine.checkIsNotDenied(.write, .topic, options.deadLetterTopic)
         if groups.count >= Self.maximumGroups { deleteIdlestGroup(&engine, &reaction) }
         guard groups.count < Self.maximumGroups else {
             throw .conflict(
@@ -186,6 +190,7 @@ extension Queues {
     mutating func receive(
         isAck: Bool, of name: String, _ bytes: RawSpan, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> (known: Int, unknown: [String]) {
+        try checkMayChange(name, engine)
         let body = try RequestBody(bytes)
         let ids = try Self.ids(body)
         let delayMs = UInt64(try body.number("delay_ms", 0...GroupMessage.maximumMs) ?? 0)

@@ -5,7 +5,8 @@ import JSON
 
 /// Events that no consumer has acknowledged in all attempts.
 extension Queues {
-    /// Publishes a dead letter for an event, and settles the event. A dead letter itself gets none.
+    /// Publishes a dead letter for an event, and settles the event. A dead letter itself gets none: groups that
+    /// consume each other's dead letters would produce them without end.
     mutating func deadLetter(
         _ key: EntryKey, at position: Int, _ attempt: UInt32, of name: String, _ engine: inout Engine,
         _ reaction: inout Reaction
@@ -14,18 +15,24 @@ extension Queues {
             let id = engine.index.id(at: position)
         else { return decide(name, .void(key), &engine, &reaction) }
         let topic = JSONText.canonical(options.deadLetterTopic)
-        let isDeadLetter = engine.readEvent(at: position, for: .node) { json in
-            EventView(json).map { $0.kind == .bus && json.extracting($0.address).isEqual(to: topic) }
+        let seed = Array("\(name)\0\(id.text)".utf8)
+        // Every node computes the same id, so two nodes that publish the dead letter publish one event.
+        var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
+        var isDone = Self.isDeadLetter(at: position, on: nil, engine)
+        if !isDone, let known = engine.index.newest(letterID, log: engine.cluster.log) {
+            // Either another node was first, or a client has computed the id and used it for an event of its own.
+            isDone = Self.isDeadLetter(at: known, on: topic, engine)
+            if !isDone { letterID = engine.newID() }
         }
-        if isDeadLetter == false {
+        if !isDone {
             let attempts = Int(attempt % GroupDecider.takeoverStep)
-            let letter = Self.letter(name, options, id, attempts, event: Self.event(at: position, engine))
+            let letter = Self.letter(letterID, name, options, id, attempts, event: Self.event(at: position, engine))
             do throws(NodeError) {
-                _ = try engine.postEvent(letter.span.bytes, &reaction)
+                try engine.publish(deadLetter: letter.span.bytes, id: letterID, &reaction)
             } catch {
-                // On a conflict, another node has published it, with another number of attempts.
-                guard error.status == 409 else {
-                    reaction.log(.warning, "group \(name): a dead letter is not written (\(error.message))")
+                reaction.log(.warning, "group \(name): a dead letter is not written (\(error.message))")
+                // Only a failure of the node, such as a full disk, can pass.
+                guard error.status < 500 else {
                     let later = GroupMessage.nack(key, attempt: 0, delayMs: 1_000)
                     return decide(name, .received(later, from: view.me), &engine, &reaction)
                 }
@@ -35,13 +42,20 @@ extension Queues {
         decide(name, .void(key), &engine, &reaction)
     }
 
-    /// The dead letter has the same id at every node, so two nodes that publish it publish one event.
+    /// Whether the event at a position is a dead letter. `topic` is canonical text, or nil for any topic.
+    private static func isDeadLetter(at position: Int, on topic: [UInt8]?, _ engine: borrowing Engine) -> Bool {
+        let found: Bool? = engine.readEvent(at: position, for: .node) { json in
+            guard let view = EventView(json), view.isDeadLetter(json) else { return false }
+            guard let topic else { return true }
+            return json.extracting(view.address).isEqual(to: topic)
+        }
+        return found ?? false
+    }
+
     private static func letter(
-        _ name: String, _ options: GroupOptions, _ id: UUID, _ attempts: Int, event: JSONValue
+        _ letterID: UUID, _ name: String, _ options: GroupOptions, _ id: UUID, _ attempts: Int, event: JSONValue
     ) -> [UInt8] {
-        let seed = Array("\(name)\0\(id.text)".utf8)
-        let letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
-        return JSONValue.object([
+        JSONValue.object([
             ("id", .string(letterID.text)), ("topic", .string(options.deadLetterTopic)),
             ("type", .string("dead_letter")),
             ("source", .string("hypha")), ("correlation_id", .string(id.text)),

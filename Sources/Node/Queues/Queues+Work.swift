@@ -198,6 +198,12 @@ extension Queues {
                 undeliveredEnd = engine.index.end
                 continue
             }
+            // The consumer's grants cover the filter that the group had when it joined, but not every dead letter, and
+            // not another filter that the group gets when a partition heals.
+            guard engine.isReadable(position, for: engine.caller(of: delivery.session)) else {
+                update(name, &reaction) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
+                continue
+            }
             let event = AssignedEvent(
                 group: name, key: key, id: id, attempt: delivery.attempt, session: delivery.session)
             guard groups[name]?.consumers.consumers[event.session]?.acks == .byAdapter else {
@@ -223,7 +229,7 @@ extension Queues {
             out.append(json: UInt64(event.attempt))
             out.append(constant: ",\"data\":")
             if let position = engine.position(of: event.key) {
-                engine.readEvent(at: position, for: .node) { out.append(copying: $0) }
+                engine.readEvent(at: position, for: engine.caller(of: event.session)) { out.append(copying: $0) }
             }
         }
     }

@@ -92,11 +92,11 @@ package struct Queues: Service {
             try engine.checkWritable()
             let document = DocumentKind.group.name(name)
             guard engine.documents.exists(document) else { throw Self.unknown(name) }
+            try checkMayChange(name, engine)
             let stamp = try engine.put(document, [.remove], &reaction)
             reaction.reply(call.id, Reply(status: 204, stamp: stamp))
         case .ack(let name), .nack(let name):
             let isAck = if case .ack = request { true } else { false }
-            if let group = groups[name] { try engine.checkMayRead(all: group.filter) }
             let (known, unknown) = try receive(isAck: isAck, of: name, body, engine, &reaction)
             reaction.reply(
                 call.id, .object([(isAck ? "acked" : "nacked", .number(known)), ("unknown", .texts(unknown))]))
@@ -110,6 +110,13 @@ package struct Queues: Service {
     /// Refuses the names of groups that are unknown here.
     func check(_ name: String) throws(NodeError) {
         guard GroupName.isValid(name), groups[name] != nil else { throw Self.unknown(name) }
+    }
+
+    /// Refuses a caller who may not settle a group's events or delete the group. Both take events away from consumers, so
+    /// they need the same grants as joining.
+    func checkMayChange(_ name: String, _ engine: borrowing Engine) throws(NodeError) {
+        try engine.check(.write, .group, name)
+        if let group = groups[name] { try engine.checkMayRead(all: group.filter) }
     }
 
     private static func unknown(_ name: String) -> NodeError {

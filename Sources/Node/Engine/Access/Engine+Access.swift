@@ -29,6 +29,18 @@ extension Engine {
         throw lacking("\(verb) \(kind) \(String(decoding: pattern.text, as: UTF8.self))")
     }
 
+    /// Refuses an indirect effect on a thing that one of the caller's `not` grants names. The effect needs no grant of
+    /// its own.
+    ///
+    /// - Parameter name: Nil if the effect reaches all things of the kind.
+    package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
+        for grant in caller.grants?.all ?? [] where grant.isDenial && grant.verb == verb && grant.kind == kind {
+            if let name, !grant.pattern.matches(JSONText.canonical(name).span.bytes) { continue }
+            throw NodeError(
+                status: 403, message: "\(caller.rights.subject.shown) has the grant `\(grant)`, which forbids this")
+        }
+    }
+
     /// Refuses callers who may do nothing at all.
     package func checkIsKnown() throws(NodeError) {
         guard caller.grants?.all.isEmpty ?? false else { return }
@@ -96,6 +108,9 @@ extension Engine {
         guard isOwn || grants.allows(.act, .agent, agent.span.bytes) else { throw lacking("act agent \(show(agent))") }
     }
 
+    /// Whether only nodes publish on a topic, given as canonical text.
+    package func isReserved(topic: RawSpan) -> Bool { declarations.isReserved(topic) }
+
     /// Refuses a topic on which the caller may not publish.
     package func checkMayPublish(on topic: String) throws(NodeError) {
         guard !declarations.isReserved(JSONText.canonical(topic).span.bytes) else {
@@ -137,46 +152,38 @@ extension Engine {
         switch event.kind {
         case .semp: return grants.allows(.read, .scope, address)
         case .bus:
-            guard grants.allows(.read, .topic, address), mayReadInner(event, json, with: grants) else { return false }
+            guard grants.allows(.read, .topic, address) else { return false }
+            if event.isDeadLetter(json), !mayRead(contentOfDeadLetter: json, with: grants) { return false }
             guard let report = declarations.report(on: address) else { return true }
             if let name = report.name { return grants.allows(.read, report.kind, name.span.bytes) }
             guard let start = report.nameStart else { return grants.allows(.read, report.kind, all: .everything) }
             let end = report.isSegment ? AddressPattern.segmentEnd(address, from: start) : address.byteCount
             return grants.allows(.read, report.kind, address.extracting(start..<end))
         case .message:
-            return address.isEqual(to: Self.everybody) || grants.allows(.act, .agent, address)
+            // A broadcast waits in the mailbox of every agent.
+            if address.isEqual(to: Self.everybody) {
+                if grants.allowsSome(.act, .agent) { return true }
+                if grants.allows(.read, .agent, address) { return true }
+            }
+            return grants.allows(.act, .agent, address)
                 || grants.allows(.act, .agent, json.extracting(event.agent))
                 || grants.allows(.read, .cluster, Self.audit.span.bytes)
         case .chat: return false
         }
     }
 
-    /// A dead letter is shown to those who may see the event in it.
-    private func mayReadInner(_ event: EventView, _ json: RawSpan, with grants: Grants) -> Bool {
-        guard json.extracting(event.typeText).isEqual(to: Self.deadLetter),
-            let inner = (try? JSONValue(json))?["data"]?["event"]
-        else { return true }
-        for (field, kind) in [("topic", Grant.Kind.topic), ("scope", .scope)] {
-            guard let name = inner[field]?.string else { continue }
-            return grants.allows(.read, kind, JSONText.canonical(name).span.bytes)
-        }
-        return true
-    }
-
     /// Whoever may read the audit may read all direct messages, too.
     private static let audit = Array("audit".utf8)
-    private static let deadLetter = Array("dead_letter".utf8)
     private static let everybody = Array("broadcast".utf8)
 
-    /// Refuses filters that let events through which the caller may not see. For queue groups: which events a consumer gets is
-    /// decided elsewhere.
+    /// Refuses a filter that can match an address that the caller may not read. Dead letters need another check on
+    /// delivery (`EnclosedEvent`).
     package func checkMayRead(all filter: Filter) throws(NodeError) {
         let (kind, pattern) = (filter.kind == .semp ? Grant.Kind.scope : .topic, filter.address ?? .everything)
         try check(.read, kind, all: pattern)
         guard filter.kind == .bus else { return }
         for report in declarations.reports where pattern.overlaps(report.topics) {
-            let name = report.name.flatMap { AddressPattern($0) } ?? .everything
-            try check(.read, report.kind, all: name)
+            try check(.read, report.kind, all: report.names(on: pattern))
         }
     }
 }

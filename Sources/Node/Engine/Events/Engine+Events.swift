@@ -196,7 +196,11 @@ extension Engine {
             throw .conflict("event \(id.text) is stored with another content; send a different event under a new id")
         }
         counters.repeated += 1
-        return json
+        guard isHeld, !isReadable(known, for: caller) else { return json }
+        // The stored copy may have fields that the comparison ignores, so this caller gets back its own copy.
+        reaction.bytes.removeLast(json.count)
+        reaction.bytes += scratch
+        return start..<reaction.bytes.count
     }
 
     /// Whether two copies say the same, whatever the nodes that accepted them added.

@@ -84,7 +84,9 @@ extension Engine {
         }
         guard !watch.isWaiting else { return }
         let atMs = cluster.nowMs(reaction.now)
-        for key in watch.pending.sorted() {
+        // The client's grants may have changed while it was not reading.
+        let reader = caller(of: session)
+        for key in watch.pending.sorted() where reader.may(.read, .scope, key.scope.span.bytes) {
             let reading = signals.reading(scope: key.scope.span.bytes, pattern: key.pattern.span.bytes, atMs: atMs)
             send("signal", to: session, ref: nil, &reaction) { out in
                 out.append(key: "data")

@@ -1,0 +1,72 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The event that a dead letter encloses.
+///
+/// A dead letter copies an event to another topic, so the grants for that topic are not enough to read it: the reader
+/// also needs the grants for the enclosed event. It is the only kind of event whose visibility depends on more than its
+/// address. Services that check a pattern once, when a client subscribes, must check dead letters on each delivery.
+package struct EnclosedEvent {
+    let view: EventView
+    /// The position of its JSON in the dead letter's `data`.
+    let range: Range<Int>
+
+    /// Finds the event in the `data` of a dead letter. Returns nil if there is none, as in a client's own event of the
+    /// same type.
+    package init?(in data: RawSpan) {
+        var found: Range<Int>?
+        do throws(NodeError) {
+            try JSONScanner.oneObject(data, "data", isStored: true) { (scanner, key) throws(JSONError) in
+                let value = try scanner.value(data)
+                if JSONText.matches(key, "event", data) { found = value.range }
+            }
+        } catch {
+            return nil
+        }
+        guard let range = found, let view = EventView(data.extracting(range)) else { return nil }
+        self.view = view
+        self.range = range
+    }
+}
+
+extension EventView {
+    private static let deadLetterType = Array("dead_letter".utf8)
+
+    package func isDeadLetter(_ json: RawSpan) -> Bool {
+        kind == .bus && json.extracting(typeText).isEqual(to: Self.deadLetterType)
+    }
+}
+
+extension Engine {
+    /// Writes a dead letter with the node's authority. The JSON may be nested more deeply than a client's event.
+    package mutating func publish(deadLetter json: RawSpan, id: UUID, _ reaction: inout Reaction) throws(NodeError) {
+        try checkWritable()
+        let draft = try busDraft(BusFields(json, isStored: true), json)
+        try writeEvent(draft, json, id: id, &reaction)
+        counters.accepted += 1
+    }
+
+    /// Whether a reader may see the event in the `data` of a dead letter.
+    package func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, for reader: Caller) -> Bool {
+        guard let grants = reader.grants else { return true }
+        return mayRead(enclosed: event, in: data, with: grants)
+    }
+
+    /// Whether grants show the event that a dead letter encloses.
+    func mayRead(contentOfDeadLetter json: RawSpan, with grants: Grants) -> Bool {
+        meter.charge(bytes: 6 * json.byteCount)
+        guard let fields = try? BusFields(json, isStored: true) else { return false }
+        guard let value = fields[.data] else { return true }
+        let data = json.extracting(value.range)
+        guard let event = EnclosedEvent(in: data) else { return true }
+        return mayRead(enclosed: event, in: data, with: grants)
+    }
+
+    private func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, with grants: Grants) -> Bool {
+        let json = data.extracting(event.range)
+        // Nodes never nest dead letters. Hiding nested ones limits the work of this check.
+        if event.view.isDeadLetter(json) { return false }
+        return mayRead(event.view, json, with: grants)
+    }
+}
