@@ -260,16 +260,18 @@ package struct Services: Sendable {
                 guard let credential = subjects.caller(of: session)?.credential else { return }
                 try admit(Claim(nil, credential), &engine, reaction)
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
-            // An adapter's response belongs to a request that was charged.
-            case .pass(_, _, .client(let credential)): try admit(Claim(nil, credential), &engine, reaction)
-            case .pass(_, _, .node): engine.caller = .node
-            case .closed: break
+            case .pass(let session, _):
+                guard let credential = subjects.caller(of: session)?.credential else { return }
+                try admit(Claim(nil, credential), &engine, reaction)
+                try charge(bytes: 0, engine, reaction)
+            // An adapter's response belongs to a request that was checked and charged.
+            case .respond, .closed: break
             }
         } catch {
-            if let session = input.session { subjects.refuse(session, error, &reaction) }
-            return
+            return subjects.refuse(input.session, error, &reaction)
         }
         subjects.take(input, bytes, &engine, &reaction)
+        for error in subjects.takeRefusals() { _ = denied(error, engine, reaction) }
     }
 
     /// Counts requests of the engine's caller, and refuses them beyond its limits.

@@ -51,7 +51,7 @@ package indirect enum Step: Sendable {
     case ask([APIRequest], then: @Sendable ([APIAnswer]) -> Step)
     /// Send the client a message. The first one makes its answer an event stream.
     case send(JSONValue, then: @Sendable () -> Step)
-    /// Give clients of NATS a message, which nobody keeps.
+    /// Send the NATS client a message on one of its subscriptions. No other client gets it.
     case publish(Publication, then: @Sendable () -> Step)
     /// Wait for a message of NATS or an event on a subject, at most so long; nil if none came. From the first such step on, all are kept
     /// until the exchange takes them.
@@ -73,15 +73,12 @@ package indirect enum Step: Sendable {
         package var shown = ""
         /// From `NATS/1.0` to an empty line; empty for none.
         package var headers = ""
-        /// The node itself has chosen the subject. Else the client has, and must be allowed to publish there.
-        package var isOwn = false
         package var payload: [UInt8]
 
         package init(
-            subject: String, reply: String = "", shown: String = "", headers: String = "", isOwn: Bool = false,
+            subject: String, reply: String = "", shown: String = "", headers: String = "",
             payload: [UInt8]
         ) {
-            self.isOwn = isOwn
             (self.subject, self.reply, self.shown) = (subject, reply, shown)
             (self.headers, self.payload) = (headers, payload)
         }

@@ -14,7 +14,10 @@ enum NATSWorker {
             "name": .string(subject), "agent_type": .string(type), "description": .string("\(subject), over NATS"),
             "metadata": ["subject": .string("agents.prompt.\(subject)")],
         ]
-        return Exchange(subject, .ask(.post("/api/registry/agents", registration)) { _ in claim(subject) })
+        let first = Step.ask(APIRequest.post("/api/registry/agents", registration)) { answer in
+            answer.status == 403 ? Step.silence : claim(subject)
+        }
+        return Exchange(subject, first)
     }
 
     private static func claim(_ agent: String) -> Step {
@@ -28,7 +31,7 @@ enum NATSWorker {
                 prompt += (prompt.isEmpty ? "" : "\n\n") + input.plain
             }
             let publication = Step.Publication(
-                subject: "agents.prompt.\(agent)", reply: "$HYPHA.task.\(words.joined(separator: "."))", isOwn: true,
+                subject: "agents.prompt.\(agent)", reply: "$HYPHA.task.\(words.joined(separator: "."))",
                 payload: JSONValue.object([("prompt", .string(prompt))]).encoded())
             return .publish(publication) { wait(for: id, agent) }
         }

@@ -28,6 +28,8 @@ struct EventMessage {
         }
         bytes += Array((JSONText.text(canonical: json.extracting(view.address)) ?? "").utf8)
         let subject = 0..<bytes.count
+        // A client chooses the topic of its event, and must not reach these subjects with it.
+        if view.kind == .bus, bytes.starts(with: "$HYPHA.".utf8) || bytes.starts(with: "_INBOX.".utf8) { return nil }
         // Blanks would end the subject.
         guard !bytes.contains(where: { $0 <= 0x20 }) else { return nil }
         bytes.append(constant: "NATS/1.0\r\nce-specversion: 1.0")
@@ -65,6 +67,7 @@ struct EventMessage {
                 }
             }
         }
+        parts.isDeadLetter = view.isDeadLetter(json)
     }
 
     /// What a signal is worth now, as the API shows it.

@@ -6,23 +6,19 @@ package enum SubjectInput: Sendable {
     case opened(SessionID, SubjectClient, credential: Credential)
     /// A client has sent these, in this order. Ranges point into the bytes of the input.
     case commands(SessionID, [SubjectCommand])
-    /// Something is published that is not stored, if the publisher may do so. Receivers see the subject `shown`, if it
-    /// is not empty.
-    case pass(SubjectCommand, shown: Range<Int>, by: Publisher)
+    /// A client's message that an adapter handles is also passed on to subscribers, if the client may publish it.
+    case pass(SessionID, SubjectCommand)
+    /// A message of an adapter. Only subscriptions of this connection get it, so a client cannot make the node publish
+    /// to other clients, and they cannot listen in. They see the subject `shown`, if it is not empty.
+    case respond(SessionID, SubjectCommand, shown: Range<Int>)
     case closed(SessionID)
 
-    /// The party whose rights decide whether an adapter may publish a message.
-    package enum Publisher: Sendable {
-        case client(Credential)
-        /// The node's own authority, for subjects that the node has chosen.
-        case node
-    }
-
-    /// The client that it comes from; nil for what is passed on.
-    package var session: SessionID? {
+    /// The client that the input is about.
+    package var session: SessionID {
         switch self {
-        case .opened(let session, _, _), .commands(let session, _), .closed(let session): session
-        case .pass: nil
+        case .opened(let session, _, _), .commands(let session, _), .pass(let session, _),
+            .respond(let session, _, _), .closed(let session):
+            session
         }
     }
 }

@@ -5,14 +5,16 @@ import Gossip
 struct Interest: Hashable, Sendable {
     let pattern: [UInt8]
     let queue: [UInt8]
+    /// The subscriber (`InboxOwners.owner`) if the pattern names an inbox, otherwise empty.
+    var owner: [UInt8] = []
 }
 
 /// What nodes send each other about messages that are not stored.
 ///
 /// | frame | bytes |
 /// |---|---|
-/// | 0 interests | 1 for all, 0 for changes; the sender's address for NATS clients; then for each 1 for new or 0 for gone, pattern, queue |
-/// | 1 message | the sum of 1 if it is for everybody, not for queues alone, and 2 if another node had it first; the names of queues that choose a member there; subject, reply, headers; the payload |
+/// | 0 interests | 1 for all, 0 for changes; the sender's address for NATS clients; then for each 1 for new or 0 for gone, pattern, queue, owner |
+/// | 1 message | the sum of 1 if it is for everybody, not for queues alone, 2 if another node had it first, and 4 for a dead letter; the names of queues that choose a member there; subject, reply, headers; the payload |
 ///
 /// Texts have their length before them as a varint, lists their count.
 enum SubjectFrame {
@@ -34,6 +36,7 @@ enum SubjectFrame {
             out.append(change.isNew ? 1 : 0)
             append(change.interest.pattern, to: &out)
             append(change.interest.queue, to: &out)
+            append(change.interest.owner, to: &out)
         }
     }
 

@@ -12,6 +12,8 @@ struct SubjectMessage {
     let payload: Range<Int>
     /// The subject that receivers here see.
     var shown: Range<Int>
+    /// The payload is the `data` of a dead letter, which not every subscriber may read.
+    var isDeadLetter = false
 
     init(subject: Range<Int>, reply: Range<Int>, headers: Range<Int>, payload: Range<Int>) {
         (self.subject, self.reply, self.headers, self.payload) = (subject, reply, headers, payload)
@@ -101,6 +103,31 @@ extension Subjects {
         return true
     }
 
+    /// Gives a message of the node to the matching subscriptions of one client.
+    mutating func respond(
+        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ reaction: inout Reaction
+    ) {
+        var found = route(bytes.extracting(message.subject))
+        removeClients(from: &found) { $0 != session }
+        var written = WrittenMessage(message)
+        _ = deliver(&written, bytes, to: found, except: nil, &reaction)
+    }
+
+    private func removeClients(from route: inout Route, where isExcluded: (SessionID) -> Bool) {
+        route.everybody.removeAll { isExcluded(receivers[Int($0)].session) }
+        for at in route.queues.indices { route.queues[at].members.removeAll { isExcluded(receivers[Int($0)].session) } }
+        route.queues.removeAll { $0.members.isEmpty }
+    }
+
+    /// Removes the clients of this node that may not read the event in a dead letter.
+    private func hide(_ letter: SubjectMessage, _ bytes: RawSpan, from route: inout Route, _ engine: borrowing Engine) {
+        let data = bytes.extracting(letter.payload)
+        guard let event = EnclosedEvent(in: data) else { return }
+        removeClients(from: &route) { session in
+            !engine.mayRead(enclosed: event, in: data, for: clients[session]?.caller ?? Caller.nobody)
+        }
+    }
+
     /// Gives a message to those here, and to one member of each queue. Returns whether somebody got it.
     private mutating func deliver(
         _ message: inout WrittenMessage, _ bytes: RawSpan, to route: Route, except silent: SessionID?,
@@ -134,6 +161,8 @@ extension Subjects {
         let receiver = receivers[Int(id)]
         let range = message.write(bytes, withHeaders: receiver.wantsHeaders, &reaction)
         reaction.effects.append(.message(receiver.session, subscription: receiver.number, range))
+        let reply = message.parts.reply
+        if !reply.isEmpty { clients[receiver.session]?.noteRequest(reply: bytes.extracting(reply)) }
         counters.delivered += 1
         receivers[Int(id)].received += 1
         if receiver.most > 0, receiver.received + 1 >= receiver.most { end(id) }
@@ -149,10 +178,7 @@ extension Subjects {
         let answer = SubjectMessage(
             subject: 0..<subject.count, reply: 0..<0, headers: subject.count..<all.count, payload: all.count..<all.count
         )
-        var written = WrittenMessage(answer)
-        for id in route(bytes.extracting(message.reply)).everybody where receivers[Int(id)].session == session {
-            give(&written, all.span.bytes, to: id, &reaction)
-        }
+        respond(answer, all.span.bytes, to: session, &reaction)
     }
 
     // MARK: - Other nodes
@@ -165,6 +191,7 @@ extension Subjects {
         counters.forwarded += 1
         engine.send(SubjectFrame.type, to: peer, &reaction) { out in
             out += [1, (forEverybody ? 1 : 0) | (isSecond ? 2 : 0)]
+            if message.isDeadLetter { out[out.count - 1] |= 4 }
             out.append(varint: UInt64(queues.count))
             for queue in queues { SubjectFrame.append(queue, to: &out) }
             for range in [message.subject, message.reply, message.headers] {
@@ -192,7 +219,9 @@ extension Subjects {
         // The last member here may have left meanwhile: then another node gets the message, once.
         let others = route.peerQueues.filter { queues.contains($0.name) }
         route.queues.removeAll { !queues.contains($0.name) }
-        let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
+        var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
+        message.isDeadLetter = kind & 4 != 0
+        if message.isDeadLetter { hide(message, bytes, from: &route, engine) }
         var written = WrittenMessage(message)
         _ = deliver(&written, bytes, to: route, except: nil, &reaction)
         guard kind & 2 == 0, !others.isEmpty else { return }
@@ -242,6 +271,7 @@ extension Subjects {
         route.peers = []
         if engine.name(ofEntryAt: position).log != engine.replica { (route.queues, route.peerQueues) = ([], []) }
         guard !route.isEmpty else { return }
+        if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, engine) }
         var written = WrittenMessage(event.parts)
         _ = deliver(&written, bytes, to: route, except: silent[position], &reaction)
         for (peer, queues) in choose(route.peerQueues).sorted(by: { $0.key < $1.key }) {
@@ -266,7 +296,7 @@ extension Subjects {
 ///
 /// Two bytes say how long the part is that comes before the number of the subscription; then come that part and the rest.
 private struct WrittenMessage {
-    private let parts: SubjectMessage
+    let parts: SubjectMessage
     private var plain: Range<Int>?
     private var withHeaders: Range<Int>?
 

@@ -19,6 +19,9 @@ package struct Subjects: Service {
     struct Client: Sendable {
         let settings: SubjectClient
         var caller: Caller
+        /// The name under which it owns inboxes.
+        let owner: [UInt8]
+        var requests = ReceivedRequests()
         /// By the client's number.
         var subscriptions: [UInt32: Int32] = [:]
     }
@@ -57,6 +60,9 @@ package struct Subjects: Service {
     private var remoteInterests: [ReplicaID: Set<Interest>] = [:]
     /// How many clients here want the same.
     private var interests: [Interest: Int] = [:]
+    private(set) var inboxes = InboxOwners()
+    /// The errors of refused commands, until the audit takes them.
+    private var refusals: [NodeError] = []
     private var changes: [SubjectFrame.Change] = []
     /// Whether peers were told where this node takes clients.
     private var isKnown = false
@@ -82,14 +88,23 @@ package struct Subjects: Service {
         switch input {
         case .opened(let session, let settings, _):
             if clients[session] != nil { close(session) }
-            clients[session] = Client(settings: settings, caller: engine.caller)
+            clients[session] = Client(
+                settings: settings, caller: engine.caller, owner: InboxOwners.owner(engine.caller))
         case .closed(let session): close(session)
-        case .pass(let command, let shown, _):
+        case .pass(let session, let command):
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
-            guard (try? checkMayWrite(bytes.extracting(subject), engine)) != nil else { counters.refused += 1; break }
+            let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
+            do throws(NodeError) {
+                try checkMayPublish(message, bytes, from: session, engine)
+                pass(message, bytes, from: nil, &engine, &reaction)
+            } catch {
+                counters.refused += 1
+            }
+        case .respond(let session, let command, let shown):
+            guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
             var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             if !shown.isEmpty { message.shown = shown }
-            pass(message, bytes, from: nil, &engine, &reaction)
+            respond(message, bytes, to: session, &reaction)
         case .commands(let session, let commands):
             clients[session]?.caller = engine.caller
             guard let settings = clients[session]?.settings else { break }
@@ -106,6 +121,12 @@ package struct Subjects: Service {
         close(session)
     }
 
+    /// The errors of the commands that were refused since the last call.
+    package mutating func takeRefusals() -> [NodeError] {
+        defer { refusals = [] }
+        return refusals
+    }
+
     package func caller(of session: SessionID) -> Caller? { clients[session]?.caller }
     package var sessions: [SessionID] { clients.keys.sorted() }
 
@@ -113,9 +134,10 @@ package struct Subjects: Service {
     package mutating func check(_ session: SessionID, _ engine: inout Engine, _ reaction: inout Reaction) {
         clients[session]?.caller = engine.caller
         for (_, id) in (clients[session]?.subscriptions ?? [:]).sorted(by: { $0.key < $1.key }) {
-            guard let pattern = subscriptions[id]?.pattern, (try? check(pattern, engine)) == nil else { continue }
+            guard let known = subscriptions[id], (try? checkMaySubscribe(known.interest, known.pattern, engine)) == nil
+            else { continue }
             end(id)
-            let subject = String(decoding: pattern.text, as: UTF8.self)
+            let subject = String(decoding: known.pattern.text, as: UTF8.self)
             say("-ERR 'Permissions Violation for Subscription to \"\(subject)\"'", to: session, &reaction)
         }
         tellPeers(&engine, &reaction)
@@ -145,9 +167,15 @@ package struct Subjects: Service {
             do throws(NodeError) {
                 let pattern = bytes.extracting(subject).withUnsafeBytes { Array($0) }
                 let queue = bytes.extracting(queue).withUnsafeBytes { Array($0) }
-                try subscribe(session, number, Interest(pattern: pattern, queue: queue), engine)
+                var interest = Interest(pattern: pattern, queue: queue)
+                if InboxOwners.name(in: bytes.extracting(subject)) != nil {
+                    interest.owner = clients[session]?.owner ?? []
+                    try checkIsNotForeign(bytes.extracting(subject), to: interest.owner)
+                }
+                try subscribe(session, number, interest, engine)
             } catch {
                 counters.refused += 1
+                refusals.append(error)
                 let isRight = error.status == 401 || error.status == 403
                 let words = isRight ? "Permissions Violation for Subscription to \"\(text(subject))\"" : error.message
                 return say("-ERR '\(words)'", to: session, &reaction)
@@ -159,8 +187,7 @@ package struct Subjects: Service {
                 if isStored {
                     try store(message, bytes, from: session, settings, &engine, &reaction)
                 } else {
-                    try checkMayWrite(bytes.extracting(subject), engine)
-                    try checkSource(bytes.extracting(headers), engine)
+                    try checkMayPublish(message, bytes, from: session, engine)
                     counters.published += 1
                     let isHeard = pass(message, bytes, from: session, &engine, &reaction)
                     if !isHeard, !reply.isEmpty, settings.wantsNoResponders {
@@ -169,6 +196,7 @@ package struct Subjects: Service {
                 }
             } catch {
                 counters.refused += 1
+                refusals.append(error)
                 let isRight = error.status == 401 || error.status == 403
                 let words = isRight ? "Permissions Violation for Publish to \"\(text(subject))\"" : error.message
                 return say("-ERR '\(words)'", to: session, &reaction)
@@ -188,7 +216,7 @@ package struct Subjects: Service {
         guard clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions else {
             throw NodeError(status: 400, message: "maximum subscriptions exceeded")
         }
-        try check(pattern, engine)
+        try checkMaySubscribe(interest, pattern, engine)
         if let old = clients[session]?.subscriptions[number] { end(old) }
         let id = freeNumbers.popLast() ?? Int32(receivers.count)
         let wantsHeaders = clients[session]?.settings.wantsHeaders ?? false
@@ -198,6 +226,7 @@ package struct Subjects: Service {
         if routes.count > 0 { routes = ByteMap() }
         clients[session]?.subscriptions[number] = id
         local.insert(id, pattern)
+        inboxes.count(interest, by: 1)
         if Self.isOwn(pattern) { ownSubjects += 1 }
         interests[interest, default: 0] += 1
         if interests[interest] == 1 { changes.append(SubjectFrame.Change(isNew: true, interest: interest)) }
@@ -205,54 +234,6 @@ package struct Subjects: Service {
 
     /// Whether it names what the node itself says.
     private static func isOwn(_ pattern: AddressPattern) -> Bool { pattern.segments.first == .text(hypha) }
-    private static let hypha = Array("$HYPHA".utf8)
-
-    private func checkMayWrite(_ subject: RawSpan, _ engine: borrowing Engine) throws(NodeError) {
-        // What stands there, nodes have said.
-        if subject.byteCount > 7, subject.extracting(0..<7).isEqual(to: Self.hypha + [46]) {
-            throw NodeError(status: 403, message: "only nodes publish there")
-        }
-        guard !engine.caller.isOperator else { return }
-        let text = subject.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
-        // Nobody can guess another client's inbox.
-        if !text.hasPrefix("_INBOX.") { try engine.check(.write, .topic, text) }
-    }
-
-    /// Nobody speaks as an agent that it may not be.
-    private func checkSource(_ headers: RawSpan, _ engine: borrowing Engine) throws(NodeError) {
-        guard !engine.caller.isOperator, headers.byteCount > 0 else { return }
-        let text = headers.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
-        for line in text.split(separator: "\r\n") where line.lowercased().hasPrefix("ce-source:") {
-            try engine.check([.act(as: String(line.dropFirst(10).drop { $0 == " " }))])
-        }
-    }
-
-    /// Refuses a pattern that covers what the caller may not see.
-    private func check(_ pattern: AddressPattern, _ engine: borrowing Engine) throws(NodeError) {
-        guard !engine.caller.isOperator else { return }
-        let segments = pattern.segments
-        func rest() -> String { String(decoding: AddressPattern(Array(segments.dropFirst(2))).text, as: UTF8.self) }
-        if segments.count > 1, case .text(let first) = segments[0], case .text(let second) = segments[1] {
-            // Whoever knows the name of an inbox has made it up, or was told.
-            if first == Array("_INBOX".utf8) { return }
-            if segments.count > 2, first == Self.hypha, second == Array("scope".utf8) || second == Array("signal".utf8)
-            {
-                return try engine.checkMayRead(all: try Filter(scope: rest(), topic: nil))
-            }
-            if segments.count > 2, first == Self.hypha, second == Array("mail".utf8) {
-                return try engine.check([.act(as: rest())])
-            }
-        }
-        let topic = String(decoding: pattern.text, as: UTF8.self)
-        // Who may read a namespace may hear of its changes.
-        let isNamed = segments.allSatisfy { if case .text = $0 { true } else { false } }
-        if isNamed, topic.hasPrefix("ContextEvents."),
-            (try? engine.check(.read, .context, String(topic.dropFirst(14)))) != nil
-        {
-            return
-        }
-        try engine.checkMayRead(all: try Filter(scope: nil, topic: topic))
-    }
 
     private mutating func unsubscribe(_ session: SessionID, _ number: UInt32, after most: Int) {
         guard let id = clients[session]?.subscriptions[number] else { return }
@@ -265,6 +246,7 @@ package struct Subjects: Service {
         freeNumbers.append(id)
         if routes.count > 0 { routes = ByteMap() }
         local.remove(id, old.pattern)
+        inboxes.count(old.interest, by: -1)
         if Self.isOwn(old.pattern) { ownSubjects -= 1 }
         let left = (interests[old.interest] ?? 1) - 1
         interests[old.interest] = left == 0 ? nil : left
@@ -332,8 +314,9 @@ package struct Subjects: Service {
         }
     }
 
-    private mutating func remove(_ value: PeerInterest, _ pattern: AddressPattern) {
-        remote.remove(value, pattern)
+    private mutating func remove(_ interest: Interest, _ pattern: AddressPattern, of peer: ReplicaID) {
+        remote.remove(PeerInterest(peer: peer, queue: interest.queue), pattern)
+        inboxes.count(interest, by: -1)
         if Self.isOwn(pattern) { ownSubjects -= 1 }
     }
 
@@ -341,7 +324,7 @@ package struct Subjects: Service {
         if routes.count > 0 { routes = ByteMap() }
         for interest in remoteInterests.removeValue(forKey: peer) ?? [] {
             guard let pattern = AddressPattern(interest.pattern) else { continue }
-            remove(PeerInterest(peer: peer, queue: interest.queue), pattern)
+            remove(interest, pattern, of: peer)
         }
     }
 
@@ -357,15 +340,16 @@ package struct Subjects: Service {
             let isNew = try cursor.u8(bytes) == 1
             let pattern = bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) }
             let queue = bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) }
-            let interest = Interest(pattern: pattern, queue: queue)
+            let owner = bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) }
+            let interest = Interest(pattern: pattern, queue: queue, owner: owner)
             guard let pattern = AddressPattern(pattern) else { throw .badValue(field: "pattern") }
-            let value = PeerInterest(peer: peer, queue: queue)
             if !isNew {
-                if remoteInterests[peer]?.remove(interest) != nil { remove(value, pattern) }
+                if remoteInterests[peer]?.remove(interest) != nil { remove(interest, pattern, of: peer) }
             } else if remoteInterests[peer]?.count ?? 0 < Self.maximumPeerInterests,
                 remoteInterests[peer, default: []].insert(interest).inserted
             {
-                remote.insert(value, pattern)
+                remote.insert(PeerInterest(peer: peer, queue: queue), pattern)
+                inboxes.count(interest, by: 1)
                 if Self.isOwn(pattern) { ownSubjects += 1 }
             }
         }

@@ -111,8 +111,8 @@ final class DoorExchanges: LoopPart {
                 "status": .number(503), "body": ["message": .string(text)],
                 "error": ["code": .number(503), "description": .string(text)],
             ]
-            return side.nats.publish(
-                Step.Publication(subject: subject, payload: refusal.encoded()), by: credential)
+            return side.nats.respond(
+                Step.Publication(subject: subject, payload: refusal.encoded()), to: client)
         }
         let new = Running(side.server.makeNumber(), Claim(exchange.agent, credential), asking)
         new.inbox = (client, subject)
@@ -337,7 +337,7 @@ final class DoorExchanges: LoopPart {
                 send(message, to: exchange)
                 exchange.next = then()
             case .publish(let message, let then):
-                side.nats.publish(message, by: exchange.claim.credential)
+                if let inbox = exchange.inbox { side.nats.respond(message, to: inbox.client) }
                 exchange.next = then()
             case .end(let ending): return finish(exchange, ending)
             }
@@ -351,8 +351,8 @@ final class DoorExchanges: LoopPart {
 
     private func send(_ message: JSONValue, to exchange: Running) {
         if let inbox = exchange.inbox {
-            return side.nats.publish(
-                Step.Publication(subject: inbox.subject, payload: message.encoded()), by: exchange.claim.credential)
+            return side.nats.respond(
+                Step.Publication(subject: inbox.subject, payload: message.encoded()), to: inbox.client)
         }
         let text = Array("event: message\ndata: ".utf8) + message.encoded() + Array("\n\n".utf8)
         side.server.send(exchange.connection, .text, text.span.bytes)
@@ -362,10 +362,10 @@ final class DoorExchanges: LoopPart {
         forget(exchange)
         if let inbox = exchange.inbox {
             guard !ending.isSilent else { return }
-            return side.nats.publish(
+            return side.nats.respond(
                 Step.Publication(
                     subject: inbox.subject, headers: ending.headers, payload: ending.body?.encoded() ?? []),
-                by: exchange.claim.credential)
+                to: inbox.client)
         }
         guard !exchange.isStream else {
             if let body = ending.body { send(body, to: exchange) }

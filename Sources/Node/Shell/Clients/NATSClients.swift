@@ -154,6 +154,15 @@ final class NATSClients {
                     guard open(connection, .null) else { return bytes.byteCount }
                     isOpen = true
                 }
+                // A responder that published on such a subject would call the node with its own rights.
+                if case .publish(_, let reply, _, _) = operation, !reply.isEmpty, isForNode(reply, bytes) {
+                    flush()
+                    let subject = bytes.text(reply)
+                    let refusal = Array(
+                        "-ERR 'Permissions Violation for Publish with Reply of \"\(subject)\"'\r\n".utf8)
+                    side.server.send(connection, .text, refusal.span.bytes)
+                    continue
+                }
                 if case .publish(let subject, let reply, let headers, let payload) = operation,
                     isForNode(subject, bytes)
                 {
@@ -250,7 +259,7 @@ final class NATSClients {
         if NATSDoor.isForAll(name) {
             let command = SubjectCommand.publish(
                 subject: subject, reply: reply, headers: headers, payload: payload, isStored: false)
-            side.feed(.subjects(.pass(command, shown: 0..<0, by: .client(client.credential))), bytes)
+            side.feed(.subjects(.pass(SessionID(connection.rawValue), command)), bytes)
         }
         if NATSDoor.isForGood(name),
             client.known.count >= Self.maximumNames || clients[connection]?.known.insert(name).inserted != true
@@ -274,8 +283,8 @@ final class NATSClients {
             ?? false
     }
 
-    /// Publishes what a door has to say, in the name of its client if that has chosen the subject.
-    func publish(_ message: Step.Publication, by credential: Credential) {
+    /// Sends an adapter's message to the client that the adapter works for.
+    func respond(_ message: Step.Publication, to connection: ConnectionID) {
         var message = message
         guard !message.subject.isEmpty,
             [message.subject, message.reply, message.shown].allSatisfy({
@@ -297,8 +306,6 @@ final class NATSClients {
         bytes += message.payload
         let command = SubjectCommand.publish(
             subject: ranges[0], reply: ranges[1], headers: ranges[3], payload: payload, isStored: false)
-        side.feed(
-            .subjects(.pass(command, shown: ranges[2], by: message.isOwn ? .node : .client(credential))),
-            bytes.span.bytes)
+        side.feed(.subjects(.respond(SessionID(connection.rawValue), command, shown: ranges[2])), bytes.span.bytes)
     }
 }
