@@ -223,7 +223,7 @@ def test_chat_events_show_neither_votes_nor_the_topic_of_a_closed_chat(cluster):
 
 def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
     node, mark = cluster[0], secret()
-    ada = cluster.token("ada", "--can", "act agent ada,write chat >,write memory graph,write cluster votes")
+    ada = cluster.token("ada", "--can", "act agent ada,write chat >,write memory graph,write cluster votes,write topic a")
     chat = {"id": "again", "chat_type": "group", "created_by": "ada"}
     node.post("/api/chats", chat | {"topic": mark, "processor": {"topic": "nobody", "timeout_ms": 10}})
     message = node.post("/api/chats/again/messages", {"from": "ada", "content": mark}).json()
@@ -231,8 +231,11 @@ def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
     node.request("PUT", f"/api/manifests/{mark}", json={})
     node.post("/api/votes", vote | {"voters": [mark]})
     graph = node.post("/api/nodes", {"type": "t", "data": {"a": mark}}).json()
+    # Nodes ignore the field `signals` when they compare two copies of an event.
+    event = {"id": str(uuid.uuid4()), "topic": "a", "type": "t", "source": "ada"}
+    node.emit(event | {"signals": mark})
     for method, path, body in [
-        ("POST", "/api/chats", chat), ("PATCH", "/api/chats/again", {}), ("POST", "/api/votes", vote),
+        ("POST", "/api/events", event), ("POST", "/api/chats", chat), ("PATCH", "/api/chats/again", {}), ("POST", "/api/votes", vote),
         ("POST", "/api/chats/again/messages", {"id": message["id"], "content": "x"}),
         ("POST", f"/api/nodes/{graph['id']}/edges", {"to": graph["id"], "type": "t"}),
     ]:

@@ -233,9 +233,11 @@ struct ChatTests {
     @Test("What a chat says of itself is changed by a patch")
     func patched() {
         var world = Self.world()
-        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"new","mine":7,"join":"invite"}"#)
+        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"new","mine":7}"#)
+        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"secret","join":"invite"}"#)
         var chat = world.chats(0, .chat("c")).object
-        #expect(chat["topic"] as? String == "new" && chat["mine"] as? Int == 7 && chat["join"] as? String == "invite")
+        #expect(chat["topic"] as? String == "secret" && chat["mine"] as? Int == 7)
+        #expect(chat["join"] as? String == "invite")
         _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":null,"mine":null}"#)
         chat = world.chats(0, .chat("c")).object
         #expect(chat["topic"] is NSNull && chat["mine"] == nil)
@@ -243,7 +245,8 @@ struct ChatTests {
         #expect(world.chats(0, .patch("c"), by: "owner", #"{"join":"x"}"#).status == 400)
         #expect(world.chats(0, .patch("c"), by: "owner", "{}").status == 200)
         let told = world.told().filter { $0["eventType"] as? String == "ChatUpdated" }
-        #expect(told.map { $0["change"] as? String } == ["topic_changed", "topic_changed"])
+        #expect(told.map { $0["change"] as? String } == ["topic_changed", "topic_changed", "topic_changed"])
         #expect(told[0]["topic"] as? String == "new" && told[0]["by"] as? String == "owner")
+        #expect(told[1]["topic"] is NSNull, "agents outside a closed chat can read this event")
     }
 }

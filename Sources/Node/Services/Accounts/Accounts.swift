@@ -92,7 +92,7 @@ package struct Accounts: Service {
                 && json.extracting(view.correlation).isEqual(to: name)
         }
         reaction.reply(call.id, list: found) { position, out in
-            guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse),
+            guard let event = engine.readEvent(at: position, for: call.caller, engine.meter.parse),
                 case .object(let data)? = event["data"]
             else { return false }
             let members = data.filter { $0.key != "eventType" && $0.key != "agentId" }
@@ -237,9 +237,10 @@ package struct Accounts: Service {
         _ id: UUID?, _ agent: String, _ amount: Int, other: String?, _ engine: borrowing Engine
     ) throws(NodeError) -> Bool {
         guard let id, let position = engine.index.newest(id, log: engine.cluster.log) else { return false }
-        let data =
-            engine.cluster.log.holds(position)
-            ? engine.readEvent(at: position, for: .node) { (try? JSONValue($0))?["data"] } : nil
+        // Clients can publish events with any id and data, but not on this topic.
+        let event: JSONValue? = engine.readEvent(at: position, for: .node, engine.meter.parse)
+        let isReport = engine.index.kind(at: position) == .bus && event?["topic"]?.string == Self.topic
+        let data: JSONValue? = isReport ? event?["data"] : nil
         guard data?["agentId"]?.string?.isSame(as: agent) ?? false, data?["amount"]?.double == Double(amount),
             data?["other"]?.string == other
         else {

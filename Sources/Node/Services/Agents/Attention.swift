@@ -130,7 +130,8 @@ package struct Attention: Service {
                 ("deadline", dialogue.deadlineMs.map { .time($0) } ?? .null),
                 ("relation", .number("\(dialogue.relation)")),
             ]
-            if let unread = chats.unreadCount(of: agent, in: dialogue.id, engine) {
+            if engine.may(.read, .chat, dialogue.id), let unread = chats.unreadCount(of: agent, in: dialogue.id, engine)
+            {
                 members.append(("unread", .number(unread)))
             }
             if showsState { members.append(("state", dialogue.state)) }

@@ -37,8 +37,19 @@ extension Agents {
             for other in engine.capabilities(directlyIncluding: name) { included[other, default: []].append(name) }
         }
         let names = Set(index.texts(of: .skill) + related + included.keys)
-        let sorted = names.filter { name in after.map { $0 < name } ?? true }.sorted()
-        reaction.reply(call.id, list: sorted.prefix(min(limit, Self.maximumListed))) { name, out in
+        // A capability that only hidden agents have is part of their manifests.
+        let seesAll = call.caller.grants?.allows(.read, .agent, all: .everything) ?? true
+        let shared = Set(related + included.keys)
+        var shown: [String] = []
+        for name in names.filter({ name in after.map { $0 < name } ?? true }).sorted() {
+            guard shown.count < min(limit, Self.maximumListed) else { break }
+            if !seesAll, !shared.contains(name) {
+                let agents = find([(.skill, name)], after: nil, atMost: Self.maximumShown)
+                guard agents.contains(where: { call.caller.may(.read, .agent, $0) }) else { continue }
+            }
+            shown.append(name)
+        }
+        reaction.reply(call.id, list: shown) { name, out in
             out += capability(name, included[name] ?? [], engine).encoded()
             return true
         }

@@ -31,7 +31,9 @@ package enum ChatRequest: ServiceRequest {
         case .create: [.write(.chat)]
         case .chats: [.read(.chat)]
         case .chat(let chat), .messages(let chat, _, _, _), .markRead(let chat, _): [.read(.chat, chat)]
-        case .patch(let chat), .delete(let chat), .setMember(let chat, _), .removeMember(let chat, _), .post(let chat):
+        // The response shows the whole chat.
+        case .patch(let chat): [.write(.chat, chat), .read(.chat, chat)]
+        case .delete(let chat), .setMember(let chat, _), .removeMember(let chat, _), .post(let chat):
             [.write(.chat, chat)]
         case .unread(let agent): [.act(as: agent)]
         }

@@ -102,6 +102,7 @@ extension Chats {
             throw .invalid(field: "id", "a private chat's id is made from its two participants; leave it out")
         }
         try engine.check(.write, .chat, id)
+        for agent in agents where !agent.isSame(as: creator) { try engine.checkIsNotDenied(.write, .agent, agent) }
         if let chat = index.chat(id) { return try createAgain(call, chat, type, creator, &engine, &reaction) }
         guard index.count < ChatIndex.maximum else {
             throw NodeError(
@@ -114,9 +115,14 @@ extension Chats {
             topic: Self.eventsTopic, "ChatCreated", source: creator,
             [
                 ("chatId", .string(id)), ("creatorId", .string(creator)), ("participants", .texts(agents)),
-                ("chatType", .string(type.rawValue)), ("topic", .optional(try body.text("topic"))),
+                ("chatType", .string(type.rawValue)), ("topic", publicTopic(of: try chat(id))),
             ], &reaction)
         reaction.reply(call.id, Reply(status: 201, stamp: stamp), json(try chat(id), engine))
+    }
+
+    /// The topic for `ChatEvents`, which agents outside the chat can read: null unless every agent may join.
+    private func publicTopic(of chat: Int) -> JSONValue {
+        index[chat].join == .open ? JSONValue.optional(index[chat].topic) : JSONValue.null
     }
 
     /// A member of a body that is one of a few words; nil if it is not given.
@@ -222,6 +228,11 @@ extension Chats {
                 "chat \(id.shown) was made by \(index[chat].creator.shown); choose another id, or leave it out to "
                     + "get one made")
         }
+        // The response shows the chat as it is now.
+        try engine.check(.read, .chat, id)
+        if type == .group, !maySee(chat, call.caller.participant, engine) {
+            _ = try member(chat, call.caller.participant, engine)
+        }
         if type == .private {
             // Both agents were named, so one that had left comes back.
             for (participant, known) in index[chat].participants.values.enumerated()
@@ -250,10 +261,8 @@ extension Chats {
             changes.append(value == .null ? .unset(field: field) : .set(field: field, value: value.encoded()))
         }
         let topic = try body.text("topic")
-        if topic != nil || body.isNull("topic"), !(topic ?? "").isSame(as: index[chat].topic ?? "") {
-            set("topic", .optional(topic))
-            news.append(("topic", .optional(topic)))
-        }
+        let hasNewTopic = (topic != nil || body.isNull("topic")) && !(topic ?? "").isSame(as: index[chat].topic ?? "")
+        if hasNewTopic { set("topic", .optional(topic)) }
         if let join: ChatJoin = try Self.choice(body, "join"), join != index[chat].join {
             guard index[chat].type == .group else { throw .invalid(field: "join", "nobody else joins a private chat") }
             set("join", .string(join.rawValue))
@@ -269,7 +278,8 @@ extension Chats {
         for (key, value) in extras { set(Chat.extraPrefix + key, value) }
         guard !changes.isEmpty else { return reaction.reply(call.id, json(chat, engine)) }
         let stamp = try put(id, changes, &engine, &reaction)
-        let change = news.first?.key == "topic" ? "topic_changed" : "chat_changed"
+        if hasNewTopic { news.insert(("topic", publicTopic(of: chat)), at: 0) }
+        let change = hasNewTopic ? "topic_changed" : "chat_changed"
         try Self.publishUpdate(of: id, change, nil, by: call.caller.participant, news, &engine, &reaction)
         reaction.reply(call.id, Reply(status: 200, stamp: stamp), json(chat, engine))
     }

@@ -24,6 +24,7 @@ extension Chats {
             return reaction.reply(call.id, Reply(status: 200, stamp: stamp), memberJSON(chat, agent))
         }
         let isSelf = call.caller.participant?.isSame(as: agent) ?? false
+        if !isSelf { try engine.checkIsNotDenied(.write, .agent, agent) }
         try checkMayCome(agent, as: role ?? .member, chat, by: call.caller.participant, isSelf: isSelf, engine)
         guard index[chat].memberCount < Self.maximumMembers else {
             throw .conflict("the chat has \(Self.maximumMembers) members already; somebody has to leave first")

@@ -20,7 +20,8 @@ extension Chats {
         } else if processor != nil, let known = draft.id.flatMap({ engine.index.newest($0, log: engine.cluster.log) }),
             engine.readEvent(at: known, for: .node, { draft.isCopy(of: $0) }) == true
         {
-            // What is stored may say something else by now.
+            // The processor may have changed the stored message, so the response shows more than the request has.
+            try engine.check(.read, .chat, id)
             return reaction.reply(call.id) { out in
                 engine.readEvent(at: known, for: .node) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
                 out.append(constant: ",\"status\":\"sent\"}")

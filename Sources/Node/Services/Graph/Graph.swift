@@ -44,6 +44,11 @@ package struct Graph: Service {
             answer = try deleteEdges(from: id, to: target, type, &engine, &reaction)
         }
         if answer.reply.status == 204 { return reaction.reply(call.id, answer.reply) }
+        // A write must not show the rest of a node to a caller who may not read it.
+        guard engine.may(.read, .memory, "graph") else {
+            let id = answer.node.dropping(bytes: DocumentKind.node.prefix.utf8.count)
+            return reaction.reply(call.id, answer.reply, JSONValue.object([("id", .string(id))]))
+        }
         reaction.reply(call.id, answer.reply) { Self.append(answer.node, engine.documents, into: &$0) }
     }
 

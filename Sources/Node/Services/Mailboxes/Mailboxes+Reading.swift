@@ -87,13 +87,17 @@ extension Mailboxes {
     }
 
     /// Appends an array of messages, as many as an answer may hold.
-    static func append(_ positions: some Sequence<Int>, _ engine: borrowing Engine, into out: inout [UInt8]) {
+    static func append(
+        _ positions: some Sequence<Int>, for reader: Caller, _ engine: borrowing Engine, into out: inout [UInt8]
+    ) {
         let start = out.count
         out.append(UInt8(ascii: "["))
-        for position in positions where engine.cluster.log.holds(position) {
+        for position in positions {
             guard out.count - start < Reaction.maximumListBytes else { break }
-            if out.count > start + 1 { out.append(UInt8(ascii: ",")) }
-            engine.readEvent(at: position, for: .node) { out.append(copying: $0) }
+            engine.readEvent(at: position, for: reader) { json in
+                if out.count > start + 1 { out.append(UInt8(ascii: ",")) }
+                return out.append(copying: json)
+            }
         }
         out.append(UInt8(ascii: "]"))
     }

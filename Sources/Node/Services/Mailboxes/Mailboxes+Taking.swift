@@ -40,7 +40,8 @@ extension Mailboxes {
 
     /// Gives a client messages: now if this node is the coordinator, else once that has reserved some.
     mutating func take(
-        _ wanted: WantedMessages, for client: PendingReceive.Client, _ engine: inout Engine, _ reaction: inout Reaction
+        _ wanted: WantedMessages, for client: PendingReceive.Client, by reader: Caller, _ engine: inout Engine,
+        _ reaction: inout Reaction
     ) throws(NodeError) {
         try engine.checkWritable()
         try open(wanted.agent, &engine, &reaction)
@@ -51,7 +52,7 @@ extension Mailboxes {
         }
         guard coordinator(of: wanted.agent, engine) != engine.replica else {
             let found = select(wanted, engine, now: reaction.now)
-            let messages = Self.json(of: found.chosen, engine)
+            let messages = Self.json(of: found.chosen, for: reader, engine)
             settle(wanted.agent, found.waiting, taken: found.chosen, dropped: found.excess, &engine, &reaction)
             return give(messages, to: client, &engine, &reaction)
         }
@@ -100,7 +101,10 @@ extension Mailboxes {
         for question in receives.answered where engine.canDecide {
             guard let entries = question.answer, entries.allSatisfy({ engine.cluster.log.hasRead($0.log, $0.sequence) })
             else { continue }
-            finish(question, entries, &engine, &reaction)
+            guard let reader = Self.reader(of: question.content.wanted, question.content.client, engine) else {
+                continue
+            }
+            finish(question, entries, for: reader, &engine, &reaction)
         }
         for question in receives.late(reaction.now) {
             counters.timeouts += 1
@@ -114,9 +118,23 @@ extension Mailboxes {
         }
     }
 
+    /// The current rights of a client that waits; nil if it has lost its access to the mailbox. Messages that were taken
+    /// for such a client would be lost.
+    private static func reader(
+        of wanted: WantedMessages, _ client: PendingReceive.Client, _ engine: borrowing Engine
+    ) -> Caller? {
+        let caller: Caller
+        switch client {
+        case .request(let id): caller = engine.caller(of: id)
+        case .session(let session, _): caller = engine.caller(of: session)
+        }
+        let agent = wanted.agent
+        return caller.may(.act, .agent, agent.span.bytes) ? caller : nil
+    }
+
     /// Takes what is reserved for a client.
     private mutating func finish(
-        _ question: PendingReceives.Question, _ entries: [EntryName], _ engine: inout Engine,
+        _ question: PendingReceives.Question, _ entries: [EntryName], for reader: Caller, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) {
         let (agent, client) = (question.content.wanted.agent, question.content.client)
@@ -138,7 +156,7 @@ extension Mailboxes {
             return
         }
         if case .request(let id) = client { self.waiting[id] = nil }
-        let messages = Self.json(of: chosen, engine)
+        let messages = Self.json(of: chosen, for: reader, engine)
         settle(agent, waiting, taken: chosen, dropped: [], &engine, &reaction)
         give(messages, to: client, &engine, &reaction)
         if case .request(let id) = client { engine.complete(id, isWritten: !chosen.isEmpty, &reaction) }
@@ -146,9 +164,9 @@ extension Mailboxes {
 
     /// The messages for a client. They are copied before they are settled: that write may make the log drop its oldest
     /// entries.
-    private static func json(of messages: [Mailbox.Entry], _ engine: borrowing Engine) -> [UInt8] {
+    private static func json(of messages: [Mailbox.Entry], for reader: Caller, _ engine: borrowing Engine) -> [UInt8] {
         var json: [UInt8] = []
-        append(messages.map(\.position), engine, into: &json)
+        append(messages.map(\.position), for: reader, engine, into: &json)
         return json
     }
 
@@ -235,9 +253,11 @@ extension Mailboxes {
         let agents = isForAll ? waits.subjects.sorted { $0.lexicographicallyPrecedes($1) } : receivers
         for agent in agents {
             for id in waits.requests(for: agent) {
-                guard let (wanted, _) = waiting[id], hasMessages(wanted, engine) else { continue }
+                guard let (wanted, _) = waiting[id], hasMessages(wanted, engine),
+                    let reader = Self.reader(of: wanted, .request(id), engine)
+                else { continue }
                 endWait(id, &engine, &reaction) { (mailboxes, engine, reaction) throws(NodeError) in
-                    try mailboxes.take(wanted, for: .request(id), &engine, &reaction)
+                    try mailboxes.take(wanted, for: .request(id), by: reader, &engine, &reaction)
                 }
             }
         }

@@ -68,7 +68,7 @@ package struct Mailboxes: Service {
             if waitMs > 0, !hasMessages(wanted, engine) {
                 return try wait(for: wanted, ms: waitMs, call, &engine, &reaction)
             }
-            try take(wanted, for: .request(call.id), &engine, &reaction)
+            try take(wanted, for: .request(call.id), by: call.caller, &engine, &reaction)
         case .closeMailbox(let name):
             try engine.checkWritable()
             let agent = try Self.agent(name)
@@ -79,7 +79,7 @@ package struct Mailboxes: Service {
             reaction.reply(call.id, Reply(status: 204))
         case .peek(let agent, let type, let most):
             let found = try peek(agent, type: type, engine).prefix(most)
-            reaction.reply(call.id) { Self.append(found, engine, into: &$0) }
+            reaction.reply(call.id) { Self.append(found, for: call.caller, engine, into: &$0) }
         case .count(let agent, let type):
             let count = try peek(agent, type: type, engine).count
             let dropped = index.mailbox(of: try Self.agent(agent), engine)?.dropped ?? 0
@@ -88,10 +88,10 @@ package struct Mailboxes: Service {
                 .object([("agent", .string(agent)), ("count", .number(count)), ("dropped", .number(dropped))]))
         case .history(let agent, let run, let since, let limit):
             let found = try history(agent: agent, run: run, since: since, limit: limit, engine)
-            reaction.reply(call.id) { Self.append(found, engine, into: &$0) }
+            reaction.reply(call.id) { Self.append(found, for: call.caller, engine, into: &$0) }
         case .conversation(let correlation, let limit):
             let found = Self.conversation(correlation, limit: limit, engine)
-            reaction.reply(call.id) { Self.append(found, engine, into: &$0) }
+            reaction.reply(call.id) { Self.append(found, for: call.caller, engine, into: &$0) }
         case .stats: reaction.reply(call.id, statistics(engine))
         }
     }
@@ -122,7 +122,8 @@ package struct Mailboxes: Service {
         let most = try message.number("max", 1...engine.settings.mailboxSize, bytes) ?? Self.defaultTake
         let type = try Self.type(try message.text("message_type", bytes))
         let wanted = WantedMessages(agent: try Self.agent(agent), type: type, most: most)
-        try take(wanted, for: .session(session, ref: message.ref), &engine, &reaction)
+        let reader = engine.caller
+        try take(wanted, for: .session(session, ref: message.ref), by: reader, &engine, &reaction)
     }
 
     /// Accepts a message, or answers its repetition. Returns where its JSON lies in the reaction's bytes.
@@ -133,8 +134,22 @@ package struct Mailboxes: Service {
         let draft = try MessageDraft(bytes)
         let receiver = JSONText.canonical(draft.receiver, bytes)
         let isRepeated = draft.id.flatMap { engine.entry(of: $0) } != nil
-        if !isRepeated, receiver != MailboxIndex.everybody { try open(receiver, &engine, &reaction) }
+        if receiver == MailboxIndex.everybody {
+            try engine.checkIsNotDenied(.write, .agent, nil)
+        } else if !isRepeated, !engine.documents.exists(DocumentKind.mailbox.name(receiver)) {
+            try Self.check(draft, bytes, &engine, &reaction)
+            try open(receiver, &engine, &reaction)
+        }
         return try engine.post(draft, bytes, &reaction)
+    }
+
+    /// Throws if posting a message would fail, and writes nothing. A refused message must not open a mailbox.
+    private static func check(
+        _ draft: MessageDraft, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        engine.beginRehearsal()
+        defer { engine.endRehearsal() }
+        _ = try engine.post(draft, bytes, &reaction)
     }
 
     /// An agent's name from a path or a query, as canonical JSON text.
@@ -268,6 +283,8 @@ package struct Mailboxes: Service {
         var frames: [Sessions.Form: Range<Int>] = [:]
         for session in agents.flatMap({ engine.sessions.ids(of: $0) }) {
             guard let form = engine.sessions[session]?.form, form != .soormaStream else { continue }
+            // Sessions are found by `String` equality, which also matches other spellings of a name in Unicode.
+            guard engine.mayRead(view, json.span.bytes, for: engine.caller(of: session)) else { continue }
             let start = reaction.bytes.count
             if frames[form] == nil {
                 let isStream = form == .eventStream

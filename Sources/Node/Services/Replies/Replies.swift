@@ -9,8 +9,8 @@ package struct Replies: Service {
     package typealias Request = RepliesRequest
 
     private var waits = ReplyWaits()
-    /// Requests whose reply was read, with the JSON of that reply.
-    private var answered: [(wait: ReplyWaits.Wait, reply: [UInt8])] = []
+    /// Events that may be replies. `advance` matches them, after the grants of waiting clients were checked again.
+    private var arrived: [AppliedEvent] = []
     /// Requests refused because too many waited.
     private var refused = 0
 
@@ -69,23 +69,49 @@ package struct Replies: Service {
         }
         let id = try BusDraft(body).id ?? engine.newID()
         let event = Self.addressed(body, id)
-        // A reply that comes to an address of its own is for the caller alone.
-        if let topic = event["response_topic"]?.string, topic != Self.ownTopic(id) {
-            try engine.checkMayRead(all: try Filter(scope: nil, topic: topic))
+        func text(_ member: String) -> [UInt8]? { event[member]?.string.map { JSONText.canonical($0) } }
+        let key = ReplyWaits.Key(topic: text("response_topic") ?? [], correlation: text("correlation_id") ?? [])
+        let topic = event["response_topic"]?.string ?? ""
+        var hasOwnTopic = false
+        if !engine.caller.isOperator {
+            do throws(NodeError) { try engine.checkMayRead(all: try Filter(scope: nil, topic: topic)) } catch {
+                guard topic == Self.ownTopic(id), !Self.isUsed(key, before: id, engine) else { throw error }
+                hasOwnTopic = true
+            }
         }
         let (status, _) = try engine.postEvent(event.encoded().span.bytes, &reaction)
-        func text(_ member: String) -> [UInt8]? { event[member]?.string.map { JSONText.canonical($0) } }
         let wait = ReplyWaits.Wait(
-            client: client,
-            key: ReplyWaits.Key(topic: text("response_topic") ?? [], correlation: text("correlation_id") ?? []),
-            type: text("response_event"), event: id, timeoutMs: timeoutMs,
-            deadline: reaction.now.advanced(milliseconds: UInt64(timeoutMs)))
+            client: client, key: key, type: text("response_event"), event: id, timeoutMs: timeoutMs,
+            deadline: reaction.now.advanced(milliseconds: UInt64(timeoutMs)), hasOwnTopic: hasOwnTopic)
         // If the client asks again under the same id, the reply may have come already.
         if status == 200, let reply = Self.find(wait, engine) { return Self.answer(wait, reply, &engine, &reaction) }
         waits.add(wait)
     }
 
     private static func ownTopic(_ event: UUID) -> String { "reply.\(event.text)" }
+
+    /// Whether an event that precedes a request has the same reply topic and correlation id. The client chooses the id of
+    /// its request, so it could otherwise claim the topic on which another client waits.
+    private static func isUsed(_ key: ReplyWaits.Key, before request: UUID, _ engine: borrowing Engine) -> Bool {
+        var since: HybridTimestamp?
+        if let position = engine.index.newest(request, log: engine.cluster.log) {
+            // Without the stored request, a repetition cannot be told from the request of another client.
+            guard engine.cluster.log.holds(position) else { return true }
+            since = engine.cluster.log.stamp(at: position)
+        }
+        for position in engine.index.candidates(trace: key.correlation.span.bytes) {
+            if let since, engine.cluster.log.stamp(at: position) >= since { continue }
+            let isMatch: Bool? = engine.readEvent(at: position, for: .node) { json in
+                guard let view = EventView(json), view.id != request, let fields = try? BusFields(json, isStored: true)
+                else { return false }
+                if json.extracting(view.address).isEqual(to: key.topic) { return true }
+                guard let topic = fields[.responseTopic], topic.kind == .string else { return false }
+                return JSONText.canonical(topic, json) == key.topic
+            }
+            if isMatch == true { return true }
+        }
+        return false
+    }
 
     /// The event with an id and with the address of its reply, where the client left these out.
     private static func addressed(_ body: RawSpan, _ id: UUID) -> JSONValue {
@@ -97,29 +123,54 @@ package struct Replies: Service {
         return .object(members)
     }
 
-    /// The first reply that is in the log.
+    /// The first reply in the log that the engine's caller may read.
     private static func find(_ wait: ReplyWaits.Wait, _ engine: borrowing Engine) -> [UInt8]? {
+        let reader = wait.hasOwnTopic ? Caller.node : engine.caller
         let found = engine.index.candidates(trace: wait.key.correlation.span.bytes).filter { position in
-            engine.readEvent(at: position, for: .node) { json in EventView(json).map { wait.isAnswered(by: $0, json) } }
+            engine.readEvent(at: position, for: reader) { json in EventView(json).map { wait.isAnswered(by: $0, json) }
+            }
                 ?? false
         }
         let first = found.min { engine.cluster.log.stamp(at: $0) < engine.cluster.log.stamp(at: $1) }
-        return first.flatMap { engine.readEvent(at: $0, for: .node) { $0.array } }
+        return first.flatMap { engine.readEvent(at: $0, for: reader) { $0.array } }
     }
 
     // MARK: - Answering
 
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         guard case .event(let event) = change, !event.view.correlation.isEmpty else { return }
-        answered +=
-            engine.readEvent(at: event.position, for: .node) { json in
-                waits.takeAnswered(by: event.view, json).map { ($0, json.array) }
-            } ?? []
+        arrived.append(event)
+    }
+
+    /// Takes out the requests that an event answers, each with the JSON of the event.
+    private mutating func takeAnswered(
+        by event: AppliedEvent, _ engine: borrowing Engine
+    ) -> [(wait: ReplyWaits.Wait, reply: [UInt8])] {
+        var answered: [(wait: ReplyWaits.Wait, reply: [UInt8])] = []
+        engine.readEvent(at: event.position, for: .node) { json in
+            let found = waits.takeAnswered(by: event.view, json) { wait in
+                if wait.hasOwnTopic { return true }
+                return engine.mayRead(event.view, json, for: Self.caller(of: wait.client, engine))
+            }
+            for wait in found { answered.append((wait, json.array)) }
+            return ()
+        }
+        return answered
+    }
+
+    private static func caller(of client: ReplyWaits.Client, _ engine: borrowing Engine) -> Caller {
+        switch client {
+        case .request(let id): return engine.caller(of: id)
+        case .session(let session, _): return engine.caller(of: session)
+        }
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for (wait, reply) in answered { Self.answer(wait, reply, &engine, &reaction) }
-        answered.removeAll()
+        let events = arrived
+        arrived = []
+        for event in events {
+            for (wait, reply) in takeAnswered(by: event, engine) { Self.answer(wait, reply, &engine, &reaction) }
+        }
         for wait in waits.takeLate(reaction.now) {
             Self.giveUp(
                 wait, status: 504,

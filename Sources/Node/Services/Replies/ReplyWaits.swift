@@ -35,6 +35,8 @@ struct ReplyWaits: Sendable {
         let event: UUID
         let timeoutMs: Int
         let deadline: Instant
+        /// The reply topic was made for this request alone, so the client needs no grant to read the reply.
+        var hasOwnTopic = false
 
         /// Whether an event is the reply.
         func isAnswered(by event: EventView, _ json: RawSpan) -> Bool {
@@ -77,10 +79,14 @@ struct ReplyWaits: Sendable {
         due.insert(mine, at: index(of: mine))
     }
 
-    /// Takes out the requests that an event answers, in the order in which they came.
-    mutating func takeAnswered(by event: EventView, _ json: RawSpan) -> [Wait] {
+    /// Takes out the requests that an event answers, in the order in which they came. Requests whose clients may not
+    /// read the event keep waiting.
+    mutating func takeAnswered(by event: EventView, _ json: RawSpan, mayRead: (Wait) -> Bool) -> [Wait] {
         func bytes(_ range: Range<Int>) -> [UInt8] { json.extracting(range).withUnsafeBytes { Array($0) } }
-        let found = byKey[Key(topic: bytes(event.address), correlation: bytes(event.correlation))] ?? []
+        var found: [UInt64] = []
+        for number in byKey[Key(topic: bytes(event.address), correlation: bytes(event.correlation))] ?? [] {
+            if let wait = waits[number], mayRead(wait) { found.append(number) }
+        }
         return found.filter { waits[$0]?.isAnswered(by: event, json) ?? false }.compactMap { remove($0) }
     }
 

@@ -116,12 +116,16 @@ package struct Votes: Service {
         let by = try call.caller.agent(or: try body.text("created_by"), "created_by") ?? engine.settings.name
         let given = try body.text("id")
         let terms = try VoteTerms(body, id: given ?? engine.newID().text, by: by, nowMs: nowMs)
-        if let chat = terms.chat, !engine.documents.exists(DocumentKind.chat.name(chat)) {
-            throw .notFound("unknown chat \(chat.shown)")
+        if let chat = terms.chat {
+            try engine.check(.write, .chat, chat)
+            guard engine.documents.exists(DocumentKind.chat.name(chat)) else {
+                throw .notFound("unknown chat \(chat.shown)")
+            }
         }
         try Self.check(.write, terms.chat, call.caller, engine)
         for agent in terms.voters { try engine.checkAgent(agent) }
         if given != nil, let known = VoteState(terms.id, engine.documents) {
+            try Self.check(.read, known.terms.chat, call.caller, engine)
             guard known.terms.question == terms.question, known.terms.options == terms.options,
                 known.terms.by.isSame(as: by)
             else {
@@ -196,22 +200,23 @@ package struct Votes: Service {
         reaction.reply(call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: call.caller, engine).json)
     }
 
-    /// Tells everybody, or those who may read in the chat.
+    /// Publishes a change of a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat has
+    /// only the id and the status.
     private func publish(
         _ type: String, _ state: VoteState, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let terms = state.terms
-        let fields: [(key: String, value: JSONValue)] = [
-            ("voteId", .string(terms.id)), ("question", .string(terms.question)),
-            ("status", .string(state.status.rawValue)),
-            ("outcome", .optional(state.outcome)),
-            ("counts", .object(state.counts.map { ($0.key, .number($0.value)) })),
-            ("late", .texts(state.late)),
+        var fields: [(key: String, value: JSONValue)] = [
+            ("voteId", .string(terms.id)), ("status", .string(state.status.rawValue)),
         ]
         if let chat = terms.chat {
             let change = type == "VoteOpened" ? "vote_opened" : type == "VoteEnded" ? "vote_ended" : "vote_cancelled"
             return try Chats.publishUpdate(of: chat, change, nil, by: terms.by, fields, &engine, &reaction)
         }
+        fields.append(("question", .string(terms.question)))
+        fields.append(("outcome", .optional(state.outcome)))
+        fields.append(("counts", .object(state.counts.map { ($0.key, .number($0.value)) })))
+        fields.append(("late", .texts(state.late)))
         try engine.publish(topic: Self.topic, type, source: terms.by, correlation: terms.id, fields, &reaction)
     }
 
@@ -246,6 +251,12 @@ package struct Votes: Service {
     private func reply(_ request: RequestID, _ vote: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let state = VoteState(vote, engine.documents) else {
             return engine.refuseDeferred(request, .notFound("vote \(vote.shown) is gone"), &reaction)
+        }
+        // The agent may have been removed from the chat while it waited.
+        if let chat = state.terms.chat, let agent = engine.caller(of: request).participant {
+            do throws(NodeError) { try Self.checkIsMember(agent, of: chat, engine) } catch {
+                return engine.refuseDeferred(request, error, &reaction)
+            }
         }
         reaction.reply(request, state.json)
         engine.complete(request, isWritten: false, &reaction)
