@@ -42,6 +42,30 @@ struct GrantTests {
         #expect(some.allows(.read, .topic, all: AddressPattern(Array(pattern.utf8))!) == isAllowed)
     }
 
+    @Test("A wildcard does not grant a reserved namespace, and a grant that names it does")
+    func reserved() throws {
+        let agent = try grants("read context >", "write context >", "read context *.bob", "read context agent.{me}")
+        #expect(allows(agent, .read, .context, "agent.ada") && !allows(agent, .read, .context, "agent.bob"))
+        #expect(allows(agent, .read, .context, "budgets") && !allows(agent, .write, .context, "budgets"))
+        #expect(allows(agent, .write, .context, "agent") && !allows(agent, .read, .context, "answers"))
+        #expect(!agent.allows(.read, .context, all: .everything))
+        let wide = try grants("read context >", "read context agent.>", "read cluster gateway", "write cluster prices")
+        #expect(wide.allows(.read, .context, all: .everything))
+        #expect(allows(wide, .write, .context, "prices") && !allows(wide, .write, .context, "budgets"))
+        let denied = try grants("read context agent.{me}", "not read context >")
+        #expect(!allows(denied, .read, .context, "agent.ada"))
+    }
+
+    @Test("Agents of one role have the same grants for shared events, so they can share a channel")
+    func sharedChannels() throws {
+        func reading(_ name: String) throws -> Grants? {
+            let texts = ["read topic >", "read context agent.{me}", "read memory *.{me}", "act agent {me}"]
+            return Grants(try texts.map { try Grant($0, me: name) }).reading
+        }
+        let (ada, bob) = (try reading("ada"), try reading("bob"))
+        #expect(ada != bob && ada?.withoutAgentNamespaces == bob?.withoutAgentNamespaces)
+    }
+
     @Test("A name with a star in it grants nothing more")
     func star() throws {
         let own = Grants([try Grant("act agent {me}", me: "*.>")])

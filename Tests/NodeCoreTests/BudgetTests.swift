@@ -48,6 +48,13 @@ struct BudgetTests {
         #expect((0..<3).map { world.spend(at: $0) } == [0, 0, 0])
     }
 
+    @Test("count reported usage without overflow")
+    func saturation() {
+        let huge = Usage(model: "m", promptTokens: .max, completionTokens: .max)
+        let sum = Array(repeating: huge, count: 10_000).reduce(Usage.zero, +)
+        #expect(sum.promptTokens == Usage.maximum && sum.tokens == 2 * Usage.maximum)
+    }
+
     @Test("say which node holds the rest, and name none once everything is spent")
     func refusal() {
         var world = Self.world()

@@ -31,7 +31,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case memory
         /// Agents, by id. To write to an agent is to send it messages.
         case agent
-        /// `status`, `registry`, `audit`, `keys`, `members` and `access`.
+        /// Parts of the cluster, such as `status`, `audit`, `budgets` and `gateway` (docs/operations/access.md).
         case cluster
     }
 
@@ -72,7 +72,8 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
             case "*": segments.append(.any)
             case ">": segments.append(.tail)
             case "{me}" where me != nil:
-                let own = JSONText.canonical(me!).split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
+                let text = JSONText.canonical(kind == .memory ? Self.segment(me!) : me!)
+                let own = text.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false)
                 segments += own.map { .text(Array($0)) }
             default: segments.append(.text(JSONText.canonical(String(part))))
             }
@@ -83,45 +84,110 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 
     private static func list(_ words: [String]) -> String { words.joined(separator: ", ") }
 
+    /// Escapes a name so that it is one segment of a pattern. Soorma's tenants and users are written this way.
+    package static func segment(_ name: String) -> String {
+        var text: [UInt8] = []
+        for byte in name.utf8 {
+            switch byte {
+            case UInt8(ascii: "."): text += "%2E".utf8
+            case UInt8(ascii: "%"): text += "%25".utf8
+            case UInt8(ascii: "*"): text += "%2A".utf8
+            case UInt8(ascii: ">"): text += "%3E".utf8
+            default: text.append(byte)
+            }
+        }
+        return String(decoding: text, as: UTF8.self)
+    }
+
+    /// Whether this grant has the same verb and kind as another, and a pattern that is at least as wide.
+    package func includes(_ other: Grant) -> Bool {
+        isDenial == other.isDenial && verb == other.verb && kind == other.kind && pattern.covers(other.pattern)
+    }
+
     package var description: String {
         "\(isDenial ? "not " : "")\(verb) \(kind) \(String(decoding: pattern.text, as: UTF8.self))"
     }
 }
 
-/// All that a caller may do. What is not granted is refused, and `not` is stronger than any other grant.
+/// All grants of a caller. Anything that is not granted is refused, and `not` is stronger than any other grant.
+///
+/// Some namespaces of shared context are reserved: they are private to one agent, or they govern agents. A pattern that
+/// starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
+/// `read context >` excludes `agent.ada`, and `read context agent.>` includes it. Denials match every name.
 package struct Grants: Sendable {
-    /// What is granted and denied for one verb and kind.
+    /// The namespaces that belong to one agent each.
+    private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
+    /// The topics on which their changes are published.
+    static let agentNamespaceTopics = AddressPattern([.text(Array("ContextEvents".utf8))] + agentNamespaces.segments)
+    /// The namespaces that govern agents. Each is opened by a grant for a part of the cluster: `write cluster budgets`.
+    private static let governing: [(verb: Grant.Verb, namespace: String, part: String)] = [
+        (.write, "budgets", "budgets"), (.write, "prices", "prices"), (.read, "answers", "gateway"),
+        (.write, "answers", "gateway"),
+    ]
+
+    /// The granted, denied and reserved names for one verb and kind.
     private struct Rule: Sendable {
-        /// Nothing is denied, and everything granted.
+        /// Every name is allowed.
         var isOpen = false
         var granted: [AddressPattern] = []
         var denied: [AddressPattern] = []
+        var reserved: [AddressPattern] = []
+
+        mutating func add(_ pattern: AddressPattern, isDenial: Bool) {
+            if isDenial { denied.append(pattern) } else { granted.append(pattern) }
+        }
+
+        func allows(_ name: RawSpan) -> Bool {
+            if isOpen { return true }
+            let isReserved = reserved.contains { $0.matches(name) }
+            return granted.contains { $0.matches(name) && !(isReserved && $0.startsWithWildcard) }
+                && !denied.contains { $0.matches(name) }
+        }
+
+        func allows(all pattern: AddressPattern) -> Bool {
+            if isOpen { return true }
+            for names in reserved where names.overlaps(pattern) {
+                let isNamed = granted.contains { !$0.startsWithWildcard && ($0.covers(names) || $0.covers(pattern)) }
+                guard isNamed else { return false }
+            }
+            return granted.contains { $0.covers(pattern) } && !denied.contains { $0.overlaps(pattern) }
+        }
     }
 
     package let all: [Grant]
     /// By verb and kind, so that a check looks at few patterns.
-    private var rules: [Rule]
+    private let rules: [Rule]
 
     package init(_ all: [Grant]) {
-        self.all = all
-        rules = Array(repeating: Rule(), count: Grant.Verb.allCases.count * Grant.Kind.allCases.count)
-        for grant in all {
-            let at = Self.place(grant.verb, grant.kind)
-            if grant.isDenial {
-                rules[at].denied.append(grant.pattern)
-            } else {
-                rules[at].granted.append(grant.pattern)
+        var rules = Array(repeating: Rule(), count: Grant.Verb.allCases.count * Grant.Kind.allCases.count)
+        for grant in all { rules[Self.place(grant.verb, grant.kind)].add(grant.pattern, isDenial: grant.isDenial) }
+        for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
+        for (verb, name, part) in Self.governing {
+            let (at, namespace) = (Self.place(verb, .context), AddressPattern([.text(Array(name.utf8))]))
+            rules[at].reserved.append(namespace)
+            let cluster = AddressPattern([.text(Array(part.utf8))])
+            for grant in all where grant.verb == verb && grant.kind == .cluster && grant.pattern.covers(cluster) {
+                rules[at].add(namespace, isDenial: grant.isDenial)
             }
         }
         for at in rules.indices {
-            rules[at].isOpen = rules[at].denied.isEmpty && rules[at].granted.contains { $0.segments == [.tail] }
+            let isOpen = rules[at].allows(all: .everything)
+            rules[at].isOpen = isOpen
         }
+        self.all = all
+        self.rules = rules
     }
 
-    /// What of it is about reading; nil if nothing is hidden. Callers that differ in other ways have this in common.
+    /// The grants that decide which events the caller sees; nil if it sees all. Callers with equal results share
+    /// channels. No event reports on memory, so those grants are left out.
     package var reading: Grants? {
-        let isOpen = Grant.Kind.allCases.allSatisfy { rules[Self.place(.read, $0)].isOpen }
-        return isOpen ? nil : Grants(all.filter { $0.verb == .read })
+        let isOpen = Grant.Kind.allCases.allSatisfy { $0 == .memory || rules[Self.place(.read, $0)].isOpen }
+        return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory })
+    }
+
+    /// The same grants without those for agents' own namespaces, which differ for every agent of one role.
+    var withoutAgentNamespaces: Grants {
+        Grants(all.filter { $0.isDenial || $0.kind != .context || !Self.agentNamespaces.covers($0.pattern) })
     }
 
     private static func place(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Int {
@@ -130,16 +196,12 @@ package struct Grants: Sendable {
 
     /// Whether the thing with this name, as canonical text, is granted.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
-        let rule = rules[Self.place(verb, kind)]
-        if rule.isOpen { return true }
-        return rule.granted.contains { $0.matches(name) } && !rule.denied.contains { $0.matches(name) }
+        rules[Self.place(verb, kind)].allows(name)
     }
 
     /// Whether everything is granted whose name fits a pattern.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, all pattern: AddressPattern) -> Bool {
-        let rule = rules[Self.place(verb, kind)]
-        if rule.isOpen { return true }
-        return rule.granted.contains { $0.covers(pattern) } && !rule.denied.contains { $0.overlaps(pattern) }
+        rules[Self.place(verb, kind)].allows(all: pattern)
     }
 
     /// Whether anything of a kind is granted.
@@ -197,6 +259,8 @@ extension Grants: Hashable {
 extension AddressPattern {
     /// Fits every name.
     package static let everything = AddressPattern([.tail])
+
+    fileprivate var startsWithWildcard: Bool { segments.first == .any || segments.first == .tail }
 
     /// Whether it fits every address that another pattern fits.
     func covers(_ other: AddressPattern) -> Bool {

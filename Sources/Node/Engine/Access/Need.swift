@@ -15,7 +15,7 @@ package struct Need: Sendable {
     }
 
     package static func all(_ verb: Grant.Verb, _ kind: Grant.Kind, _ pattern: String) -> Need {
-        Need(verb, kind, nil, all: AddressPattern(Array(pattern.utf8)) ?? .everything)
+        Need(verb, kind, nil, all: AddressPattern(JSONText.canonical(pattern)) ?? .everything)
     }
 
     package static func read(_ kind: Grant.Kind, _ name: String? = nil) -> Need { Need(.read, kind, name) }

@@ -24,8 +24,30 @@ extension Engine {
     /// Whether an agent was introduced, through whichever protocol, and has not retired.
     package func isAgent(_ id: String) -> Bool { documents.exists(DocumentKind.agent.name(id)) }
 
+    /// The capability that announces a model gateway. Nodes send a gateway other agents' prompts and private memory, so
+    /// announcing it and taking work under that agent's name both need `write cluster gateway`.
+    package static let gatewaySkill = "llm"
+
+    /// Whether an agent has announced itself as a gateway. Resources and including capabilities do not count, because
+    /// any agent may write them.
+    package func isGateway(_ agent: String) -> Bool {
+        documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent)) != nil
+    }
+
+    /// Refuses a caller who may not act as a gateway.
+    package func checkMayBeGateway() throws(NodeError) {
+        do throws(NodeError) {
+            try check(.write, .cluster, "gateway")
+        } catch {
+            throw NodeError(
+                status: error.status,
+                message: "an agent with the capability \(Self.gatewaySkill) is a model gateway: \(error.message)")
+        }
+    }
+
     /// Whether an agent has a skill, or one that includes it, as a capability or as a resource.
     package func hasSkill(_ skill: String, _ agent: String) -> Bool {
+        guard skill != Self.gatewaySkill else { return isGateway(agent) }
         let name = DocumentKind.agent.name(agent)
         func has(_ skill: String) -> Bool {
             [SkillField.capability, SkillField.resource].contains {

@@ -204,10 +204,15 @@ package struct Sessions: Sendable {
         guard let session = sessions[id] else { return }
         let filters = session.filters ?? [.everySEMPEvent]
         let wantsChats = filters.contains { $0.kind == .chat }
+        // Agents of one role share a channel unless they subscribe to changes that only some of them may see.
+        let wantsPrivate = filters.contains {
+            $0.kind == .bus && ($0.address ?? .everything).overlaps(Grants.agentNamespaceTopics)
+        }
+        let reading = session.caller.rights.reading
         let subscription = Subscription(
             filters: filters, form: session.form, wantsCursors: session.wantsCursors,
             agent: wantsChats ? session.agent.map { Array($0.utf8) } : nil,
-            grants: session.caller.rights.reading)
+            grants: wantsPrivate ? reading : reading?.withoutAgentNamespaces)
         let old = session.channel
         let new = session.resume != nil || subscription.filters.isEmpty ? nil : channel(for: subscription)
         guard new != old else { return }

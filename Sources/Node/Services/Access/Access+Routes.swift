@@ -61,7 +61,7 @@ extension Access {
                         .required("subject", subject, "For whom it is."),
                         .maybe(
                             "roles", .array(.text(length: 1...128)),
-                            "`agent`, `reader`, `operator`, or your own; `agent` unless told."),
+                            "`agent`, `reader`, `gateway`, `operator`, or your own; `agent` unless told."),
                         .maybe("grants", .array(grantText), "More that it may do: \(grant)"),
                         .orNull("expires_at", .time, "Never, unless told."),
                     ], isOpen: false)),

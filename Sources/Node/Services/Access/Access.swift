@@ -472,12 +472,10 @@ package struct Access: Service {
         return stamp
     }
 
-    /// For whom the caller's token was made, and when it ends: what is made with it inherits both.
-    package func origin(of caller: Caller, _ engine: borrowing Engine) -> (principal: String?, untilMs: UInt64?) {
-        guard case .token(let id, _)? = caller.credential, let token = Token(id, engine.documents) else {
-            return (nil, nil)
-        }
-        return (token.principal, token.untilMs == .max ? nil : token.untilMs)
+    /// The principal for whom the caller's token was issued, if any.
+    package func principal(of caller: Caller, _ engine: borrowing Engine) -> String? {
+        guard case .token(let id, _)? = caller.credential else { return nil }
+        return Token(id, engine.documents)?.principal
     }
 
     /// For whom the accepted tokens of somebody were made; nil for those that an operator made.

@@ -53,24 +53,36 @@ struct Token {
     func isOver(atMs now: UInt64) -> Bool { revokedMs != nil || untilMs <= now }
 }
 
-/// What a role may do.
+/// The parts of the role `agent`. Soorma's identity service builds its tokens from them, too.
+package enum AgentGrants {
+    /// The agent's own name and namespace.
+    package static let own = ["act agent {me}", "read context agent.{me}", "write context agent.{me}"]
+    /// The data that all agents share. `context >` excludes the reserved namespaces (see `Grants`).
+    package static let shared: [String] =
+        ["read cluster status", "read cluster registry", "write cluster registry"]
+        + readAndWrite(["scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >"])
+    /// SEMP's graph, the Soorma user of the agent's name, and the memory of requests without a tenant and user.
+    static let memory = readAndWrite([
+        "memory graph", "memory *.{me}",
+        "memory 00000000-0000-0000-0000-000000000000.00000000-0000-0000-0000-000000000001",
+    ])
+
+    /// Both grants for each `KIND PATTERN`.
+    package static func readAndWrite(_ targets: [String]) -> [String] {
+        targets.flatMap { ["read \($0)", "write \($0)"] }
+    }
+}
+
+/// A named set of grants and limits.
 struct Role {
     static let prefix = "role/"
+    private static let agent: [String] = AgentGrants.own + AgentGrants.shared + AgentGrants.memory
+    /// The grants of `hypha llm`. It reads and writes tasks because it runs the agents that are only a prompt.
+    private static let gateway: [String] =
+        ["act agent {me}", "read cluster status"] + AgentGrants.readAndWrite(["cluster gateway", "task >"])
     /// Roles that every cluster has.
     static let standard: [(name: String, grants: [String])] = [
-        ("operator", []),
-        (
-            "agent",
-            ["act agent {me}", "read cluster status", "read cluster registry", "write cluster registry"]
-                + ["scope", "topic", "context", "chat", "task", "group", "memory", "agent"].flatMap {
-                    ["read \($0) >", "write \($0) >"]
-                }
-        ),
-        (
-            "reader",
-            ["read cluster status", "read cluster registry"]
-                + ["scope", "topic", "context", "chat", "task", "group", "memory", "agent"].map { "read \($0) >" }
-        ),
+        ("operator", []), ("agent", agent), ("reader", agent.filter { $0.hasPrefix("read ") }), ("gateway", gateway),
     ]
 
     let name: String

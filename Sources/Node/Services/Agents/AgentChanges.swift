@@ -34,6 +34,17 @@ package struct AgentChanges {
         return onlyRemoves ? list + [.set(field: AgentField.updated.name(), value: AgentView.isMember)] : list
     }
 
+    /// Whether the agent is a model gateway after these changes.
+    func resultsInGateway(_ engine: borrowing Engine) -> Bool {
+        let capability = AgentField.capability.name(Engine.gatewaySkill)
+        var isGateway = engine.isGateway(agent)
+        for change in list {
+            if case .set(let field, _) = change, field == capability { isGateway = true }
+            if case .unset(let field) = change, field == capability { isGateway = false }
+        }
+        return isGateway
+    }
+
     /// Writes a field that holds one value.
     package mutating func set(_ field: AgentField, _ value: JSONValue) {
         let value = value.encoded()

@@ -151,6 +151,7 @@ package struct Agents: Service {
         _ changes: AgentChanges, by caller: Caller, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> (AgentView, Reply) {
         let (agent, list) = (changes.agent, try changes.finished())
+        if changes.resultsInGateway(engine) { try engine.checkMayBeGateway() }
         let name = DocumentKind.agent.name(agent)
         if let old = changes.view {
             guard !list.isEmpty else { return (old, Reply(status: 200)) }

@@ -55,17 +55,18 @@ extension Spending {
 
     static func summary(_ engine: borrowing Engine) -> JSONValue {
         let prices = prices(engine)
-        var (total, tokens, executions, unpriced) = (0.0, 0, 0, 0)
+        var (total, unpriced, executions) = (Sum(), Usage.zero, 0)
         var (byModel, byAgent, byDay) = ([String: Sum](), [String: Sum](), [String: Sum]())
         for key in engine.keys(of: .spend) {
             let day = String(decoding: key, as: UTF8.self)
             for field in engine.documents.fields(of: DocumentKind.spend.name(day)) {
-                guard let count = (try? JSONValue(field.value)).flatMap({ SpendCount($0) }) else { continue }
+                let stored = field.value
+                guard let count = engine.meter.parse(stored.span.bytes).flatMap({ SpendCount($0) }) else { continue }
                 let cost = prices.cost(of: count.usage)
-                if cost == nil { unpriced += count.usage.tokens }
-                (total, tokens) = (total + (cost ?? 0), tokens + count.usage.tokens)
+                if cost == nil { unpriced = unpriced + count.usage }
+                total.add(count, cost)
                 executions += count.executions
-                byModel[count.model, default: Sum()].add(count, cost)
+                byModel[count.usage.model, default: Sum()].add(count, cost)
                 byAgent[count.agent, default: Sum()].add(count, cost)
                 byDay[day, default: Sum()].add(count, cost)
             }
@@ -74,23 +75,24 @@ extension Spending {
             .object(sums.sorted { $0.key < $1.key }.map { ($0.key, $0.value.json) })
         }
         return .object([
-            ("total", .number("\(total)")), ("totalTokens", .number(tokens)), ("executionCount", .number(executions)),
-            ("unpricedTokens", .number(unpriced)), ("byModel", list(byModel)), ("byAgent", list(byAgent)),
+            ("total", .number("\(total.cost)")), ("totalTokens", .number(total.usage.tokens)),
+            ("executionCount", .number(executions)),
+            ("unpricedTokens", .number(unpriced.tokens)), ("byModel", list(byModel)), ("byAgent", list(byAgent)),
             ("byDay", list(byDay)),
         ])
     }
 
     private struct Sum {
-        var (count, tokens, cost) = (0, 0, 0.0)
+        var (count, usage, cost) = (0, Usage.zero, 0.0)
 
         mutating func add(_ spent: SpendCount, _ cost: Double?) {
             count += spent.calls
-            tokens += spent.usage.tokens
+            usage = usage + spent.usage
             self.cost += cost ?? 0
         }
 
         var json: JSONValue {
-            .object([("count", .number(count)), ("tokens", .number(tokens)), ("cost", .number("\(cost)"))])
+            .object([("count", .number(count)), ("tokens", .number(usage.tokens)), ("cost", .number("\(cost)"))])
         }
     }
 }

@@ -11,6 +11,9 @@ import JSON
 package struct Spending: Service {
     package typealias Request = SpendingRequest
 
+    /// The topic on which nodes publish each model call that a gateway reports.
+    package static let topic = "ModelCalls"
+
     private static let maximumReservations = 10_000
     /// How long it may take to say what a question took, in milliseconds.
     private static let settleMs: UInt64 = 3_600_000
@@ -80,20 +83,20 @@ package struct Spending: Service {
         try engine.checkWritable()
         let body = try RequestBody(bytes)
         let usage = Usage(
-            model: try body.requiredText("model"), promptTokens: try body.number("promptTokens", 0...1 << 40) ?? 0,
-            completionTokens: try body.number("completionTokens", 0...1 << 40) ?? 0)
+            model: try body.requiredText("model"), promptTokens: try body.number("promptTokens", Usage.reportable) ?? 0,
+            completionTokens: try body.number("completionTokens", Usage.reportable) ?? 0)
         guard let budget = Budget(agent, engine.documents) else { return reaction.reply(call.id, .object([])) }
         var amounts: [Budget.Unit: UInt64] = [:]
         if budget.limits[.tokens] != nil { amounts[.tokens] = UInt64(usage.tokens) }
         if budget.limits[.usd] != nil {
-            guard let cost = Self.prices(engine).cost(of: usage) else {
+            guard let cost = Self.prices(engine).microdollars(for: usage) else {
                 throw NodeError(
                     status: 429,
                     message:
                         "\(usage.model.shown) has no price, so nobody knows whether the budget of \(agent.shown) allows it; set "
                         + "one with PUT /api/context/prices/\(usage.model.shown)")
             }
-            amounts[.usd] = UInt64(cost * 1_000_000) + 1
+            amounts[.usd] = cost + 1
         }
         let question = Question(budget: budget, amounts: amounts)
         guard let id = try take(question, &engine, &reaction) else {
@@ -113,6 +116,8 @@ package struct Spending: Service {
         for (name, amount) in wanted.amounts {
             guard var counter = engine.counter(name, of: wanted.document), counter.spend(amount, by: engine.replica)
             else { return nil }
+            // Refunded reservations stay in this total. From 2⁵³ on it would be read as zero, which renews the budget.
+            guard counter[engine.replica].spent <= UInt64(Usage.maximum) else { return nil }
             changes.append(counter.change(name, of: engine.replica))
         }
         try engine.put(wanted.document, changes, &reaction)
@@ -249,11 +254,11 @@ package struct Spending: Service {
         guard parts.count == 2, parts[0] == "\(engine.replica)", let number = Int(parts[1]),
             let reservation = reservations.removeValue(forKey: number)
         else { return }
-        let cost = usage.map { Self.prices(engine).cost(of: $0) ?? 0 } ?? 0
+        let cost = usage.map { Self.prices(engine).microdollars(for: $0) ?? 0 } ?? 0
         var changes: [DocumentMap.Change] = []
         for (unit, amount) in reservation.amounts.sorted(by: { $0.key.rawValue < $1.key.rawValue }) {
             guard var counter = engine.counter(unit.rawValue, of: reservation.document) else { continue }
-            let used = unit == .usd ? UInt64(cost * 1_000_000) : UInt64(usage?.tokens ?? 0)
+            let used = unit == .usd ? cost : UInt64(usage?.tokens ?? 0)
             if used <= amount {
                 counter.add(amount - used, by: engine.replica)
             } else {

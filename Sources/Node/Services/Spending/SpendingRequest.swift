@@ -22,7 +22,7 @@ package enum SpendingRequest: ServiceRequest {
     package var needs: [Need] {
         switch self {
         case .summary, .budgets: [.all(.read, .task, ">")]
-        case .reserve(let agent): [.act(as: agent)]
+        case .reserve: [.write(.cluster, "gateway")]
         }
     }
 }
@@ -53,13 +53,13 @@ extension Spending {
         Endpoint(
             method: .post, path: "/api/budgets/{agent}/reserve", tag: tag,
             summary: "Put aside what a question may cost",
-            about: "Gateways do so before they ask a model. `POST /api/costs` gives back what was not needed.",
+            about: "For gateways: it needs `write cluster gateway`. `POST /api/costs` returns the unused amount.",
             parameters: [.path("agent", .wanted, "Whose budget.")],
             body: Operation.Content(
                 schema: .object(
                     [
-                        .required("model", .name), .orNull("promptTokens", .integer(0...1 << 40)),
-                        .orNull("completionTokens", .integer(0...1 << 40)),
+                        .required("model", .name), .orNull("promptTokens", .integer(Usage.reportable)),
+                        .orNull("completionTokens", .integer(Usage.reportable)),
                     ], isOpen: false)),
             answers: [
                 .ok("Put aside; without an `id` the agent has no budget.", .object([.maybe("id", .text())])),

@@ -135,7 +135,8 @@ package enum DashboardRequest: ServiceRequest {
         // The gateway checks who asks.
         case .trace, .gateway: []
         case .logStream: [.all(.read, .task, ">")]
-        case .log, .count: [.write(.task, Workflows.unnamed)]
+        case .log: [.write(.task, Workflows.unnamed)]
+        case .count: [.write(.cluster, "gateway")]
         case .estimate(let name): [.read(.task, name)]
         }
     }

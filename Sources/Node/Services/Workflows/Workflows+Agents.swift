@@ -27,6 +27,7 @@ extension Workflows {
         guard command != "work" else {
             try message.checkMembers(["max"], bytes)
             try engine.check(WorkflowRequest.work)
+            if engine.isGateway(agent) { try engine.checkMayBeGateway() }
             let most = try message.number("max", 0...Presence.maximumLimit, bytes) ?? 1
             if most == 0 {
                 engine.presence.leave(session, Workers.group)
@@ -59,6 +60,7 @@ extension Workflows {
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let body = try RequestBody(bytes)
+        try Usage.check(body["usage"] ?? .null)
         guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that does the task")
         }
@@ -170,6 +172,7 @@ extension Workflows {
         guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that wants work")
         }
+        if engine.isGateway(agent) { try engine.checkMayBeGateway() }
         let most = try body.number("max", 1...1_000) ?? 1
         let waitMs = UInt64(try body.number("wait_ms", 0...600_000) ?? 0)
         try waits.add(call.id, for: .work, until: reaction.now.advanced(milliseconds: max(waitMs, 20)))

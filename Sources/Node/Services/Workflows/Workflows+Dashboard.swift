@@ -161,7 +161,7 @@ extension Workflows {
 
     /// Where models are asked: at a gateway that is connected here, or else at any.
     private func gateway(_ engine: borrowing Engine) -> String? {
-        let need = Workers.Need(skills: [Self.gatewaySkill])
+        let need = Workers.Need(skills: [Engine.gatewaySkill])
         guard let (_, agent) = workers.find(need, given: [], engine) else { return nil }
         return engine.documents.fields(of: DocumentKind.agent.name(agent)).lazy.compactMap { field in
             field.name.hasSuffix("url") ? (try? JSONValue(field.value))?.string : nil
@@ -177,14 +177,21 @@ extension Workflows {
         let body = try RequestBody(bytes)
         let agent = try body.text("agentId") ?? ""
         let model = try body.text("model")
+        try Usage.check(.object(body.members))
         let usage = model == nil ? nil : Usage(.object(body.members))
         let event = JSONValue.object(
             [
-                ("topic", "ModelCalls"), ("type", "asked"),
+                ("topic", .string(Spending.topic)), ("type", "asked"),
                 ("source", .string(agent.isEmpty ? engine.settings.name : agent)),
                 ("correlation_id", body["taskId"] ?? .null), ("data", .object(body.others(["id", "reservation"]))),
             ] + (body["id"].map { [("id", $0)] } ?? []))
-        guard try engine.postEvent(event.encoded().span.bytes, &reaction).status == 201 else {
+        try engine.checkWritable()
+        let text = event.encoded()
+        // The topic is reserved and the source is the agent that spent, so the node publishes the event.
+        let status = try engine.acting(as: .node) { (engine: inout Engine) throws(NodeError) -> UInt16 in
+            try engine.post(try BusDraft(text.span.bytes), text.span.bytes, &reaction).status
+        }
+        guard status == 201 else {
             return reaction.reply(call.id, .object([("message", "It was counted before")]))
         }
         if let reservation = try body.text("reservation") {
@@ -259,7 +266,7 @@ extension Workflows {
         let prices = Spending.prices(engine)
         let past = index.all.newest(100, before: nil) { $0.workflow == name && $0.status == .completed }
             .compactMap { try? execution(String(decoding: $0, as: UTF8.self), for: engine.caller, engine) }
-        var (cost, prompt, completion, known) = (0.0, 0, 0, 0)
+        var (cost, total, known) = (0.0, Usage.zero, 0)
         let steps = workflow.steps.compactMap { step -> JSONValue? in
             guard let agent = step.agentName else { return nil }
             let seen = past.compactMap { execution in
@@ -268,28 +275,26 @@ extension Workflows {
                 }
             }
             let all = seen.flatMap { $0 }
+            let sum = all.reduce(Usage.zero, +)
             let model = all.last?.model ?? Self.settings(agent, engine)["model"]?.string ?? "unknown"
             let usage =
                 seen.isEmpty
                 ? Usage(model: model, promptTokens: 1_000, completionTokens: 500)
                 : Usage(
-                    model: model, promptTokens: all.reduce(0) { $0 + $1.promptTokens } / seen.count,
-                    completionTokens: all.reduce(0) { $0 + $1.completionTokens } / seen.count)
+                    model: model, promptTokens: sum.promptTokens / seen.count,
+                    completionTokens: sum.completionTokens / seen.count)
             let stepCost = prices.cost(of: usage) ?? 0
             if !seen.isEmpty { known += 1 }
-            (cost, prompt, completion) = (
-                cost + stepCost, prompt + usage.promptTokens, completion + usage.completionTokens
-            )
+            (cost, total) = (cost + stepCost, total + usage)
             return .object([
                 ("stepId", .string(step.id)), ("agentName", .string(agent)), ("model", .string(model)),
                 ("estimatedTokens", .object(usage.json)), ("estimatedCost", .number("\(stepCost)")),
                 ("confidence", .string(seen.count >= 10 ? "high" : seen.isEmpty ? "low" : "medium")),
             ])
         }
-        let all = Usage(model: "", promptTokens: prompt, completionTokens: completion)
         return .object([
             ("workflowName", .string(name)), ("estimatedCost", .number("\(cost)")), ("currency", .string("USD")),
-            ("breakdown", .array(steps)), ("tokenCount", .object(all.json)),
+            ("breakdown", .array(steps)), ("tokenCount", .object(total.json)),
             ("confidence", .string(known == 0 ? "low" : known == steps.count && past.count >= 10 ? "high" : "medium")),
             ("basedOn", .string(known > 0 ? "historical" : "heuristic")), ("timestamp", .time(engine.nowMs(reaction))),
         ])

@@ -1,6 +1,7 @@
 import API
 import Engine
 import JSON
+import Spending
 
 /// The routes that dashboards read, with the shapes of Aethermind's (docs/guides/workflows.md).
 extension Workflows {
@@ -179,13 +180,14 @@ extension Workflows {
                 }),
             endpoint(
                 .post, "/api/costs", logTag, "Count what a model was asked",
-                about: "The gateway does so. With an `id` it may be sent again.",
+                about: "For gateways: it needs `write cluster gateway`. A request with an `id` can be repeated.",
                 body: Operation.Content(
                     schema: .object(
                         [
                             .orNull("id", .uuid), .orNull("agentId", .name), .orNull("taskId", .name),
                             .orNull("model", .name),
-                            .orNull("promptTokens", .count), .orNull("completionTokens", .count),
+                            .orNull("promptTokens", .integer(Usage.reportable)),
+                            .orNull("completionTokens", .integer(Usage.reportable)),
                             .orNull("reservation", .text(), "What `POST /api/budgets/{agent}/reserve` gave."),
                         ], isOpen: false)),
                 [

@@ -260,16 +260,13 @@ extension Workflows {
         return true
     }
 
-    /// What gateways to models can.
-    static let gatewaySkill = "llm"
-
     /// Who can do a part. Where its agent is a model and a prompt, and no program takes work under that name, a gateway does it.
     func need(of part: Execution.Part, _ execution: Execution, _ engine: borrowing Engine) -> Workers.Need {
         let need = Self.need(of: part, execution)
         guard let agent = need.agents.first, !workers.isThere(need, engine),
             engine.documents.exists(DocumentKind.prompt.name(agent))
         else { return need }
-        return Workers.Need(skills: [Self.gatewaySkill])
+        return Workers.Need(skills: [Engine.gatewaySkill])
     }
 
     private static func need(of part: Execution.Part, _ execution: Execution) -> Workers.Need {

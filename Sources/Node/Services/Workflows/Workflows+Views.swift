@@ -24,12 +24,7 @@ extension Workflows {
         guard !isShort else { return .object(members) }
         let parts = Set(execution.results.keys).union(execution.usages.keys)
         let usages = parts.flatMap { Usage.all(in: execution.usage($0)) }
-        if !usages.isEmpty {
-            let all = Usage(
-                model: "", promptTokens: usages.reduce(0) { $0 + $1.promptTokens },
-                completionTokens: usages.reduce(0) { $0 + $1.completionTokens })
-            members.append(("tokenUsage", .object(all.json)))
-        }
+        if !usages.isEmpty { members.append(("tokenUsage", .object(usages.reduce(Usage.zero, +).json))) }
         let steps = execution.workflow.steps
         let done = steps.indices.filter { execution.steps[$0].status == .completed }
         members += [

@@ -16,7 +16,10 @@ package struct Workflows: Service {
 
     package static let declarations = Declarations(
         reportedFields: [.execution: .only([ExecutionField.terms]), .workflow: .only(["current"])],
-        reports: [Report(executionTopic, on: .task, isSegment: true), Report(logTopic, on: .task, isSegment: true)])
+        reports: [
+            Report(executionTopic, on: .task, isSegment: true), Report(logTopic, on: .task, isSegment: true),
+            Report(Spending.topic, on: .task),
+        ])
 
     static let maximumWorkflows = 10_000
     private static let maximumVersions = 100

@@ -60,7 +60,8 @@ struct TokenCreateCommand: Command {
     static var operands: [Operand<Self>] { [Operand("NAME", \.subject, "For whom it is; agents use their id")] }
     static var flags: [Flag<Self>] {
         [
-            .list("role", "ROLE,…", \.roles, "agent, reader, operator, or your own", variable: false, Read.text),
+            .list(
+                "role", "ROLE,…", \.roles, "agent, reader, gateway, operator, or your own", variable: false, Read.text),
             .list("can", "GRANT,…", \.grants, "More that it may do: 'write topic jobs.>'", variable: false, Read.text),
             .value("for", "DURATION", \.lifetimeMs, "When it ends", default: "never", variable: false) {
                 (text) throws(BadValue) in

@@ -15,6 +15,7 @@ struct LLMCommand: Command {
             Speaks OpenAI's API. A file says who has models: {"providers": {"openai": {"url": "https://api.openai.com/v1",
             "key_env": "OPENAI_API_KEY"}}, "models": {"*": ["openai/*"]}}. Several models behind one name are
             tried in their order. On other machines than its own, clients need a token of the cluster.
+            Where nodes require tokens, give the gateway one with the role gateway in HYPHA_TOKEN.
             """,
         examples: [
             ("llm", "with ./llm.json, at http://127.0.0.1:4000/v1"),
@@ -27,7 +28,7 @@ struct LLMCommand: Command {
             .list(
                 "node", "URL,…", \.nodes, "Nodes, tried in this order",
                 default: "\(NodeURL.standard)", NodeURL.read),
-            .value("name", "NAME", \.name, "Its name as an agent", default: "llm@HOST:PORT", Read.name),
+            .value("name", "NAME", \.name, "Its name as an agent", default: "the token's, or llm@HOST:PORT", Read.name),
         ]
     }
 
@@ -47,9 +48,39 @@ struct LLMCommand: Command {
         try server.run(at: try address.resolve()[0]) { bound in
             let url = "http://\(HostPort(host: address.host, port: bound.port))"
             complain("models are asked at \(url)/v1")
-            let name = self.name.isEmpty ? "llm@\(address.host):\(bound.port)" : self.name
-            GatewayWorker(name, at: url, nodes, gateway).start()
+            let (given, fallback, nodes) = (self.name, "llm@\(address.host):\(bound.port)", self.nodes)
+            BackgroundThread.start {
+                let agent = Self.awaitAccess(nodes)
+                GatewayWorker(given.isEmpty ? agent ?? fallback : given, at: url, nodes, gateway).start()
+            }
         }
         return 0
+    }
+
+    /// Waits for a node, and exits if the gateway lacks a grant there. Returns the agent that its token stands for.
+    private static func awaitAccess(_ nodes: [NodeURL]) -> String? {
+        let grants = ["read cluster gateway", "write cluster gateway", "read task >", "write task >"]
+        let advice = "set HYPHA_TOKEN to the result of `hypha token create llm --role gateway`"
+        let cluster = AnyNode(nodes: nodes, patienceMs: 1_000)
+        var hasComplained = false
+        while true {
+            do throws(ClientError) {
+                var missing: [String] = []
+                for grant in grants {
+                    let result = try cluster.ask("GET", "/api/access/check?grant=\(part(grant))")
+                    if result["allowed"] != .bool(true) { missing.append("`\(grant)`") }
+                }
+                if missing.isEmpty { return try cluster.ask("GET", "/api/access/me")["agent"]?.string }
+                complain("the gateway lacks \(missing.joined(separator: ", ")); \(advice)")
+                exit(1)
+            } catch {
+                // A node may be starting, or may not have received a new token yet.
+                var message = "\(error)"
+                if case .refused = error { message += "; \(advice)" }
+                if !hasComplained { complain(message) }
+                hasComplained = true
+                poll(nil, 0, 200)
+            }
+        }
     }
 }

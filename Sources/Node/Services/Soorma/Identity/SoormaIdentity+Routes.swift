@@ -50,13 +50,16 @@ extension SoormaIdentity {
             make: { path, _, head in SoormaIdentityRequest(.revokePrincipal(path["principal_id"] ?? ""), head) }),
         Endpoint(
             method: .post, path: "/v1/identity/tokens/issue", tag: tag, summary: "Issue a token",
-            about: "It counts for all protocols, and for the memory of its tenant alone.",
+            about:
+                "It is valid for all protocols and for its tenant's memory; a `user` reaches only its own. "
+                + "It inherits the caller's denials and expiry.",
             body: Operation.Content(
                 schema: .object([.required("principalId", .name), .maybe("issuanceType", .text(choices: ["platform"]))])
             ),
             answers: [
                 .ok("The token.", .object([.required("token", .text()), .required("token_type", .text())])), unknown,
-                .refusal(409, "The principal is not active."),
+                .refusal(403, "The caller lacks a grant that the token would have."),
+                .refusal(409, "The principal is not active, or its name belongs to another agent."),
             ], make: { _, _, head in SoormaIdentityRequest(.issueToken, head) }),
         Endpoint(
             method: .post, path: "/v1/identity/tenant-admin-credentials/rotate", tag: tag,

@@ -8,15 +8,21 @@ import Soorma
 extension DocumentKind {
     /// Somebody whom a tenant knows, by id.
     package static let principal = DocumentKind(rawValue: "principal")
+    /// An agent's name for which a tenant has issued a token. The field `tenant` keeps the name for that tenant.
+    static let principalName = DocumentKind(rawValue: "principal-name")
 }
 
 /// Soorma's identity service, as its SDK 0.9.1 calls it: tenants, their principals, and tokens for these. The tokens are the
 /// cluster's own (`Access`), so they count for every protocol.
+///
+/// A tenant's administrator delegates its own access: its key holds the grants that it hands out, and a new token
+/// inherits the issuer's denials and expiry. Only the grants for the new agent's own name are added.
 package struct SoormaIdentity: Service {
     package typealias Request = SoormaIdentityRequest
 
-    package static let declarations = Declarations(reportedFields: [.principal: .all])
+    package static let declarations = Declarations(reportedFields: [.principal: .all, .principalName: .all])
     private static let maximumPrincipals = 10_000
+    private static let maximumNameBytes = 255
 
     package init() {}
 
@@ -31,11 +37,11 @@ package struct SoormaIdentity: Service {
         case .onboard:
             let (tenant, admin) = (engine.newID().text, engine.newID().text)
             let name = try body.text("bootstrapAdminExternalRef") ?? admin
-            try put(admin, tenant, type: "admin", state: "active", name, &engine, &reaction)
+            // The key comes first, because only it can be refused.
             let key = try access.issue(
-                request.token, subject: name, roles: [], grants: [Self.administration(tenant)], for: admin, call,
-                &engine,
+                request.token, subject: name, roles: [], grants: Self.administration(tenant), for: admin, call, &engine,
                 &reaction)
+            try put(admin, tenant, type: "admin", state: "active", name, &engine, &reaction)
             reaction.reply(
                 call.id,
                 .object([
@@ -60,7 +66,7 @@ package struct SoormaIdentity: Service {
                         status: 507, message: "there are \(Self.maximumPrincipals) principals, which is the most")
                 }
             }
-            let name = try body.text("externalRef") ?? id
+            let name = try body.text("externalRef", limit: Self.maximumNameBytes) ?? id
             try put(id, request.tenant, type: type, state: state, name, &engine, &reaction)
             if state != "active" { try access.revoke(for: id, call, &engine, &reaction) }
             reply(call, id, request.tenant, state, &reaction)
@@ -78,27 +84,31 @@ package struct SoormaIdentity: Service {
             let id = try body.requiredText("principalId")
             let known = try principal(id, request.tenant, engine)
             guard known.state == "active" else { throw .conflict("principal \(id.shown) is \(known.state.shown)") }
-            // Names of agents are the cluster's, not the tenant's.
-            for owner in access.principals(of: known.name, engine, reaction) {
-                guard let owner, (try? principal(owner, request.tenant, engine)) != nil else {
-                    throw .conflict(
-                        "\(known.name.shown) is somebody whose tokens this tenant did not issue; choose another externalRef"
-                    )
-                }
+            // A user reaches its own memory. Services work for every user of the tenant.
+            let wanted = Self.grants(request.tenant, users: known.type.lowercased() == "user" ? "{me}" : ">")
+            let grants = try Self.delegate(wanted, from: call.caller, to: known.name)
+            guard isAvailable(known.name, to: request.tenant, access, engine, reaction) else {
+                throw .conflict(
+                    "\(known.name.shown) is somebody whose tokens this tenant did not issue; choose another externalRef"
+                )
             }
             let token = try access.issue(
-                request.token, subject: known.name, roles: [], grants: Self.grants(request.tenant), for: id, call,
-                &engine,
-                &reaction)
+                request.token, subject: known.name, roles: [], grants: AgentGrants.own + grants,
+                untilMs: Self.expiry(of: call.caller), for: id, call, &engine, &reaction)
+            try engine.putOrCreate(
+                DocumentKind.principalName.name(known.name),
+                [.set(field: "tenant", value: JSONValue.string(request.tenant).encoded())], &reaction)
             reaction.reply(call.id, .object([("token", .string(token)), ("token_type", .string("Bearer"))]))
         case .rotateAdminKey:
             // The old key ends with this answer.
-            let old = access.origin(of: call.caller, engine)
-            let owner = old.principal ?? administrator(of: request.tenant, engine) ?? "\(request.tenant) admin"
+            let owner =
+                access.principal(of: call.caller, engine) ?? administrator(of: request.tenant, engine)
+                ?? "\(request.tenant) admin"
+            let name = call.caller.isOperator ? owner : call.caller.rights.subject
+            let grants = try Self.delegate(Self.administration(request.tenant), from: call.caller, to: name)
             let key = try access.issue(
-                request.token, subject: call.caller.subject ?? "admin", roles: [],
-                grants: [Self.administration(request.tenant)], untilMs: old.untilMs, for: owner, call, &engine,
-                &reaction)
+                request.token, subject: name, roles: [], grants: grants, untilMs: Self.expiry(of: call.caller),
+                for: owner, call, &engine, &reaction)
             if case .token(let old, _)? = call.caller.credential { try access.revoke(old, call, &engine, &reaction) }
             reaction.reply(
                 call.id,
@@ -109,15 +119,64 @@ package struct SoormaIdentity: Service {
         }
     }
 
-    /// What lets somebody manage a tenant's principals.
-    private static func administration(_ tenant: String) -> String { "manage cluster identity.\(tenant)" }
+    /// The grants of a tenant's administrator.
+    private static func administration(_ tenant: String) -> [String] {
+        ["manage cluster identity.\(Grant.segment(tenant))"] + grants(tenant, users: ">")
+    }
 
-    /// What agents may do, with the memory of their own tenant alone.
-    private static func grants(_ tenant: String) -> [String] {
-        let kinds = ["scope", "topic", "context", "chat", "task", "group", "agent"]
-        return ["act agent {me}", "read cluster status", "read cluster registry", "write cluster registry"]
-            + kinds.flatMap { ["read \($0) >", "write \($0) >"] }
-            + ["read memory \(Tenancy.segment(tenant)).>", "write memory \(Tenancy.segment(tenant)).>"]
+    /// The grants for shared data, and for the memory of those users of a tenant that match a pattern.
+    private static func grants(_ tenant: String, users: String) -> [String] {
+        AgentGrants.shared + AgentGrants.readAndWrite(["memory \(Grant.segment(tenant)).\(users)"])
+    }
+
+    /// Returns the wanted grants together with the issuer's denials. Throws 403 if the issuer lacks one of them.
+    private static func delegate(
+        _ wanted: [String], from issuer: Caller, to subject: String
+    ) throws(NodeError) -> [String] {
+        guard let held = issuer.grants?.all else { return wanted }
+        func refusal(_ problem: String) -> NodeError {
+            NodeError(status: 403, message: "\(issuer.rights.subject.shown) cannot issue this token: \(problem)")
+        }
+        for text in wanted {
+            let grant = try Grant(text, me: subject)
+            guard held.contains(where: { $0.includes(grant) }) else {
+                throw refusal("it lacks the grant `\(text)`; an operator can rotate the administrator's key")
+            }
+        }
+        var grants = wanted
+        for denial in held where denial.isDenial {
+            // A name with special characters does not survive the conversion to text.
+            guard try Grant(denial.description, me: subject).includes(denial) else {
+                throw refusal("the token cannot inherit `\(denial)`")
+            }
+            grants.append(denial.description)
+        }
+        return grants
+    }
+
+    private static func expiry(of caller: Caller) -> UInt64? {
+        caller.rights.untilMs == .max ? nil : caller.rights.untilMs
+    }
+
+    /// Whether a tenant may issue a token for an agent's name. Names belong to the whole cluster, and the token opens
+    /// the agent's mailbox and namespace. So the name must be the tenant's already, or show no sign of use.
+    private func isAvailable(
+        _ name: String, to tenant: String, _ access: Access, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) -> Bool {
+        guard name != "operator", Tenancy.agent(of: name).isSame(as: name) else { return false }
+        let holders = access.principals(of: name, engine, reaction)
+        for holder in holders {
+            guard let holder, (try? principal(holder, tenant, engine)) != nil else { return false }
+        }
+        if let owner = engine.documents.value(of: "tenant", in: DocumentKind.principalName.name(name)) {
+            return owner == JSONValue.string(tenant).encoded()
+        }
+        // Version 0.1.0 issued tokens without recording the name.
+        guard holders.isEmpty else { return true }
+        let isRegistered = engine.documents.names(prefix: DocumentKind.agent.name(name)).contains { rest in
+            Tenancy.agent(of: name + String(decoding: rest, as: UTF8.self)).isSame(as: name)
+        }
+        return !isRegistered && !engine.documents.exists("context/agent.\(name)")
     }
 
     private func administrator(of tenant: String, _ engine: borrowing Engine) -> String? {
@@ -189,6 +248,6 @@ package struct SoormaIdentityRequest: ServiceRequest {
     package var traits: RequestTraits { RequestTraits(.write, isSoorma: true) }
 
     package var needs: [Need] {
-        if case .onboard = action { [.manage("access")] } else { [.manage("identity.\(tenant)")] }
+        if case .onboard = action { [.manage("access")] } else { [.manage("identity.\(Grant.segment(tenant))")] }
     }
 }

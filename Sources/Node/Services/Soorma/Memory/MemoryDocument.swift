@@ -32,6 +32,9 @@ package struct MemoryDocument: Sendable {
         updated = fields.reduce(created) { max($0, $1.stamp) }
     }
 
+    /// The size of all names and values.
+    package var byteCount: Int { fields.reduce(0) { $0 + $1.name.utf8.count + $1.value.count } }
+
     /// The JSON of a field; nil if the document has no such field.
     package subscript(name: String) -> [UInt8]? {
         var (low, high) = (0, fields.count)
@@ -72,7 +75,7 @@ struct MemoryChanges {
 
     init(_ old: MemoryDocument?) {
         self.old = old
-        byteCount = old?.fields.reduce(0) { $0 + $1.name.utf8.count + $1.value.count } ?? 0
+        byteCount = old?.byteCount ?? 0
     }
 
     /// Sets a field. The same value is written again only with `always`.

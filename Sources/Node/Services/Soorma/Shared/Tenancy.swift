@@ -1,8 +1,8 @@
 import API
 import Engine
 
-/// The tenant and user that a request is for: the headers `X-Tenant-ID` and `X-User-ID` of Soorma's SDKs. A node
-/// believes them, and separates tenants by name only.
+/// The tenant and user that a request is for: the headers `X-Tenant-ID` and `X-User-ID` of Soorma's SDKs. The
+/// caller needs a grant for them (`need`).
 package struct Tenancy: Hashable, Sendable {
     package let tenant: String
     package let user: String
@@ -22,25 +22,10 @@ package struct Tenancy: Hashable, Sendable {
     /// What it takes to read or write what is kept for the user, `memory TENANT.USER`; or for the whole tenant, whose users share
     /// the names of plans and sessions. Dots in the names are written `%2E`.
     package func need(writes: Bool, wholeTenant: Bool) -> Need {
-        let tenant = Self.segment(tenant)
+        let tenant = Grant.segment(tenant)
         if wholeTenant { return .all(writes ? .write : .read, .memory, "\(tenant).>") }
-        let name = "\(tenant).\(Self.segment(user))"
+        let name = "\(tenant).\(Grant.segment(user))"
         return writes ? .write(.memory, name) : .read(.memory, name)
-    }
-
-    /// A name as one segment of a grant's pattern.
-    package static func segment(_ name: String) -> String {
-        var text: [UInt8] = []
-        for byte in name.utf8 {
-            switch byte {
-            case UInt8(ascii: "."): text += "%2E".utf8
-            case UInt8(ascii: "%"): text += "%25".utf8
-            case UInt8(ascii: "*"): text += "%2A".utf8
-            case UInt8(ascii: ">"): text += "%3E".utf8
-            default: text.append(byte)
-            }
-        }
-        return String(decoding: text, as: UTF8.self)
     }
 
     /// The agent to which an id belongs: SDKs call each of their processes `NAME-` and 8 digits.

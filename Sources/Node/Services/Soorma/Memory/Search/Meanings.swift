@@ -36,19 +36,31 @@ struct Meanings: Sendable {
     private var isEverythingStale = true
     /// The gateway has no model for this, and is asked again later.
     private var quietUntil = Instant(microseconds: 0)
+    /// When to continue through `stale` after the meter has interrupted it.
+    private var resumeAt: Instant?
     private(set) var counters = (asked: 0, missed: 0)
 
     private var isAskingForTexts: Bool {
         questions.values.contains { if case .texts = $0.question { true } else { false } }
     }
 
-    var wake: Instant? { questions.values.map(\.due).min() }
+    var wake: Instant? { .earliest(questions.values.map(\.due).min(), resumeAt) }
+
+    /// The gateway to send texts to. They are private, so its current grants are checked each time.
+    private func gateway(_ engine: borrowing Engine) -> SessionID? {
+        for session in gateways.sorted() {
+            guard let caller = engine.sessions[session]?.caller else { continue }
+            if caller.may(.read, .cluster, "gateway") { return session }
+        }
+        return nil
+    }
 
     // MARK: - Following
 
     mutating func follow(_ change: Change) {
         switch change {
-        case .document(.knowledge, let key): stale.insert(key)
+        // A gateway that connects makes everything stale.
+        case .document(.knowledge, let key) where !gateways.isEmpty: stale.insert(key)
         case .everything: isEverythingStale = true
         case .document, .event: break
         }
@@ -56,7 +68,7 @@ struct Meanings: Sendable {
 
     mutating func notice(_ occurrence: Occurrence, _ engine: borrowing Engine) {
         switch occurrence {
-        case .opened(let session, let agent?) where engine.hasSkill("llm", agent):
+        case .opened(let session, let agent?) where engine.isGateway(agent):
             gateways.insert(session)
             (quietUntil, isEverythingStale) = (Instant(microseconds: 0), true)
         case .closed(let session, _): gateways.remove(session)
@@ -72,7 +84,8 @@ struct Meanings: Sendable {
 
     /// Lets a search wait for the meaning of its words; false if nobody here can say it.
     mutating func ask(_ search: Search, _ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
-        guard let gateway = gateways.min(), quietUntil <= reaction.now, questions.count < Self.maximumWaiting else {
+        guard let gateway = self.gateway(engine), quietUntil <= reaction.now, questions.count < Self.maximumWaiting
+        else {
             return false
         }
         send([search.words], to: gateway, .search(search), withinMs: Self.queryMs, &engine, &reaction)
@@ -97,7 +110,8 @@ struct Meanings: Sendable {
 
     /// Asks about knowledge that has no vector. The node that took it does so, and the others read the vector as they read the text.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let gateway = gateways.min(), quietUntil <= reaction.now, engine.canServe, !isAskingForTexts else {
+        resumeAt = nil
+        guard let gateway = self.gateway(engine), quietUntil <= reaction.now, engine.canServe, !isAskingForTexts else {
             return
         }
         if isEverythingStale {
@@ -105,15 +119,19 @@ struct Meanings: Sendable {
             stale.formUnion(engine.keys(of: .knowledge))
         }
         var found: [(key: [UInt8], text: String)] = []
-        while found.count < Self.batch, let key = stale.popFirst() {
-            guard let document = MemoryDocument(DocumentKind.knowledge.name(key), engine.documents),
-                let text = document.text("content"), document.embedding(of: text) == nil,
+        while found.count < Self.batch, !engine.meter.isExhausted, let key = stale.popFirst() {
+            guard let document = MemoryDocument(DocumentKind.knowledge.name(key), engine.documents) else { continue }
+            engine.meter.charge(steps: 50, bytes: 4 * document.byteCount)
+            guard let text = document.text("content"), document.embedding(of: text) == nil,
                 let writer = document.fields.first(where: { $0.name == "content" })?.stamp.replica,
                 writer == engine.replica || !engine.isPresent(writer)
             else { continue }
             found.append((key, text))
         }
-        guard !found.isEmpty else { return }
+        guard !found.isEmpty else {
+            if !stale.isEmpty { resumeAt = reaction.now.advanced(milliseconds: 1) }
+            return
+        }
         send(found.map(\.text), to: gateway, .texts(found), withinMs: Self.textMs, &engine, &reaction)
     }
 
