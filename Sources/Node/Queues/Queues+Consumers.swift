@@ -17,6 +17,7 @@ extension Queues {
         try GroupName.check(name)
         switch command {
         case "subscribe":
+            try checkOwner(of: name, engine)
             try message.checkMembers(["group", "filter", "filters", "cursor"] + GroupOptions.Overrides.names, bytes)
             try subscribe(session, name, message, bytes, &engine, &reaction)
             // From now on the client gets the events of its groups, not all events.
@@ -86,6 +87,7 @@ extension Queues {
         try engine.checkOpen()
         let name = request.group ?? ""
         try GroupName.check(name)
+        try checkOwner(of: name, engine)
         let filter = try Filter(
             scope: request.scope, topic: request.topic, types: request.types, agents: request.agents)
         var overrides = GroupOptions.Overrides()
@@ -189,6 +191,7 @@ extension Queues {
         let body = try RequestBody(bytes)
         let ids = try Self.ids(body)
         let delayMs = UInt64(try body.number("delay_ms", 0...GroupMessage.maximumMs) ?? 0)
+        try checkOwner(of: name, engine)
         try check(name)
         var unknown: [String] = []
         for id in ids {

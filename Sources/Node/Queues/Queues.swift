@@ -89,6 +89,7 @@ package struct Queues: Service {
             try check(name)
             reaction.reply(call.id, describe(name, isWhole: true, engine))
         case .delete(let name):
+            try checkOwner(of: name, engine)
             try engine.checkWritable()
             let document = DocumentKind.group.name(name)
             guard engine.documents.exists(document) else { throw Self.unknown(name) }
@@ -106,6 +107,15 @@ package struct Queues: Service {
     package var count: Int { groups.count }
 
     package func exists(_ name: String) -> Bool { groups[name] != nil }
+
+    /// Refuses a client who names the group of another agent's Soorma stream, `soorma/AGENT/TOPIC`.
+    func checkOwner(of name: String, _ engine: borrowing Engine) throws(NodeError) {
+        guard name.hasPrefix(temporaryPrefix) else { return }
+        let rest = name.dropping(bytes: temporaryPrefix.utf8.count)
+        let agent = String(rest[..<(rest.lastIndex(of: "/") ?? rest.endIndex)])
+        // `~` starts the hash of a name, which could be any agent's.
+        try engine.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: agent)])
+    }
 
     /// Refuses the names of groups that are unknown here.
     func check(_ name: String) throws(NodeError) {

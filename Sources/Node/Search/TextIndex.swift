@@ -21,6 +21,8 @@ import Gossip
 package struct TextIndex: Sendable {
     /// Terms of a query beyond these are left out.
     package static let maximumTerms = 64
+    /// The bytes of text that `set` indexes in one step of the work meter.
+    package static let bytesPerStep = 3
     private static let k1 = 1.2
     private static let b = 0.75
 

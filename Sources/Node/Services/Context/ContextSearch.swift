@@ -39,12 +39,14 @@ struct ContextSearch: Sendable {
     var byteCount: Int { namespaces.values.reduce(0) { $0 + $1.index.byteCount } }
 
     /// The keys that have a word of `query`, the best first. `document` is the namespace's, whose fields begin with `prefix`.
-    mutating func find(_ query: String, in document: String, prefix: String, _ documents: borrowing DocumentMap)
-        -> [String]
-    {
+    ///
+    /// - Throws: 503 if the meter interrupts indexing. The next search continues where this one stopped.
+    mutating func find(
+        _ query: String, in document: String, prefix: String, _ documents: borrowing DocumentMap, _ meter: Meter
+    ) throws(NodeError) -> [String] {
         var namespace = namespaces.removeValue(forKey: document) ?? Namespace()
         if namespace.version != documents.version(of: document) {
-            Self.refresh(&namespace, document, prefix, documents)
+            Self.refresh(&namespace, document, prefix, documents, meter)
         }
         var found: [(name: [UInt8], score: Double)] = []
         namespace.index.forEachMatch(query) { number, score in
@@ -52,25 +54,37 @@ struct ContextSearch: Sendable {
         }
         if byteCount + namespace.index.byteCount > Self.maximumBytes { namespaces.removeAll() }
         namespaces[document] = namespace
+        guard namespace.version == documents.version(of: document) else {
+            throw NodeError(status: 503, message: "this node is still indexing the namespace; repeat the search")
+        }
         return found.sorted { $0.score != $1.score ? $0.score > $1.score : $0.name.lexicographicallyPrecedes($1.name) }
             .map { String(decoding: $0.name, as: UTF8.self) }
     }
 
     private static func refresh(
-        _ namespace: inout Namespace, _ document: String, _ prefix: String, _ documents: borrowing DocumentMap
+        _ namespace: inout Namespace, _ document: String, _ prefix: String, _ documents: borrowing DocumentMap,
+        _ meter: Meter
     ) {
         var present: Set<[UInt8]> = []
-        var changed: [(name: [UInt8], stamp: HybridTimestamp, value: [UInt8])] = []
-        _ = documents.readFields(of: Array(document.utf8).span.bytes) { field, value, stamp in
+        var changed: [(name: [UInt8], stamp: HybridTimestamp)] = []
+        _ = documents.readFields(of: Array(document.utf8).span.bytes) { field, _, stamp in
             let name = field.withUnsafeBytes { Array($0.dropFirst(prefix.utf8.count)) }
             present.insert(name)
             guard namespace.numbers[name].flatMap({ namespace.keys[Int($0)]?.stamp }) != stamp else { return }
-            changed.append((name, stamp, value.withUnsafeBytes { Array($0) }))
+            changed.append((name, stamp))
         }
         for (name, number) in namespace.numbers where !present.contains(name) { namespace.remove(number) }
-        for (name, stamp, value) in changed {
-            var parts = [String(decoding: name, as: UTF8.self)]
-            if let value = (try? JSONValue(value))?["value"] { collect(value, into: &parts) }
+        meter.charge(steps: 10 * present.count)
+        for (name, stamp) in changed {
+            guard !meter.isExhausted else {
+                namespace.version = nil
+                return
+            }
+            let key = String(decoding: name, as: UTF8.self)
+            let stored = documents.value(of: prefix + key, in: document) ?? []
+            var parts = [key]
+            if let value = meter.parse(stored.span.bytes)?["value"] { collect(value, into: &parts) }
+            meter.charge(steps: stored.count / TextIndex.bytesPerStep)
             namespace.set(name, stamp, parts)
         }
         namespace.version = documents.version(of: document)

@@ -90,7 +90,8 @@ package struct Contexts: DecidingService {
             var page: [String]
             if let words {
                 let name = DocumentKind.context.name(namespace)
-                page = Array(search.find(words, in: name, prefix: Self.keyPrefix, documents).prefix(limit))
+                let found = try search.find(words, in: name, prefix: Self.keyPrefix, documents, engine.meter)
+                page = Array(found.prefix(limit))
             } else {
                 page = Self.page(Self.keys(of: namespace, documents), after: after, limit)
             }

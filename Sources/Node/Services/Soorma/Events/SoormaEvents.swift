@@ -98,7 +98,7 @@ package struct SoormaEvents: Service {
             try engine.checkWritable()
             let stream = Stream(
                 name: agentName ?? agentID, topics: SoormaTopic.matching(patterns), connection: engine.newID())
-            for topic in stream.topics { try open(topic, of: stream, &queues, &engine, &reaction) }
+            try open(stream, &queues, &engine, &reaction)
             let session = SessionID(call.id.rawValue)
             reaction.effects.append(.stream(call.id))
             engine.opened(session, .soormaStream, agent: agentID, &reaction)
@@ -115,7 +115,7 @@ package struct SoormaEvents: Service {
     /// The queue group of an agent name and a topic. Names that cannot stand in one are hashed.
     static func group(_ name: String, _ topic: SoormaTopic) -> String {
         let plain = "\(groupPrefix)\(name)/\(topic.rawValue)"
-        if GroupName.isValid(plain) { return plain }
+        if GroupName.isValid(plain), !name.hasPrefix("~") { return plain }
         var hash: [UInt8] = []
         hash.append(hex: XXH64.hash(Array(name.utf8).span.bytes), digits: 16)
         return "\(groupPrefix)~\(String(decoding: hash, as: UTF8.self))/\(topic.rawValue)"
@@ -132,12 +132,17 @@ package struct SoormaEvents: Service {
         return options
     }
 
+    /// Finds or creates the groups of a stream. All grants are checked first, so a refused stream creates no group.
     private func open(
-        _ topic: SoormaTopic, of stream: Stream, _ queues: inout Queues, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ stream: Stream, _ queues: inout Queues, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let filter = try Filter(scope: nil, topic: topic.rawValue)
-        try queues.open(Self.group(stream.name, topic), filter, Self.options(topic), &engine, &reaction)
+        for topic in stream.topics {
+            try engine.check([.write(.group, Self.group(stream.name, topic)), .read(.topic, topic.rawValue)])
+        }
+        for topic in stream.topics {
+            let filter = try Filter(scope: nil, topic: topic.rawValue)
+            try queues.open(Self.group(stream.name, topic), filter, Self.options(topic), &engine, &reaction)
+        }
     }
 
     private func join(
@@ -156,7 +161,10 @@ package struct SoormaEvents: Service {
                 continue
             }
             do throws(NodeError) {
-                for topic in stream.topics { try open(topic, of: stream, &queues, &engine, &reaction) }
+                let caller = engine.sessions[session]?.caller ?? .nobody
+                try engine.acting(as: caller) { (engine) throws(NodeError) in
+                    try open(stream, &queues, &engine, &reaction)
+                }
                 join(session, stream, &queues, &engine, &reaction)
             } catch {
                 engine.end(session, code: 1_006, "connect again", &reaction)

@@ -39,9 +39,16 @@ struct MemoryIndex: Sendable {
 
     mutating func follow(_ change: Change) { for i in indexes.indices { indexes[i].follow(change) } }
 
-    /// Reads what has changed wherever that is much, so that the next request need not wait for it.
-    mutating func advance(_ documents: borrowing DocumentMap) {
-        for i in indexes.indices where indexes[i].isRefreshDue { indexes[i].refresh(documents) }
+    /// Reads changed documents in the background, so that the next request need not wait for them.
+    mutating func advance(_ engine: borrowing Engine) {
+        for i in indexes.indices where indexes[i].isRefreshDue {
+            indexes[i].refresh(engine.documents, within: engine.meter)
+        }
+    }
+
+    /// Catches up before a request, so that `refresh` reads only the documents that the request itself writes.
+    mutating func prepare(_ engine: borrowing Engine) throws(NodeError) {
+        for i in indexes.indices { try indexes[i].prepare(engine) }
     }
 
     /// Reads the documents of these kinds that have changed; without a kind those of all.

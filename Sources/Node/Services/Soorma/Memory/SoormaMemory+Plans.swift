@@ -51,6 +51,7 @@ extension SoormaMemory {
         status: String?, session: String?, limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine
     ) -> [UInt8] {
         index.refresh(.plan, .planContext, in: engine.documents)
+        engine.meter.charge(steps: index[.plan].count)
         let term = session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
         let (documents, status) = (engine.documents, status?.json)
         let wanted = index[.plan].keys(term).lazy.filter { key in
@@ -88,6 +89,7 @@ extension SoormaMemory {
     /// The sessions of a tenant, and of a user if the request names one, the most recently used first.
     mutating func sessions(limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine) -> [UInt8] {
         index.refresh(.session, .plan, .planContext, in: engine.documents)
+        engine.meter.charge(steps: 8 * index[.session].count)
         let documents = engine.documents
         let all = index[.session].keys(Tenancy.key(tenancy.tenant))
             .filter { documents.isShown(DocumentKind.session.name($0), to: tenancy) }

@@ -35,7 +35,7 @@ package struct SoormaMemory: Service {
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        if !engine.isCatchingUp { index.advance(engine.documents) }
+        if !engine.isCatchingUp { index.advance(engine) }
         searchable.advance(engine, now: reaction.now)
         meanings.advance(&engine, &reaction)
         for search in meanings.takeLate(reaction.now) {
@@ -69,6 +69,9 @@ package struct SoormaMemory: Service {
             engine.refuseDeferred(search.id, error.asSoorma, &reaction)
         }
     }
+
+    /// Brings the indexes of plans, sessions and contexts up to date for a request.
+    package mutating func prepare(_ engine: borrowing Engine) throws(NodeError) { try index.prepare(engine) }
 
     /// Reads all documents that have changed, so that metrics count them.
     package mutating func refresh(_ engine: borrowing Engine) {
@@ -121,7 +124,8 @@ package struct SoormaMemory: Service {
         _ request: MemoryRequest, of tenancy: Tenancy, _ body: RawSpan, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) -> Answer {
-        switch request {
+        try prepare(engine)
+        return switch request {
         case .storeTaskContext: try writeTaskContext(of: tenancy, body, &engine, &reaction)
         case .updateTaskContext(let task): try writeTaskContext(task, of: tenancy, body, &engine, &reaction)
         case .taskContext(let task): Answer(try taskContext(task, of: tenancy, engine))

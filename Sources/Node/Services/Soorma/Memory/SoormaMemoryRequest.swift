@@ -11,6 +11,8 @@ package enum SoormaMemoryRequest: ServiceRequest {
     package var needs: [Need] {
         let writes = traits.kind == .write
         return switch self {
+        case .memory(let request, let tenancy) where request.returnsMergedDocument:
+            [tenancy.need(writes: true, wholeTenant: true), tenancy.need(writes: false, wholeTenant: true)]
         case .memory(_, let tenancy): [tenancy.need(writes: writes, wholeTenant: true)]
         case .search(_, let tenancy): [tenancy.need(writes: writes, wholeTenant: false)]
         }
@@ -73,6 +75,18 @@ package enum MemoryRequest: Sendable {
     case working(plan: String, key: String)
     /// `DELETE /v1/memory/working/{plan}/{key}`, and `/v1/memory/working/{plan}` for all keys.
     case deleteWorking(plan: String, key: String?)
+
+    /// Whether it is a write whose response includes data that others have stored.
+    var returnsMergedDocument: Bool {
+        switch self {
+        case .storeTaskContext, .updateTaskContext, .storePlanContext, .updatePlanContext, .createPlan, .updatePlan,
+            .createSession:
+            true
+        case .taskContext, .taskContextOf, .deleteTaskContext, .planContext, .planContextOf, .deletePlanContext, .plans,
+            .deletePlan, .sessions, .setWorking, .working, .deleteWorking:
+            false
+        }
+    }
 
     package var traits: RequestTraits {
         switch self {

@@ -20,6 +20,9 @@ struct Catalog: Sendable {
         /// The topic or the version.
         let name: String
         fileprivate let stamp: HybridTimestamp
+        /// For an event type: whether nodes enforce its schema, and the name of that schema if it has one.
+        var isEnforced = false
+        var schemaName: String?
     }
 
     private let kind: DocumentKind
@@ -31,10 +34,15 @@ struct Catalog: Sendable {
     /// Documents that have changed since they were last read.
     var stale = StaleDocuments()
     private var entries: [[UInt8]: [Variant]] = [:]
+    /// The enforced variants, so that finding them takes no walk over all entries.
+    private var enforcedEntries: [[UInt8]: [Variant]] = [:]
 
     init(_ kind: DocumentKind, prefix: String) { (self.kind, self.prefix) = (kind, prefix) }
 
     var count: Int { entries.count }
+    var variantCount: Int { entries.values.reduce(0) { $0 + $1.count } }
+    /// The enforced variants, in no particular order.
+    var enforced: [Variant] { enforcedEntries.values.flatMap { $0 } }
     /// Of event types the definition that was written last comes first, of schemas the highest version.
     func variants(of name: String) -> [Variant] { entries[Array(name.utf8)] ?? [] }
     /// The variants of all names, in the order of the names.
@@ -46,18 +54,9 @@ struct Catalog: Sendable {
     mutating func refresh(_ engine: borrowing Engine) {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
-        if isEverything { entries = [:] }
+        if isEverything { (entries, enforcedEntries) = ([:], [:]) }
         for key in isEverything ? engine.keys(of: kind) : keys {
-            let document = kind.name(key)
-            var found: [Variant] = []
-            for field in engine.documents.fields(of: document) {
-                let isVariant = field.name.utf8.starts(with: prefix.utf8)
-                var name = isVariant ? field.name.dropping(bytes: prefix.utf8.count) : nil
-                // Before event types had several topics, they had one definition, which names its topic.
-                if field.name == "definition" { name = (try? JSONValue(field.value))?["topic"]?.string }
-                guard let name else { continue }
-                found.append(Variant(document: document, field: field.name, name: name, stamp: field.stamp))
-            }
+            var found = read(key, engine.documents, engine.meter)
             if kind == .schema {
                 let versions = found.map { (number: SemanticVersion(Array($0.name.utf8)), variant: $0) }
                 found = versions.sorted { $1.number < $0.number }.map(\.variant)
@@ -65,6 +64,32 @@ struct Catalog: Sendable {
                 found.sort { $1.stamp < $0.stamp }
             }
             if !found.isEmpty { entries[key] = found }
+            let enforced = found.filter(\.isEnforced)
+            enforcedEntries[key] = enforced.isEmpty ? nil : enforced
         }
+    }
+
+    /// Reads the variants of one name. Only definitions that have changed are parsed.
+    private func read(_ key: [UInt8], _ documents: DocumentMap, _ meter: Meter) -> [Variant] {
+        let (document, known) = (kind.name(key), entries[key] ?? [])
+        let bytes = Array(document.utf8)
+        var found: [Variant] = []
+        documents.readFields(of: bytes.span.bytes) { fieldBytes, value, stamp in
+            let field = String(decoding: fieldBytes.array, as: UTF8.self)
+            if let same = known.first(where: { $0.stamp == stamp && $0.field.isSame(as: field) }) {
+                found.append(same)
+                return
+            }
+            let definition = kind == .eventType ? meter.parse(value) : nil
+            var name = field.utf8.starts(with: prefix.utf8) ? field.dropping(bytes: prefix.utf8.count) : nil
+            // Before event types had several topics, they had one definition, which names its topic.
+            if field == "definition" { name = definition?["topic"]?.string }
+            guard let name else { return }
+            var variant = Variant(document: document, field: field, name: name, stamp: stamp)
+            variant.isEnforced = definition?["enforced"] == .bool(true)
+            if variant.isEnforced { variant.schemaName = definition?["payloadSchemaName"]?.string }
+            found.append(variant)
+        }
+        return found
     }
 }

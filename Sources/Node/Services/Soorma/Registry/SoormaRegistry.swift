@@ -36,10 +36,12 @@ package struct SoormaRegistry: Service {
             var left = Self.maximumAgents
             let now = reaction.now
             reaction.reply(call.id, "agents", list: found) { id, out in
-                guard left > 0, engine.may(.read, .agent, id), let view = AgentView(id, engine.documents),
+                guard left > 0, !engine.meter.isExhausted, engine.may(.read, .agent, id),
+                    let view = AgentView(id, engine.documents),
                     includeExpired || !agents.isOffline(view, engine, now: now)
                 else { return false }
                 let agent = SoormaAgent(view)
+                engine.meter.charge(steps: 2 * agent.json.valueCount)
                 guard agent.matches(name: name, consumed: consumed, produced: produced) else { return false }
                 out += agent.json.encoded()
                 left -= 1
@@ -52,10 +54,14 @@ package struct SoormaRegistry: Service {
             try agents.retire(agent, Call(id: call.id, caller: .node(as: agent)), &chats, &engine, &reaction)
         case .registerEvent: try registerEvent(call, body, &engine, &reaction)
         case .events(let name, let topic):
+            if name == nil {
+                try engine.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
+            }
             let all = name.map { eventTypes.variants(of: $0) } ?? Array(eventTypes.all)
             list(call, "events", all.filter { topic?.isSame(as: $0.name) ?? true }, engine, &reaction)
         case .registerSchema: try registerSchema(call, body, &engine, &reaction)
         case .schemas(let owner):
+            try engine.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
             let owner = owner.map { JSONValue.string($0).encoded() }
             let found = schemas.all.filter {
                 owner == nil || engine.documents.value(of: Self.ownerPrefix + $0.name, in: $0.document) == owner
@@ -217,6 +223,7 @@ extension SoormaRegistry {
         let members = hasDescription ? body.members : body.others(["description"]) + [("description", .string(""))]
         let definition = JSONValue.object(members).encoded()
         if try body.bool("enforced") ?? false {
+            try engine.check(.write, .cluster, "schemas")
             try engine.checkMayPublish(on: topic)
             _ = try schema(of: JSONValue.object(body.members), engine)
         }
@@ -224,6 +231,7 @@ extension SoormaRegistry {
         let (document, field) = (DocumentKind.eventType.name(name), known?.field ?? eventTypes.prefix + topic)
         var stamp: HybridTimestamp?
         if engine.documents.value(of: field, in: document) != definition {
+            if known?.isEnforced == true { try engine.check(.write, .cluster, "schemas") }
             if known == nil { try checkRoom(for: name, in: eventTypes, "event types", "topics") }
             stamp = try engine.putOrCreate(document, [.set(field: field, value: definition)], &reaction)
         }
@@ -247,9 +255,9 @@ extension SoormaRegistry {
     /// Finds out which events have to fit a schema.
     private func rules(_ engine: borrowing Engine) -> [PayloadRule: PayloadSchema] {
         var rules: [PayloadRule: PayloadSchema] = [:]
-        for variant in eventTypes.all {
+        for variant in eventTypes.enforced {
             guard let value = engine.documents.value(of: variant.field, in: variant.document),
-                let definition = try? JSONValue(value), definition["enforced"] == .bool(true),
+                let definition = engine.meter.parse(value.span.bytes),
                 let name = definition["eventName"]?.string, let schema = try? schema(of: definition, engine)
             else { continue }
             rules[PayloadRule(topic: variant.name, type: name)] = schema
@@ -273,6 +281,7 @@ extension SoormaRegistry {
         let new = body.others(times)
         var stamp: HybridTimestamp?
         if old.map({ JSONValue.object($0.others(times)).encoded() }) != JSONValue.object(new).encoded() {
+            try checkMayWrite(schema: name, owner: owner, replacing: old?["ownerAgentId"]?.string, engine)
             let schema = JSONValue.object(new + [("createdAt", old?["createdAt"] ?? now), ("updatedAt", now)])
             let ownerField = Self.ownerPrefix + version
             stamp = try engine.putOrCreate(
@@ -286,6 +295,22 @@ extension SoormaRegistry {
         confirm(
             call, [("schemaName", .string(name)), ("version", .string(version))], "The schema is registered.",
             stamp: stamp, &reaction)
+    }
+
+    /// Refuses to change an enforced schema, to name another agent as the owner, or to replace another agent's version.
+    /// `write cluster schemas` allows all three.
+    private func checkMayWrite(
+        schema name: String, owner: String?, replacing oldOwner: String?, _ engine: borrowing Engine
+    ) throws(NodeError) {
+        guard !engine.may(.write, .cluster, "schemas") else { return }
+        if eventTypes.enforced.contains(where: { $0.schemaName?.isSame(as: name) == true }) {
+            try engine.check(.write, .cluster, "schemas")
+        }
+        if let owner { try engine.check(.act, .agent, Tenancy.agent(of: owner)) }
+        // Agents that share a schema all register it, and the SDK takes 409 for "already registered".
+        if let oldOwner, !engine.may(.act, .agent, Tenancy.agent(of: oldOwner)) {
+            throw .conflict("this version of \(name.shown) belongs to \(oldOwner.shown); register another version")
+        }
     }
 
     /// Refuses new names, and new variants of a name, at their bounds.

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import JSON
 
 /// Finds the documents of one kind by terms, which are taken from their fields: for each term the documents that have
 /// it, in the order of their creation. Made from documents alone, so nodes that have read the same documents find the
@@ -30,6 +31,8 @@ package struct DocumentIndex: Sendable {
     private let read: Reader?
     /// Documents that have changed since they were last read.
     private var stale = StaleDocuments()
+    /// The keys that `refresh` has still to read, the next one last.
+    private var waiting: [[UInt8]] = []
     private var entries: [[UInt8]: Entry] = [:]
     private var positions: [[UInt8]: [Position]] = [:]
 
@@ -46,18 +49,29 @@ package struct DocumentIndex: Sendable {
     /// Notes a change of a document of this kind. `refresh` reads the document.
     package mutating func follow(_ change: Change) { stale.follow(change, of: kind) }
 
-    /// So many documents have changed that reading them should not wait for the next request.
-    package var isRefreshDue: Bool { stale.areMany }
+    /// Whether changed documents are still to be read.
+    package var isRefreshDue: Bool { !waiting.isEmpty || !stale.isEmpty }
 
-    /// Reads the documents that have changed.
-    package mutating func refresh(_ documents: borrowing DocumentMap) {
-        guard !stale.isEmpty else { return }
-        var (keys, isEverything) = stale.take()
-        if isEverything {
-            (entries, positions) = ([:], [:])
-            keys = documents.names(prefix: kind.prefix)
+    /// Reads changed documents. With a meter, it stops when that is exhausted, and the next call continues.
+    package mutating func refresh(_ documents: borrowing DocumentMap, within meter: Meter? = nil) {
+        if !stale.isEmpty {
+            let (keys, isEverything) = stale.take()
+            if isEverything {
+                (entries, positions) = ([:], [:])
+                // The oldest are read first, so that each position is appended to the lists of its terms.
+                var all: [Position] = []
+                for key in documents.names(prefix: kind.prefix) {
+                    if let created = documents.created(kind.name(key)) {
+                        all.append(Position(created: created, key: key))
+                    }
+                }
+                waiting = all.sorted { $1.isBefore($0) }.map(\.key)
+            } else {
+                waiting += keys.reversed()
+            }
         }
-        for key in keys {
+        while meter?.isExhausted != true, let key = waiting.popLast() {
+            meter?.charge(steps: 10)
             guard let read else {
                 replace(key, documents.created(kind.name(key)).map { Entry(created: $0, updated: $0, terms: []) })
                 continue
@@ -65,12 +79,27 @@ package struct DocumentIndex: Sendable {
             let name = Array(kind.prefix.utf8) + key
             var terms: Set<[UInt8]> = []
             var latest: HybridTimestamp?
+            var byteCount = 0
             let created = documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
                 latest = max(latest ?? stamp, stamp)
                 read(key, field, value, &terms)
+                byteCount += field.byteCount + value.byteCount
             }
+            // A reader may parse the values.
+            meter?.charge(steps: 4 * terms.count, bytes: 8 * byteCount)
             replace(key, created.map { Entry(created: $0, updated: max($0, latest ?? $0), terms: terms) })
         }
+    }
+
+    /// Reads the documents that have changed before a request uses the index.
+    ///
+    /// - Throws: 503 if that takes more work than one request may use.
+    package mutating func prepare(_ engine: borrowing Engine) throws(NodeError) {
+        refresh(engine.documents, within: engine.meter)
+        guard !waiting.isEmpty else { return }
+        throw NodeError(
+            status: 503,
+            message: "this node has yet to index \(waiting.count) documents; retry in a moment, or at another node")
     }
 
     private mutating func replace(_ key: [UInt8], _ new: Entry?) {

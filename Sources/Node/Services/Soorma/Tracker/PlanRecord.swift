@@ -25,11 +25,12 @@ struct PlanRecord {
     let updatedMs: UInt64
 
     /// Nil if neither document exists.
-    init?(_ key: [UInt8], _ documents: borrowing DocumentMap) {
+    init?(_ key: [UInt8], _ documents: borrowing DocumentMap, _ meter: Meter) {
         let own = MemoryDocument(DocumentKind.plan.name(key), documents)
         let context = MemoryDocument(DocumentKind.planContext.name(key), documents)
         let both = [own, context].compactMap { $0 }
         guard !both.isEmpty, let plan = Tenancy.parts(key).last else { return nil }
+        meter.charge(steps: 100, bytes: 8 * both.reduce(0) { $0 + $1.byteCount })
         planID = plan
         sessionID = own?.text("sessionId") ?? context?.text("sessionId")
         parentPlanID = own?.text("parentPlanId")
@@ -67,8 +68,9 @@ struct TaskRecord {
     let subTasks: [(id: String, group: String?, isOver: Bool)]
 
     /// Nil if the document does not exist.
-    init?(_ key: [UInt8], _ documents: borrowing DocumentMap) {
+    init?(_ key: [UInt8], _ documents: borrowing DocumentMap, _ meter: Meter) {
         guard let view = TaskContextView(key, documents), let task = Tenancy.parts(key).last else { return nil }
+        meter.charge(steps: 10 * view.subTasks.count, bytes: 8 * view.document.byteCount)
         taskID = task
         planID = view.document.text("planId")
         eventType = view.document.text("eventType") ?? ""

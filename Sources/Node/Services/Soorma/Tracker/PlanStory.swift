@@ -11,6 +11,8 @@ struct PlanStory {
     private static let maximumCorrelations = 256
     /// So many of the newest entries are searched for events that name the plan and carry another correlation id.
     private static let window = 8_192
+    /// The most steps of that search, so that large events of other plans leave work for this plan's own.
+    private static let windowSteps = Meter.stepsPerUnit / 2
 
     private let planID: String
     private let record: PlanRecord?
@@ -20,13 +22,16 @@ struct PlanStory {
 
     /// Collects events that have one of the plan's correlation ids, and recent ones that name the plan. From those on,
     /// it follows requests to their answers. Nil if nothing is known of the plan.
-    init?(_ plan: String, _ tenancy: Tenancy, tasks: [TaskRecord], _ engine: borrowing Engine) {
-        let record = PlanRecord(Tenancy.key(tenancy.tenant, plan), engine.documents)
+    ///
+    /// - Throws: 422 if the plan's own events and tasks take more work than one request may use.
+    init?(_ plan: String, _ tenancy: Tenancy, tasks: [TaskRecord], _ engine: borrowing Engine) throws(NodeError) {
+        let meter = engine.meter
+        let record = PlanRecord(Tenancy.key(tenancy.tenant, plan), engine.documents, meter)
         var ids = [plan] + (record?.correlationIDs ?? []) + tasks.flatMap { [$0.taskID] + $0.subTasks.map(\.id) }
         var events: [TrackedEvent] = []
         var seen: Set<Int> = []
         func add(_ position: Int, where isWanted: (TrackedEvent) -> Bool) {
-            guard events.count < Self.maximumEvents, !seen.contains(position),
+            guard events.count < Self.maximumEvents, !meter.isExhausted, !seen.contains(position),
                 let event = TrackedEvent(at: position, engine), event.isShown(to: tenancy), isWanted(event)
             else { return }
             seen.insert(position)
@@ -34,9 +39,11 @@ struct PlanStory {
             // The answer to a request has the request's correlation id.
             if event.isRequest, !event.correlation.isEmpty { ids.append(event.correlation) }
         }
-        let name = JSONText.canonical(plan)
-        for position in TrackedEvent.positions(within: Self.window, engine)
-        where engine.readEvent(at: position, for: engine.caller, { $0.contains(name) }) == true {
+        // A few bytes of the name rule out most events without parsing them, and keep the naive search linear.
+        let ending = Array(JSONText.canonical(plan).suffix(8))
+        let end = meter.total + Self.windowSteps
+        for position in TrackedEvent.positions(within: Self.window, engine) where meter.total < end {
+            guard engine.readEvent(at: position, for: engine.caller, { $0.contains(ending) }) == true else { continue }
             add(position) { $0.planID?.isSame(as: plan) ?? false }
         }
         var known: Set<[UInt8]> = []
@@ -50,6 +57,9 @@ struct PlanStory {
                 add(position) { $0.correlation.isSame(as: id) }
             }
         }
+        // Actions are matched by comparing the ids of every two events.
+        let longIDBytes = events.reduce(0) { $0 + $1.longIDBytes }
+        try meter.require(bytes: events.count * longIDBytes, for: "following plan \(plan.shown)")
         guard record != nil || !events.isEmpty else { return nil }
         (planID, self.record) = (plan, record)
         self.events = events.sorted { $0.stamp < $1.stamp }

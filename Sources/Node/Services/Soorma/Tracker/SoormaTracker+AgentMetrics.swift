@@ -61,7 +61,7 @@ extension SoormaTracker {
         var (totalMs, timed) = (UInt64(0), UInt64(0))
         // Many answers may share one correlation id: its requests are read once.
         var requests: [[UInt8]: [TrackedEvent]] = [:]
-        for position in TrackedEvent.positions(within: metricsWindow, engine) {
+        for position in TrackedEvent.positions(within: metricsWindow, engine) where !engine.meter.isExhausted {
             guard let event = TrackedEvent(at: position, engine), event.ms >= since,
                 names.contains(where: { $0.isSame(as: event.source) }), event.isShown(to: tenancy)
             else { continue }
@@ -87,7 +87,7 @@ extension SoormaTracker {
     /// The requests with a correlation id, which is also given as canonical text.
     private static func requests(_ id: String, _ text: [UInt8], _ engine: borrowing Engine) -> [TrackedEvent] {
         engine.index.candidates(trace: text.span.bytes, most: maximumAnswered).compactMap {
-            TrackedEvent(at: $0, engine)
+            engine.meter.isExhausted ? nil : TrackedEvent(at: $0, engine)
         }
         .filter { $0.isRequest && $0.correlation.isSame(as: id) }
     }

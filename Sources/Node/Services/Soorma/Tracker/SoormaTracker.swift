@@ -39,12 +39,9 @@ package struct SoormaTracker: Service {
     }
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        if plans.isRefreshDue || tasks.isRefreshDue, !engine.isCatchingUp { refresh(engine) }
-    }
-
-    private mutating func refresh(_ engine: borrowing Engine) {
-        plans.refresh(engine.documents)
-        tasks.refresh(engine.documents)
+        guard plans.isRefreshDue || tasks.isRefreshDue, !engine.isCatchingUp else { return }
+        plans.refresh(engine.documents, within: engine.meter)
+        tasks.refresh(engine.documents, within: engine.meter)
     }
 
     package func measure(into out: inout MetricsWriter) {
@@ -60,7 +57,9 @@ package struct SoormaTracker: Service {
         _ request: SoormaTrackerRequest, _ call: Call, _ body: RawSpan, _ memory: inout SoormaMemory,
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        refresh(engine)
+        try plans.prepare(engine)
+        try tasks.prepare(engine)
+        try memory.prepare(engine)
         let tenancy = request.tenancy
         switch request.request {
         case .plan(let plan): reaction.reply(call.id, try story(of: plan, tenancy, engine).progress)
@@ -72,10 +71,10 @@ package struct SoormaTracker: Service {
             reaction.reply(call.id, try Self.metrics(of: agent, period: period, tenancy, nowMs: nowMs, engine))
         case .subPlans(let plan):
             let keys = plans.keys(Tenancy.key(tenancy.tenant, plan))
-            reaction.reply(call.id, Self.list(keys, engine.documents))
+            reaction.reply(call.id, Self.list(keys, engine))
         case .sessionPlans(let session):
             let keys = memory.plans(ofSession: session, tenancy, engine)
-            reaction.reply(call.id, Self.list(keys, engine.documents))
+            reaction.reply(call.id, Self.list(keys, engine))
         case .delegationGroup(let group): reaction.reply(call.id, try delegationGroup(group, tenancy, engine))
         case .startPlan: try Self.startPlan(call.id, tenancy, body, &memory, &engine, &reaction)
         case .progress(let plan): try Self.publishProgress(call.id, plan, tenancy, body, &engine, &reaction)
@@ -87,8 +86,11 @@ package struct SoormaTracker: Service {
 
     private func story(of plan: String, _ tenancy: Tenancy, _ engine: borrowing Engine) throws(NodeError) -> PlanStory {
         let keys = tasks.keys(Self.term("plan", Tenancy.key(tenancy.tenant, plan))).prefix(Self.maximumTasks)
-        let delegated = keys.compactMap { TaskRecord($0, engine.documents) }
-        guard let story = PlanStory(plan, tenancy, tasks: delegated.reversed(), engine) else {
+        var delegated: [TaskRecord] = []
+        for key in keys where !engine.meter.isExhausted {
+            if let task = TaskRecord(key, engine.documents, engine.meter) { delegated.append(task) }
+        }
+        guard let story = try PlanStory(plan, tenancy, tasks: delegated.reversed(), engine) else {
             throw .notFound(
                 "nothing is known of plan \(plan.prefix(64)) of this tenant: no plan, no context, and no event among "
                     + "those that are looked at")
@@ -100,9 +102,11 @@ package struct SoormaTracker: Service {
     private static let maximumPlans = 1_000
 
     /// Plans, the oldest first.
-    private static func list(_ keys: some Sequence<[UInt8]>, _ documents: borrowing DocumentMap) -> JSONValue {
+    private static func list(_ keys: some Sequence<[UInt8]>, _ engine: borrowing Engine) -> JSONValue {
         var records: [PlanRecord] = []
-        for key in keys.prefix(maximumPlans) { if let record = PlanRecord(key, documents) { records.append(record) } }
+        for key in keys.prefix(maximumPlans) where !engine.meter.isExhausted {
+            if let record = PlanRecord(key, engine.documents, engine.meter) { records.append(record) }
+        }
         return .array(records.sorted { ($0.createdMs, $0.planID) < ($1.createdMs, $1.planID) }.map(\.json))
     }
 
@@ -111,7 +115,8 @@ package struct SoormaTracker: Service {
         _ group: String, _ tenancy: Tenancy, _ engine: borrowing Engine
     ) throws(NodeError) -> JSONValue {
         let keys = tasks.keys(Self.term("group", Tenancy.key(tenancy.tenant, group)))
-        guard let task = keys.lazy.compactMap({ TaskRecord($0, engine.documents) }).first else {
+        guard let key = keys.first(where: { _ in true }), let task = TaskRecord(key, engine.documents, engine.meter)
+        else {
             throw .notFound("no task of this tenant keeps the delegation group \(group.prefix(64)); it may have ended")
         }
         let subTasks = task.subTasks.filter { $0.group?.isSame(as: group) ?? false }

@@ -60,6 +60,12 @@ struct TrackedEvent {
     var actionID: String? { data["action_id"]?.string }
     var taskID: String? { data["task_id"]?.string }
 
+    /// The bytes by which its ids and types are longer than usual ones.
+    var longIDBytes: Int {
+        let ids: [String?] = [actionID, taskID, correlation, type, responseEvent]
+        return ids.reduce(0) { $0 + max(0, ($1?.utf8.count ?? 0) - 128) }
+    }
+
     /// Tools report a failure by `success`, workers by `status`.
     var isFailure: Bool {
         data["success"] == .bool(false) || data["status"]?.string == "failed" || type.hasSuffix(".failed")

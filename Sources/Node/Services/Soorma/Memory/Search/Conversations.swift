@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Search
 import Soorma
 
 /// Conversations of agents and users. For those that were asked about lately the order of the interactions is kept at
@@ -33,10 +34,10 @@ struct Conversations: Sendable {
     /// One conversation whose order is at hand.
     private struct Conversation: Sendable {
         /// By rising stamp. `number` is that of the index.
-        var entries: [(stamp: HybridTimestamp, bytes: Int, number: UInt32)] = []
+        var entries: [(stamp: HybridTimestamp, bytes: Int, number: UInt32, isIndexed: Bool)] = []
         var bytes = 0
-        /// Made when the conversation is first searched.
-        var index: SearchIndex?
+        /// Filled when the conversation is searched.
+        var index = SearchIndex()
         /// By number.
         var stamps: [HybridTimestamp] = []
         var free: [UInt32] = []
@@ -60,18 +61,17 @@ struct Conversations: Sendable {
             return position < entries.count && entries[position].stamp == stamp
         }
 
-        mutating func add(_ stamp: HybridTimestamp, _ byteCount: Int, _ content: () -> String) {
+        mutating func add(_ stamp: HybridTimestamp, _ byteCount: Int) {
             let number = free.popLast() ?? UInt32(stamps.count)
             if number == stamps.count { stamps.append(stamp) } else { stamps[Int(number)] = stamp }
-            entries.insert((stamp, byteCount, number), at: position(of: stamp))
+            entries.insert((stamp, byteCount, number, false), at: position(of: stamp))
             bytes += byteCount
-            index?.set(number, [content()])
         }
 
         mutating func remove(_ stamp: HybridTimestamp) {
             let old = entries.remove(at: position(of: stamp))
             bytes -= old.bytes
-            index?.remove(old.number)
+            index.remove(old.number)
             free.append(old.number)
         }
     }
@@ -120,11 +120,11 @@ struct Conversations: Sendable {
     }
 
     /// Notes what this node has just written, so that the conversation need not be read again for it.
-    mutating func note(_ key: [UInt8], added stamp: HybridTimestamp, _ value: [UInt8], dropped: [HybridTimestamp]) {
+    mutating func note(_ key: [UInt8], added stamp: HybridTimestamp, bytes: Int, dropped: [HybridTimestamp]) {
         guard open[key] != nil else { return }
         change(key) { conversation in
             for stamp in dropped { conversation.remove(stamp) }
-            conversation.add(stamp, value.count) { Self.content(value) }
+            conversation.add(stamp, bytes)
             conversation.ownWrites += 1
         }
     }
@@ -133,11 +133,11 @@ struct Conversations: Sendable {
         // Taken out of the dictionary, so that nothing is copied.
         var conversation = open.removeValue(forKey: key) ?? Conversation()
         openInteractions -= conversation.entries.count
-        indexBytes -= conversation.index?.byteCount ?? 0
+        indexBytes -= conversation.index.byteCount
         body(&conversation)
         guard !conversation.entries.isEmpty else { return }
         openInteractions += conversation.entries.count
-        indexBytes += conversation.index?.byteCount ?? 0
+        indexBytes += conversation.index.byteCount
         open[key] = conversation
     }
 
@@ -149,25 +149,43 @@ struct Conversations: Sendable {
         return open[key]?.entries.suffix(most).reversed().map(\.stamp) ?? []
     }
 
-    /// The best interactions for a query, at most so many; of equal ones the newest first.
+    /// Indexes a conversation until the meter is exhausted. Returns how many interactions remain for the next call.
+    mutating func index(_ key: [UInt8], _ engine: borrowing Engine) -> Int {
+        refresh(key, engine)
+        let (name, documents, meter) = (DocumentKind.episodes.name(key), engine.documents, engine.meter)
+        var remaining = 0
+        change(key) { conversation in
+            for (at, entry) in conversation.entries.enumerated() where !entry.isIndexed {
+                guard !meter.isExhausted else {
+                    remaining += 1
+                    continue
+                }
+                let value = documents.value(of: "\(Self.prefix)\(entry.stamp)", in: name) ?? []
+                let content = meter.parse(value.span.bytes)?["content"]?.string ?? ""
+                meter.charge(steps: content.utf8.count / TextIndex.bytesPerStep)
+                conversation.index.set(entry.number, [content])
+                conversation.entries[at].isIndexed = true
+            }
+        }
+        closeOthers(than: key)
+        return remaining
+    }
+
+    /// The best interactions of an indexed conversation, at most so many; of equal ones the newest first.
     mutating func search(
-        _ key: [UInt8], _ query: String, most: Int, _ engine: borrowing Engine
+        _ key: [UInt8], _ query: String, most: Int
     ) -> [(stamp: HybridTimestamp, score: Double)] {
-        refresh(key, isSearched: true, engine)
         let stamps = open[key]?.stamps ?? []
-        let hits = open[key]?.index?.search(
+        let hits = open[key]?.index.search(
             SearchIndex.Query(words: query), most: most, where: { _ in true },
             isBefore: { stamps[Int($0)] > stamps[Int($1)] })
         return (hits ?? []).map { (stamps[Int($0.number)], $0.score) }
     }
 
-    /// Opens a conversation, or reads again what has changed of it. For a search it needs an index, too.
-    private mutating func refresh(_ key: [UInt8], isSearched: Bool = false, _ engine: borrowing Engine) {
+    /// Opens a conversation, or reads again what has changed of it.
+    private mutating func refresh(_ key: [UInt8], _ engine: borrowing Engine) {
         uses += 1
         let (name, use) = (DocumentKind.episodes.name(key), uses)
-        func content(_ stamp: HybridTimestamp) -> String {
-            Self.content(engine.documents.value(of: "\(Self.prefix)\(stamp)", in: name) ?? [])
-        }
         change(key) { conversation in
             conversation.usedAt = use
             if conversation.isStale {
@@ -176,15 +194,8 @@ struct Conversations: Sendable {
                 for entry in conversation.entries where !stamps.contains(entry.stamp) {
                     conversation.remove(entry.stamp)
                 }
-                for (stamp, bytes) in found where !conversation.has(stamp) {
-                    conversation.add(stamp, bytes) { content(stamp) }
-                }
+                for (stamp, bytes) in found where !conversation.has(stamp) { conversation.add(stamp, bytes) }
                 conversation.isStale = false
-            }
-            if isSearched, conversation.index == nil {
-                var index = SearchIndex()
-                for entry in conversation.entries { index.set(entry.number, [content(entry.stamp)]) }
-                conversation.index = index
             }
         }
         closeOthers(than: key)
@@ -201,8 +212,6 @@ struct Conversations: Sendable {
         }
         return found.sorted { $0.stamp < $1.stamp }
     }
-
-    private static func content(_ value: [UInt8]) -> String { (try? JSONValue(value))?["content"]?.string ?? "" }
 
     /// Closes the conversations that were asked about least lately, except one, until half of what may be open is left.
     private mutating func closeOthers(than key: [UInt8]) {

@@ -43,7 +43,7 @@ extension SearchableMemory {
         // Without removing leftovers first: what the other side of a partition has logged stays.
         let changes = (isNew ? [.create] : []) + fields.changes(of: name, in: engine.documents)
         let written = try engine.put(name, changes, &reaction)
-        conversations.note(key, added: stamp, value, dropped: dropped)
+        conversations.note(key, added: stamp, bytes: value.count, dropped: dropped)
         counters.dropped += dropped.count
         return Answer(Self.json(stamp, value, with: agent, of: tenancy, score: nil), Reply(status: 200, stamp: written))
     }
@@ -57,9 +57,10 @@ extension SearchableMemory {
 
     mutating func searchInteractions(
         with agent: String, _ query: String, limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine
-    ) -> [UInt8] {
-        counters.queries += 1
-        let found = conversations.search(Self.key(agent, tenancy), query, most: limit, engine)
+    ) throws(NodeError) -> [UInt8] {
+        let behind = conversations.index(Self.key(agent, tenancy), engine)
+        try checkReady(behind: behind)
+        let found = conversations.search(Self.key(agent, tenancy), query, most: limit)
         return Self.list(found.map { ($0.stamp, $0.score) }, with: agent, of: tenancy, engine)
     }
 

@@ -87,7 +87,11 @@ struct SearchableMemory: Sendable {
             let reply = try store(draft, &engine, &reaction)
             return Answer(Knowledge.json(draft.key, score: nil, engine.documents), reply)
         case .storeProcedure:
-            let draft = try Procedure.read(try RequestBody(soorma: body), of: tenancy)
+            let fields = try RequestBody(soorma: body)
+            let user = try fields.text("userId")
+            // The body names the user that the procedure is for. Without one, it is for every user of the tenant.
+            try engine.check([Tenancy(tenant: tenancy.tenant, user: user).need(writes: true, wholeTenant: user == nil)])
+            let draft = try Procedure.read(fields, of: tenancy)
             let reply = try store(draft, &engine, &reaction)
             return Answer(Procedure.json(draft.key, for: tenancy.user, score: nil, engine.documents), reply)
         case .queryKnowledge(let query, let limit, let includePublic):
@@ -118,7 +122,7 @@ struct SearchableMemory: Sendable {
         case .recentInteractions(let agent, let limit):
             return Answer(recentInteractions(with: agent, limit: limit, of: tenancy, engine))
         case .searchInteractions(let agent, let query, let limit):
-            return Answer(searchInteractions(with: agent, query, limit: limit, of: tenancy, engine))
+            return Answer(try searchInteractions(with: agent, query, limit: limit, of: tenancy, engine))
         }
     }
 
@@ -135,14 +139,13 @@ struct SearchableMemory: Sendable {
     }
 
     /// Refuses a search if indexing the documents that wait would take longer than one request may.
-    private mutating func checkReady(behind: Int) throws(NodeError) {
+    mutating func checkReady(behind: Int) throws(NodeError) {
         guard behind == 0 else {
             counters.notReady += 1
             throw NodeError(
                 status: 503,
                 message:
-                    "this node has read what its peers have, and has yet to index \(behind) documents; ask another "
-                    + "node, or again in a moment")
+                    "this node has yet to index \(behind) documents; retry in a moment, or at another node")
         }
         counters.queries += 1
     }
@@ -154,6 +157,12 @@ struct SearchableMemory: Sendable {
     ) throws(NodeError) -> Reply {
         let name = draft.kind.name(draft.key)
         let isNew = !engine.documents.exists(name)
+        // Ids are not cryptographic hashes, so a client could construct the id of another user's document.
+        let user = draft.fields.first { $0.name == "userId" }?.value
+        guard isNew || engine.documents.value(of: "userId", in: name) == user else {
+            throw .conflict(
+                "the id of this \(draft.kind.rawValue) belongs to another user; change its content or externalId")
+        }
         let count = knowledge.count + procedures.count
         guard !isNew || count < maximumDocuments else {
             throw .noRoom(
@@ -187,6 +196,7 @@ struct SearchableMemory: Sendable {
         guard engine.documents.exists(name), owner == nil || owner == tenancy.user.json else {
             throw .notFound("\(tenancy.user.shown) has no \(kind.rawValue) \(id.shown); \(advice)")
         }
+        if owner == nil { try engine.check([tenancy.need(writes: true, wholeTenant: true)]) }
         return Answer([], Reply(status: 204, stamp: try engine.put(name, [.remove], &reaction)))
     }
 }
