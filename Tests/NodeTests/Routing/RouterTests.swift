@@ -119,10 +119,10 @@ struct RouterTests {
 
     @Test("The caller is the agent of Hypha-Agent, or else of ?agent=; a malformed one is refused")
     func callers() throws {
-        #expect(try route("GET", "/api/tasks", headers: "").caller.agent == nil)
-        #expect(try route("GET", "/api/tasks?agent=bob", headers: "").caller.agent == "bob")
+        #expect(try route("GET", "/api/tasks", headers: "").agent == nil)
+        #expect(try route("GET", "/api/tasks?agent=bob", headers: "").agent == "bob")
         #expect(
-            try route("GET", "/api/tasks?agent=bob", headers: "Hypha-Agent: team%2Fada\r\n").caller.agent == "team/ada")
+            try route("GET", "/api/tasks?agent=bob", headers: "Hypha-Agent: team%2Fada\r\n").agent == "team/ada")
         for header in ["", "%", "%ff", String(repeating: "a", count: 1_025)] {
             let refusal = refusal("GET", "/api/tasks", headers: "Hypha-Agent: \(header)\r\n")
             #expect(refusal?.status == 400 && refusal?.message.hasPrefix("Hypha-Agent: expected") == true, "\(header)")
