@@ -62,6 +62,33 @@ extension ClientServer {
         settle(connection)
     }
 
+    /// Whether a connection has to leave its next request or message to a later turn.
+    ///
+    /// One client can pipeline thousands of expensive requests. When a turn is overdue, connections therefore line up, and
+    /// later turns serve them in order. Timers and peers are served between these turns.
+    private func mustYield(_ connection: ClientConnection) -> Bool {
+        let isContinuing = continuing?.id == connection.id
+        if isContinuing, continuing?.isFirst == true {
+            continuing?.isFirst = false
+            return false
+        }
+        guard !isContinuing && !yielding.isEmpty || loop.isOverdue else { return false }
+        if !connection.isYielding { yielding.append((connection.id, loop.now)) }
+        connection.isYielding = true
+        return true
+    }
+
+    /// Serves connections that have yielded, until the turn is overdue.
+    func continueYielding() {
+        var isFirst = yielding[0].turn != loop.now
+        defer { continuing = nil }
+        while !yielding.isEmpty, isFirst || !loop.isOverdue {
+            guard let connection = connection(yielding.removeFirst().id) else { continue }
+            (connection.isYielding, continuing, isFirst) = (false, (connection.id, isFirst), false)
+            processWaiting(connection)
+        }
+    }
+
     /// Decides whether to read on.
     private func settle(_ connection: ClientConnection) {
         guard !connection.isDoomed else { return }
@@ -74,6 +101,7 @@ extension ClientServer {
 
     /// The client sends no more. Its earlier requests are still answered.
     private func ended(_ connection: ClientConnection) {
+        guard !connection.isYielding else { return }
         switch connection.phase {
         case .http:
             if connection.isWaiting, !connection.isResuming { handler.closing(connection.id) }
@@ -106,7 +134,9 @@ extension ClientServer {
         switch connection.phase {
         case .webSocket, .closing: processFrames(connection, bytes, &used)
         case .lines:
-            used = connection.isHeld ? 0 : handler.received(connection.id, UnsafeRawBufferPointer(bytes).bytes)
+            used =
+                connection.isHeld || mustYield(connection)
+                ? 0 : handler.received(connection.id, UnsafeRawBufferPointer(bytes).bytes)
         case .http, .eventStream, .finishing, .lingering: used = bytes.count
         }
         return (used, used..<used)
@@ -118,6 +148,8 @@ extension ClientServer {
         let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
             if connection.output.count > settings.unsentBytes { break }
+            // Requests behind a waiting one are only collected.
+            if !connection.isWaiting, mustYield(connection) { break }
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
             let known = connection.parser.isAtStart ? heads.head(of: rest) : nil
             if connection.isWaiting, connection.parser.isAtStart {
@@ -195,6 +227,7 @@ extension ClientServer {
         defer { connection.receiver = receiver }
         var span = bytes.mutableBytes
         reading: while !connection.isDoomed {
+            if used < bytes.count, mustYield(connection) { break }
             let step = receiver.read(&span, at: &used)
             switch step {
             case .needMore: break reading

@@ -243,7 +243,8 @@ extension ClientServer {
         guard !connection.isDoomed else { return }
         var wanted: Readiness = []
         let isPaused =
-            connection.hasEnded || connection.isHeld || connection.output.count > settings.unsentBytes
+            connection.hasEnded || connection.isHeld || connection.isYielding
+            || connection.output.count > settings.unsentBytes
             || (connection.isWaiting && connection.input.count > Self.waitingBytes)
         if !isPaused { wanted.insert(.read) }
         if connection.isFull { wanted.insert(.write) }

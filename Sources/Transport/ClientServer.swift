@@ -43,6 +43,10 @@ public final class ClientServer: EventHandler, LoopPart {
     var trouble = Fanout.Trouble()
     var head = AnswerHead()
     var heads = HeadMemory()
+    /// Connections whose input waits because a turn took too long, in order, each with the start of that turn.
+    var yielding: [(id: ConnectionID, turn: UInt64)] = []
+    /// Set while one of those continues: whether it may handle a request even if the turn is overdue.
+    var continuing: (id: ConnectionID, isFirst: Bool)?
     private var tallies = TransportCounters()
 
     /// So many requests were answered or refused alike: their number from `setMetricsLabel` (0 for none), the status, and the loop's
@@ -298,7 +302,7 @@ public final class ClientServer: EventHandler, LoopPart {
     /// The latest time of the next turn.
     public var deadline: UInt64 {
         dirty.isEmpty && dirtyChannels.isEmpty && resuming.isEmpty && doomed.isEmpty && notices.isEmpty
-            && !hasNobodyLeft ? nextSweep : 0
+            && !hasNobodyLeft && yielding.isEmpty ? nextSweep : 0
     }
 
     /// A client's socket is ready.
@@ -318,6 +322,7 @@ public final class ClientServer: EventHandler, LoopPart {
 
     /// Sends the bytes of this turn, and checks the time limits.
     public func endTurn(now: UInt64) {
+        if !yielding.isEmpty { continueYielding() }
         // Limited: bytes that the handler adds after that leave in the next turn, which `deadline` asks for.
         for _ in 0..<8 {
             flushAll()

@@ -228,6 +228,8 @@ final class ClientConnection {
     /// The client speaks TLS.
     var isSecured = false
     var remote: SocketAddress?
+    /// Its input waits for a later turn of the loop.
+    var isYielding = false
     /// The client is on this machine and speaks no TLS.
     var isLocal: Bool { !isSecured && remote?.isLoopback == true }
     var peer: TLSPeer?

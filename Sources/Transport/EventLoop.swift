@@ -180,6 +180,10 @@ public final class EventLoop {
     /// Reads the clock again, after long work outside of a turn.
     public func updateClock() { now = clock() }
 
+    /// Whether this turn has taken so long that work which can wait should be left to the next one.
+    public var isOverdue: Bool { clock() &- now > Self.turnMicroseconds }
+    private static let turnMicroseconds: UInt64 = 50_000
+
     /// Ends `run` after this turn.
     public func stop() { isStopping = true }
 
@@ -213,7 +217,7 @@ public final class EventLoop {
         onTurnEnd?(now)
         for part in parts { part.endTurn(now: now) }
         let took = clock() &- now
-        lag.record(took, now: now)
+        lag.record(took, now: now &+ took)
         onTurnMeasured?(took)
     }
 

@@ -269,7 +269,13 @@ package struct NodeCore: ~Copyable, Sendable {
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
         engine.beginBurst()
+        let start = engine.meter.total
         for (id, body) in items {
+            guard engine.meter.total &- start < Meter.stepsPerUnit else {
+                let message = "the posts before this one took a whole turn of the node; send it again"
+                engine.refuse(id, NodeError(status: 503, message: message, retrySeconds: 1), &reaction)
+                continue
+            }
             answer(id, request, traits, claim, .local, unmet, .new, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)

@@ -437,6 +437,8 @@ package struct Services: Sendable {
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         // First, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
+        // Services have to learn first which requests and sessions were ended. `NodeCore.follow` calls this again.
+        guard !engine.hasOccurrences else { return }
         postponed = nil
         soormaEvents.advance(&queues, &engine, &reaction)
         var advance = Advance()

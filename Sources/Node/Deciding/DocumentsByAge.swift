@@ -36,11 +36,16 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
 
     /// At most so many that are wanted, the newest first, made before a stamp.
     package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Entry) -> Bool) -> [[UInt8]] {
+        newest(most, before: before) { _, entry in isWanted(entry) }
+    }
+
+    /// The same for a condition on the key, too.
+    package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: ([UInt8], Entry) -> Bool) -> [[UInt8]] {
         var found: [[UInt8]] = []
         var at = before.map { position(of: $0) } ?? order.count
         while at > start, found.count < most {
             at -= 1
-            if let entry = entries[order[at].key], isWanted(entry) { found.append(order[at].key) }
+            if let entry = entries[order[at].key], isWanted(order[at].key, entry) { found.append(order[at].key) }
         }
         return found
     }

@@ -7,7 +7,9 @@ package struct Declarations: Sendable {
     /// never reported: its fields merge without loss.
     package var reportedFields: [DocumentKind: FieldRule] = [:]
     /// Topics of the bus on which only nodes publish.
-    package var reports = [Report("ClusterEvents", on: .cluster, "heals"), Report("Audit", on: .cluster, "audit")]
+    package var reports = [
+        Report("ClusterEvents", on: .cluster, .fixed("heals")), Report("Audit", on: .cluster, .fixed("audit")),
+    ]
     /// Says more exactly what an overwritten field of such a document means.
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
     /// Look for more conflicts once members are back and everything they wrote was read.
@@ -37,7 +39,7 @@ package struct Declarations: Sendable {
     }
 
     /// Whether clients may not publish on a topic, given as canonical text.
-    func isReserved(_ topic: RawSpan) -> Bool { report(on: topic) != nil }
+    func isReserved(_ topic: RawSpan) -> Bool { report(on: topic)?.isOpen == false }
 
     /// What the events on a topic report, given as canonical text; nil if clients publish there.
     func report(on topic: RawSpan) -> Report? {
@@ -50,38 +52,6 @@ package struct Declarations: Sendable {
     }
 
     func isReported(_ kind: DocumentKind, _ field: String) -> Bool { reportedFields[kind]?.includes(field) ?? false }
-}
-
-/// Topics on which nodes tell what has happened to things of one kind. Who may not see the things may not see the events.
-package struct Report: Equatable, Sendable {
-    package let kind: Grant.Kind
-    let topics: AddressPattern
-    /// The first byte of these topics, which tells most others from them.
-    let initial: UInt8?
-    /// The thing; nil if the topic names it, or is about all things of the kind.
-    let name: [UInt8]?
-    /// Where the name of the thing begins in the topic, if it stands there.
-    let nameStart: Int?
-    /// The name is one segment, and more may follow.
-    let isSegment: Bool
-
-    /// `topic` is the whole topic or, with a dot at its end, what stands before the thing's name.
-    package init(_ topic: String, on kind: Grant.Kind, _ name: String? = nil, isSegment: Bool = false) {
-        let hasName = topic.utf8.last == UInt8(ascii: ".")
-        (self.kind, nameStart, self.name) = (kind, hasName ? topic.utf8.count : nil, name.map { Array($0.utf8) })
-        guard let topics = AddressPattern(Array((topic + (hasName ? ">" : "")).utf8)) else {
-            preconditionFailure("\(topic) is no topic")
-        }
-        (self.topics, initial, self.isSegment) = (topics, topic.utf8.first, isSegment)
-    }
-
-    /// The things that the reports on the topics of a pattern can be about.
-    func names(on pattern: AddressPattern) -> AddressPattern {
-        if let name { return AddressPattern(name) ?? .everything }
-        let rest = Array(pattern.segments.dropFirst(topics.segments.count - 1))
-        guard nameStart != nil, let first = rest.first else { return .everything }
-        return AddressPattern(isSegment ? [first] : rest)
-    }
 }
 
 /// Some of the fields of a document; names that end with a slash stand for all fields that begin so.

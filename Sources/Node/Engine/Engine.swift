@@ -172,6 +172,8 @@ package struct Engine: ~Copyable, Sendable {
     /// Whether services have something to follow.
     package var hasNews: Bool { !changes.isEmpty || !occurrences.isEmpty }
 
+    package var hasOccurrences: Bool { !occurrences.isEmpty }
+
     /// Hands out what was applied and what happened since the last call. The caller's buffers are used from then on, so
     /// that none is allocated anew.
     package mutating func takeNews(_ changes: inout [Change], _ occurrences: inout [Occurrence]) {

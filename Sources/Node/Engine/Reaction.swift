@@ -64,14 +64,15 @@ package struct Reaction: ~Copyable, Sendable {
     /// Where the list is cut to a bearable size, `cut` may say in the reply's head how to read on.
     package mutating func reply<Element>(
         _ id: RequestID, _ reply: Reply = Reply(status: 200), list: some Sequence<Element>,
-        atMost limitBytes: Int = maximumListBytes, _ append: (Element, inout [UInt8]) -> Bool,
+        atMost limitBytes: Int = maximumListBytes, until isFull: () -> Bool = { false },
+        _ append: (Element, inout [UInt8]) -> Bool,
         cut: (inout Reply) -> Void = { _ in }
     ) {
         var reply = reply
         let start = bytes.count
         bytes.append(UInt8(ascii: "["))
         for element in list {
-            guard bytes.count - start < limitBytes else {
+            guard bytes.count - start < limitBytes, !isFull() else {
                 cut(&reply)
                 break
             }

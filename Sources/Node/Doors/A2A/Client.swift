@@ -68,8 +68,11 @@ extension A2A {
         /// Texts that follow each other are one.
         private static func joined(_ pieces: [JSONValue]) -> [JSONValue] {
             pieces.reduce(into: []) { all, piece in
-                if let text = piece.string, let last = all.last?.string {
-                    all[all.count - 1] = .string(last + text)
+                if let text = piece.string, var last = all.last?.string {
+                    // Removed first, so that the text grows in place.
+                    all.removeLast()
+                    last += text
+                    all.append(.string(last))
                 } else {
                     all.append(piece)
                 }
@@ -79,7 +82,7 @@ extension A2A {
         /// Finds a task of this endpoint's agent. One that another node has just made may come in a moment.
         private func find(_ id: String, isLast: Bool = false, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
             guard !id.isEmpty else { return refuse(-32_602, "params.id: required, the id of a task") }
-            return .ask(.get("/api/tasks/\(id)/events")) { answer in
+            return .events(ofTask: id) { answer in
                 if answer.isGood { return then(answer) }
                 guard answer.status == 404, !isLast else { return refuse(answer) }
                 return .pause(milliseconds: 500) { find(id, isLast: true, then: then) }
@@ -176,7 +179,7 @@ extension A2A {
         }
 
         private func follow(_ id: String, _ cursor: String?, _ state: Dialect.State, said: [JSONValue]) -> Step {
-            .ask(.get(URLText("/api/tasks/\(id)/events?wait_ms=60000").adding("cursor", cursor))) { answer in
+            .events(ofTask: id, after: cursor, waitMs: 60_000) { answer in
                 guard answer.isGood else { return refuse(answer) }
                 let task = answer.body["task"] ?? .null
                 let (new, pieces) = (Dialect.State(task), Self.joined(Self.output(answer)))

@@ -38,19 +38,19 @@ extension MCP.Client {
     }
 
     /// Asks for a task. One that another node has just made may come in a moment.
-    private func find(_ url: URLText, isLast: Bool = false, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
-        .ask(.get(url)) { answer in
+    private func find(isLast: Bool = false, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
+        .events(ofTask: taskID, where: { $0["type"]?.string == "question" }) { answer in
             if answer.isGood { return then(answer) }
             guard answer.status == 404 else { return refuse(-32_603, answer.message) }
             guard !isLast else { return refuse(-32_602, answer.message) }
-            return .pause(milliseconds: 500) { find(url, isLast: true, then: then) }
+            return .pause(milliseconds: 500) { find(isLast: true, then: then) }
         }
     }
 
     private var taskID: String { request.params["taskId"]?.string ?? "" }
 
     func showTask() -> Step {
-        find("/api/tasks/\(taskID)/events") { answer in
+        find { answer in
             let task = answer.body["task"] ?? .null
             guard case .object(let members) = Self.shown(task, asked: Self.question(in: answer)) else {
                 return refuse(-32_603, "the task has no form")
@@ -65,7 +65,7 @@ extension MCP.Client {
     }
 
     func updateTask() -> Step {
-        find("/api/tasks/\(taskID)/events") { answer in
+        find { answer in
             let responses = request.params["inputResponses"]
             let asked = Self.question(in: answer) ?? "question"
             guard answer.body["task"]?["question"] ?? .null != .null, let given = responses?[asked] else {
@@ -79,7 +79,7 @@ extension MCP.Client {
     }
 
     func cancelTask() -> Step {
-        find("/api/tasks/\(taskID)") { _ in
+        find { _ in
             // One that is over stays as it is.
             .ask(.delete("/api/tasks/\(taskID)")) { answer in
                 answer.isGood || answer.status == 409 ? result([:]) : refuse(-32_602, answer.message)

@@ -160,8 +160,8 @@ extension MCP.Client {
     {
         // Clients that are told nothing may take a long silence for the end.
         let left = min(until - min(until, nowMs ?? atMs), 10_000)
-        let events = URLText("/api/tasks/\(id)/events?wait_ms=\(Int(left))").adding("cursor", cursor)
-        return ask(.get(events)) { answer in
+        return .events(ofTask: id, after: cursor, waitMs: Int(left)) { answer in
+            guard answer.isGood else { return text(answer.message, isError: true) }
             let task = answer.body["task"] ?? .null
             let said = (answer.body["events"]?.elements ?? []).filter { $0["type"]?.string == "chunk" }.compactMap {
                 $0["data"]?["text"]?.string

@@ -89,7 +89,7 @@ enum AgentPrompts {
     }
 
     private static func follow(_ id: String, _ cursor: String?, said: String) -> Step {
-        .ask(.get(URLText("/api/tasks/\(id)/events?wait_ms=20000").adding("cursor", cursor))) { answer in
+        .events(ofTask: id, after: cursor, waitMs: 20_000) { answer in
             guard answer.isGood else { return fail(answer.status, answer.message) }
             var (pieces, said) = ([JSONValue](), said)
             for event in answer.body["events"]?.elements ?? [] {

@@ -77,7 +77,7 @@ enum NATSWorker {
             return .ask(report("output", ["text": .string(text)])) { _ in .silence }
         case "query":
             let (question, subject) = (data?["prompt"]?.string ?? "", data?["reply_subject"]?.string ?? "")
-            return .ask(.get("/api/tasks/\(id)/events")) { known in
+            return .events(ofTask: id, where: { _ in false }) { known in
                 .ask(report("ask", ["question": .string(question)])) { asked in
                     guard asked.isGood else { return .silence }
                     return .beside(bring(known.body["cursor"]?.string, of: id, to: subject)) { .silence }
@@ -89,7 +89,7 @@ enum NATSWorker {
 
     /// Waits for the answer to a question, and brings it to the agent.
     private static func bring(_ cursor: String?, of id: String, to subject: String) -> Step {
-        .ask(.get(URLText("/api/tasks/\(id)/events?wait_ms=60000").adding("cursor", cursor))) { answer in
+        .events(ofTask: id, after: cursor, waitMs: 60_000) { answer in
             let told = answer.body["events"]?.elements?.first { $0["topic"]?.string?.hasSuffix(".input") ?? false }
             guard let data = told?["data"] else {
                 let goesOn = answer.isGood && answer.body["task"]?["status"]?.string == "claimed"

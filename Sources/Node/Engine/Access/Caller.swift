@@ -35,6 +35,13 @@ package struct Caller: Equatable, Sendable {
     /// who may act as no agent.
     package var participant: String? { agent ?? (isOperator ? nil : "") }
 
+    /// The same caller with further grants. Its `not` grants still prevail.
+    package func granted(_ more: [Grant]) -> Caller {
+        guard let grants else { return self }
+        let rights = Rights(subject: rights.subject, isProven: isProven, grants: Grants(grants.all + more))
+        return Caller(agent, credential: nil, rights: rights)
+    }
+
     /// Whether it has a grant for a name, given as canonical JSON text.
     package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
         isOperator || grants?.allows(verb, kind, name) == true

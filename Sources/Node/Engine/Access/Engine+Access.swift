@@ -101,8 +101,12 @@ extension Engine {
     func checkMayWrite(_ draft: borrowing some EventDraft, _ bytes: RawSpan) throws(NodeError) {
         guard !caller.isOperator, let grants = caller.grants else { return }
         let (kind, name, agent) = draft.addressee(bytes)
-        if kind == .topic || kind == .scope, grants.allows(.relay, kind, name.span.bytes) { return }
         func show(_ text: [UInt8]) -> String { (JSONText.text(canonical: text.span.bytes) ?? "").shown }
+        if kind == .topic { try checkMayWrite(reportsOn: name.span.bytes) }
+        if kind == .topic || kind == .scope, grants.allows(.relay, kind, name.span.bytes) {
+            try checkIsNotDenied(.write, kind, JSONText.text(canonical: name.span.bytes))
+            return try checkIsNotDenied(.act, .agent, JSONText.text(canonical: agent.span.bytes))
+        }
         guard grants.allows(.write, kind, name.span.bytes) else { throw lacking("write \(kind) \(show(name))") }
         let isOwn = caller.agent.map { agent.elementsEqual(JSONText.canonical($0)) } ?? false
         guard isOwn || grants.allows(.act, .agent, agent.span.bytes) else { throw lacking("act agent \(show(agent))") }
@@ -117,6 +121,12 @@ extension Engine {
             throw .invalid("topic \(topic.shown): only nodes publish there; choose another one")
         }
         try check(.write, .topic, topic)
+        try checkMayWrite(reportsOn: JSONText.canonical(topic).span.bytes)
+    }
+
+    /// Refuses a caller who may not write all things that the events on a topic can be about.
+    private func checkMayWrite(reportsOn topic: RawSpan) throws(NodeError) {
+        if let report = declarations.report(on: topic) { try check(.write, report.kind, all: .everything) }
     }
 
     /// Lends the JSON of the event at a position to a reader. This is the only way for a service to read an event.
@@ -154,11 +164,7 @@ extension Engine {
         case .bus:
             guard grants.allows(.read, .topic, address) else { return false }
             if event.isDeadLetter(json), !mayRead(contentOfDeadLetter: json, with: grants) { return false }
-            guard let report = declarations.report(on: address) else { return true }
-            if let name = report.name { return grants.allows(.read, report.kind, name.span.bytes) }
-            guard let start = report.nameStart else { return grants.allows(.read, report.kind, all: .everything) }
-            let end = report.isSegment ? AddressPattern.segmentEnd(address, from: start) : address.byteCount
-            return grants.allows(.read, report.kind, address.extracting(start..<end))
+            return declarations.report(on: address)?.isReadable(event, json, with: grants) ?? true
         case .message:
             // A broadcast waits in the mailbox of every agent.
             if address.isEqual(to: Self.everybody) {

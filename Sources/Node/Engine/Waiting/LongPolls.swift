@@ -8,7 +8,10 @@ package struct LongPolls<Subject: Hashable & Sendable>: Sendable {
 
     private var requests: [RequestID: (subject: Subject, due: Instant)] = [:]
     private var bySubject: [Subject: [RequestID]] = [:]
-    /// When `takeLate` may have something to hand out; perhaps earlier than it has.
+    /// Requests whose time is up, the next one last, and the last turn in which one was handed out.
+    private var late: [RequestID] = []
+    private var lastTurn: Instant?
+    /// When `nextLate` may have something to hand out; perhaps earlier than it has.
     package private(set) var wake: Instant?
 
     package init() {}
@@ -38,7 +41,7 @@ package struct LongPolls<Subject: Hashable & Sendable>: Sendable {
     /// A request waits no more. Returns for what it did.
     @discardableResult package mutating func remove(_ id: RequestID) -> Subject? {
         guard let (subject, _) = requests.removeValue(forKey: id) else { return nil }
-        bySubject[subject]?.removeAll { $0 == id }
+        if let at = bySubject[subject]?.firstIndex(of: id) { bySubject[subject]?.remove(at: at) }
         if bySubject[subject]?.isEmpty ?? false { bySubject[subject] = nil }
         if requests.isEmpty { wake = nil }
         return subject
@@ -51,22 +54,34 @@ package struct LongPolls<Subject: Hashable & Sendable>: Sendable {
         wake = .earliest(wake, now)
     }
 
-    /// Takes out all that wait for a subject, in the order in which they came.
-    package mutating func take(_ subject: Subject) -> [RequestID] {
-        let found = bySubject.removeValue(forKey: subject) ?? []
-        for id in found { requests[id] = nil }
-        if requests.isEmpty { wake = nil }
-        return found
+    /// The same for all that wait for a subject.
+    package mutating func hurry(all subject: Subject, _ now: Instant) {
+        for id in requests(for: subject) { hurry(id, now) }
     }
 
-    /// Takes out those whose time is up.
-    package mutating func takeLate(_ now: Instant) -> [(id: RequestID, subject: Subject)] {
-        guard let due = wake, due <= now else { return [] }
-        let late = requests.filter { $0.value.due <= now }.map { ($0.key, $0.value.subject) }
-            .sorted { $0.0.rawValue < $1.0.rawValue }
-        for (id, _) in late { remove(id) }
-        wake = requests.values.map(\.due).min()
-        return late
+    /// Takes out the next request whose time is up; nil if there is none for this turn.
+    ///
+    /// Thousands may wait for one large response, so the rest is left to the next turn once the meter is exhausted. Each
+    /// turn gets at least one.
+    package mutating func nextLate(_ now: Instant, _ meter: Meter) -> (id: RequestID, subject: Subject)? {
+        if late.isEmpty, let due = wake, due <= now {
+            late = requests.filter { $0.value.due <= now }.keys.sorted { $0.rawValue > $1.rawValue }
+            wake = requests.values.lazy.map(\.due).filter { $0 > now }.min()
+            meter.charge(steps: requests.count)
+        }
+        while let id = late.last {
+            guard lastTurn != now || !meter.isExhausted else {
+                wake = .earliest(wake.flatMap { $0 > now ? $0 : nil }, now.advanced(milliseconds: 1))
+                return nil
+            }
+            late.removeLast()
+            defer { if late.isEmpty { wake = requests.values.lazy.map(\.due).min() } }
+            guard requests[id].map({ $0.due <= now }) == true, let subject = remove(id) else { continue }
+            lastTurn = now
+            meter.beginUnit()
+            return (id, subject)
+        }
+        return nil
     }
 
     /// Takes out all, as the node stops.

@@ -16,7 +16,7 @@ package struct Contexts: DecidingService {
     var expiries = DocumentsToCheck(.contextExpiry)
 
     package static let declarations = Declarations(
-        reportedFields: [.context: .all], reports: [Report(topicPrefix, on: .context)])
+        reportedFields: [.context: .all], reports: [Report(topicPrefix, on: .context, .restOfTopic)])
 
     /// The most bytes of one value, so that the event about a change can hold the old and the new one.
     static let maximumValueBytes = 512 << 10

@@ -261,7 +261,7 @@ extension Mailboxes {
                 }
             }
         }
-        for (id, _) in waits.takeLate(reaction.now) {
+        while let (id, _) = waits.nextLate(reaction.now, engine.meter) {
             endWait(id, &engine, &reaction) { _, _, reaction in reaction.reply(id, .array([])) }
         }
     }

@@ -34,7 +34,8 @@ package enum TaskRequest: ServiceRequest {
         case .task(let task, _), .events(let task, _, _): [.read(.task, task)]
         case .tell(let task), .cancel(let task), .claim(let task), .complete(let task), .fail(let task),
             .rate(let task), .bid(let task):
-            [.write(.task, task)]
+            // The response shows the task.
+            [.write(.task, task), .read(.task, task)]
         case .reputation(let agent): [.read(.agent, agent)]
         }
     }

@@ -84,6 +84,7 @@ extension Tasks {
                     .object([
                         .required("task", task), .required("events", .array(.named("BusEvent"))),
                         .required("cursor", .text()),
+                        .required("more", .boolean(), "Whether more events follow the cursor already."),
                     ])), .refusal(404, "Unknown task."),
             ],
             make: { path, query, _ in

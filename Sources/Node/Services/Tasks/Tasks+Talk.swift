@@ -64,7 +64,7 @@ extension Tasks {
         }
         let by = try call.caller.agent(or: try body.text("agent_id"), "agent_id") ?? engine.settings.name
         try engine.publish(
-            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task,
+            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: task,
             [("taskId", .string(task))] + told, &reaction)
         try Self.noteQuestion(nil, of: task, &engine, &reaction)
         reaction.reply(call.id, Self.view(of: try self.state(of: task, engine), engine))
@@ -95,64 +95,113 @@ extension Tasks {
                 throw .badQuery("cursor", "expected the cursor of an earlier answer, unchanged (\(error))")
             }
         }
-        let found = positions(of: task, engine).filter { position in
-            let entry = engine.name(ofEntryAt: position)
-            return entry.sequence > covered[entry.log]
-        }
-        guard found.isEmpty, waitMs > 0 else {
-            return try reply(call.id, task, Array(found), &engine, &reaction)
+        let page = page(of: task, after: covered, for: call.caller, engine)
+        guard page.events.isEmpty, page.next == nil, waitMs > 0 else {
+            return try reply(call.id, task, page, &engine, &reaction)
         }
         try waits.add(call.id, for: .news(task), until: reaction.now.advanced(milliseconds: UInt64(waitMs)))
+        covered.merge(engine.cluster.log.vector)
+        cursors[call.id] = covered
     }
 
-    private func positions(of task: String, _ engine: borrowing Engine) -> Set<Int> {
+    /// Events about a task in the order of their stamps, and the cursor after them if more follow.
+    private typealias Page = (events: [[UInt8]], next: VersionVector?)
+
+    /// A page ends after this many steps for parsing it, because adapters parse it on the loop: about 8 MiB of text.
+    private static let stepsPerPage = 500_000
+
+    /// The positions of the events that may be about a task, in the order of the log.
+    private func candidates(_ task: String, _ engine: borrowing Engine) -> [Int] {
         let (id, input) = (JSONText.canonical(task), JSONText.canonical(Self.topic(of: task, .input)))
-        let candidates =
+        let all =
             engine.index.candidates(trace: id.span.bytes) + engine.index.candidates(.bus, address: input.span.bytes)
-        return Set(candidates).filter { concerns(task, $0, engine) }
+        engine.meter.charge(steps: all.count)
+        return Set(all).sorted()
     }
 
-    private func events(at positions: some Sequence<Int>, _ engine: borrowing Engine) -> [JSONValue] {
-        let ordered = positions.map { ($0, engine.cluster.log.stamp(at: $0)) }.sorted { $0.1 < $1.1 }
-        return ordered.compactMap { position, _ in engine.readEvent(at: position, for: .node, engine.meter.parse) }
+    /// The grant for a task includes its topics, unless the reader is denied them.
+    private static func reader(_ caller: Caller) -> Caller {
+        let patterns = [topic, "tasks.*.*"].compactMap { AddressPattern(Array($0.utf8)) }
+        return caller.granted(patterns.map { Grant(.read, .topic, $0) })
     }
 
-    /// What the agent of a task has said since it was given it, as one text; nil if that is nothing, or more than texts.
-    package func said(about task: String, _ engine: borrowing Engine) -> JSONValue? {
-        var texts: [String] = []
-        for event in events(at: positions(of: task, engine), engine) {
-            switch event["type"]?.string {
-            case "TaskClaimed": texts = []
-            case "chunk":
-                guard let text = event["data"]?["text"]?.string else { return nil }
-                texts.append(text)
-            default: break
-            }
+    /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have the
+    /// same correlation id, and anybody may publish those.
+    private func read<Result>(
+        _ position: Int, about task: String, for reader: Caller, _ engine: borrowing Engine,
+        _ body: (RawSpan) -> Result?
+    ) -> Result? {
+        engine.readEvent(at: position, for: reader) { json in
+            guard let view = EventView(json), view.kind == .bus else { return nil }
+            let topic = JSONText.text(canonical: json.extracting(view.address))
+            let isInput = topic == Self.topic(of: task, .input)
+            guard isInput || topic == Self.topic || topic == Self.topic(of: task, .output),
+                view.correlation.isEmpty
+                    ? isInput : json.extracting(view.correlation).isEqual(to: JSONText.canonical(task))
+            else { return nil }
+            return body(json)
         }
-        return texts.isEmpty ? nil : .string(texts.joined())
     }
 
-    /// Whether an event says something about a task: what becomes of it, its output, or what its agent is told.
-    private func concerns(_ task: String, _ position: Int, _ engine: borrowing Engine) -> Bool {
-        guard engine.cluster.log.holds(position), engine.index.isCanonical(position) else { return false }
-        let (id, input) = (JSONText.canonical(task), JSONText.canonical(Self.topic(of: task, .input)))
-        return engine.readEvent(at: position, for: .node) { json in
-            guard let view = EventView(json), view.kind == .bus else { return false }
-            return json.extracting(view.correlation).isEqual(to: id)
-                || view.correlation.isEmpty && json.extracting(view.address).isEqual(to: input)
-        } ?? false
+    private func page(of task: String, after covered: VersionVector, for caller: Caller, _ engine: borrowing Engine)
+        -> Page
+    {
+        let (reader, positions) = (Self.reader(caller), candidates(task, engine))
+        var (events, cursor, start) = ([(stamp: HybridTimestamp, json: [UInt8])](), covered, engine.meter.total)
+        var next: VersionVector?
+        for position in positions where engine.cluster.log.holds(position) {
+            let entry = engine.name(ofEntryAt: position)
+            guard entry.sequence > covered[entry.log] else { continue }
+            guard engine.meter.total - start < Self.stepsPerPage else {
+                next = cursor
+                break
+            }
+            // The entries of one log have rising positions, so the cursor skips none.
+            cursor.advance(entry.log, to: entry.sequence)
+            guard let json = read(position, about: task, for: reader, engine, { $0.array }) else { continue }
+            engine.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
+            events.append((engine.cluster.log.stamp(at: position), json))
+        }
+        return (events.sorted { $0.stamp < $1.stamp }.map(\.json), next)
+    }
+
+    /// The output of a task's agent since it was given the task, as one text; nil if there is none, or if it is not all text.
+    ///
+    /// - Throws: 422 if there is too much of it.
+    package func said(about task: String, _ engine: borrowing Engine) throws(NodeError) -> JSONValue? {
+        let positions = candidates(task, engine).filter { engine.cluster.log.holds($0) }
+        var texts: [String] = []
+        for (position, _) in positions.map({ ($0, engine.cluster.log.stamp(at: $0)) }).sorted(by: { $0.1 > $1.1 }) {
+            try engine.meter.require(for: "joining the task's output to a result (send `result` instead)")
+            guard let event = read(position, about: task, for: Self.reader(engine.caller), engine, engine.meter.parse)
+            else { continue }
+            if event["topic"]?.string == Self.topic, event["type"]?.string == "TaskClaimed" { break }
+            guard event["topic"]?.string == Self.topic(of: task, .output), event["type"]?.string == "chunk" else {
+                continue
+            }
+            guard let text = event["data"]?["text"]?.string else { return nil }
+            texts.append(text)
+        }
+        return texts.isEmpty ? nil : .string(texts.reversed().joined())
     }
 
     private mutating func reply(
-        _ request: RequestID, _ task: String, _ positions: [Int], _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: RequestID, _ task: String, _ page: Page, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let state = try state(of: task, engine)
-        reaction.reply(
-            request,
-            .object([
-                ("task", Self.view(of: state, engine)), ("events", .array(events(at: positions, engine))),
-                ("cursor", .string(String(decoding: engine.readingText(), as: UTF8.self))),
-            ]))
+        let view = Self.view(of: try state(of: task, engine), engine).encoded()
+        var cursor: [UInt8] = []
+        if let next = page.next { CompactVector(next).encode(into: &cursor) } else { cursor = engine.readingText() }
+        reaction.reply(request) { out in
+            var object = JSONObjectWriter(&out)
+            object.add("task", json: view, into: &out)
+            object.add(
+                "events",
+                json: [UInt8(ascii: "[")] + page.events.joined(separator: [UInt8(ascii: ",")]) + [UInt8(ascii: "]")],
+                into: &out)
+            object.add("cursor", String(decoding: cursor, as: UTF8.self), into: &out)
+            object.add("more", page.next != nil, into: &out)
+            object.close(into: &out)
+        }
     }
 
     /// Notes an event if somebody waits for news of its task.
@@ -164,50 +213,28 @@ extension Tasks {
             let parts = (JSONText.text(canonical: json.extracting(event.view.address)) ?? "").split(separator: ".")
             return parts.count == 3 && parts[0] == "tasks" && parts[2] == "input" ? String(parts[1]) : nil
         }
-        if let task, waits.awaits(.news(task)) { news[task, default: []].insert(event.position) }
+        guard let task, waits.awaits(.news(task)),
+            read(event.position, about: task, for: .node, engine, { _ in true }) != nil
+        else { return }
+        news.insert(task)
     }
 
     /// Answers the requests for whose tasks something has happened, and those whose time is up.
     mutating func answerWaits(_ engine: inout Engine, _ reaction: inout Reaction) {
-        let news = self.news.sorted { $0.key.utf8.lexicographicallyPrecedes($1.key.utf8) }
-        self.news = [:]
-        for (task, positions) in news {
-            let found = positions.filter { concerns(task, $0, engine) }
-            guard !found.isEmpty else { continue }
-            for id in waits.take(.news(task)) {
-                finish(id, &engine, &reaction) { (tasks, engine, reaction) throws(NodeError) in
-                    try tasks.reply(id, task, Array(found), &engine, &reaction)
-                }
-            }
-        }
-        for (id, awaited) in waits.takeLate(reaction.now) {
-            finish(id, &engine, &reaction) { (tasks, engine, reaction) throws(NodeError) in
+        for task in exchange(&news, with: []) { waits.hurry(all: .news(task), reaction.now) }
+        while let (id, awaited) = waits.nextLate(reaction.now, engine.meter) {
+            do throws(NodeError) {
                 switch awaited {
-                case .answer(let task): reaction.reply(id, Self.view(of: try tasks.state(of: task, engine), engine))
-                case .news(let task): try tasks.reply(id, task, [], &engine, &reaction)
+                case .answer(let task): reaction.reply(id, Self.view(of: try state(of: task, engine), engine))
+                case .news(let task):
+                    let cursor = cursors.removeValue(forKey: id) ?? VersionVector()
+                    try reply(
+                        id, task, page(of: task, after: cursor, for: engine.caller(of: id), engine), &engine, &reaction)
                 }
+                engine.complete(id, isWritten: false, &reaction)
+            } catch {
+                engine.refuseDeferred(id, error, &reaction)
             }
-        }
-    }
-
-    /// Answers the requests that wait for the end of a task, or for a question, once there is one.
-    mutating func answerWaits(for task: String, _ engine: inout Engine, _ reaction: inout Reaction) {
-        for id in waits.take(.answer(task)) {
-            finish(id, &engine, &reaction) { (tasks, engine, reaction) throws(NodeError) in
-                reaction.reply(id, Self.view(of: try tasks.state(of: task, engine), engine))
-            }
-        }
-    }
-
-    private mutating func finish(
-        _ id: RequestID, _ engine: inout Engine, _ reaction: inout Reaction,
-        _ answer: (inout Tasks, inout Engine, inout Reaction) throws(NodeError) -> Void
-    ) {
-        do throws(NodeError) {
-            try answer(&self, &engine, &reaction)
-            engine.complete(id, isWritten: false, &reaction)
-        } catch {
-            engine.refuseDeferred(id, error, &reaction)
         }
     }
 }

@@ -19,7 +19,10 @@ package struct Tasks: DecidingService {
                 TaskState.questionField, TaskState.rewardName + "/", TaskState.paidPrefix,
             ])
         ],
-        reports: [Report(topic, on: .task)])
+        reports: [
+            Report(topic, on: .task, .correlationID), Report("tasks.*.output", on: .task, .field),
+            Report("tasks.*.input", on: .task, .field, isOpen: true),
+        ])
     /// The topic on which nodes publish what becomes of tasks.
     static let topic = "TaskEvents"
 
@@ -30,8 +33,9 @@ package struct Tasks: DecidingService {
     /// Tasks that have changed since `takeChanged`.
     private var changed: Set<[UInt8]> = []
     var waits = LongPolls<Awaited>()
-    /// New events about tasks for which somebody waits.
-    var news: [String: Set<Int>] = [:]
+    /// Tasks with new events for which somebody waits, and how far each of those requests has read.
+    var news: Set<String> = []
+    var cursors: [RequestID: VersionVector] = [:]
     /// How many events of each type this node has published.
     private var published: [String: Int] = [:]
     private var refused = 0
@@ -62,14 +66,17 @@ package struct Tasks: DecidingService {
         case .post: try post(call, body, &engine, &reaction)
         case .tasks(let status, let skill, let agent, let person, let before, let limit):
             let found = try find(
-                status: status, skill: skill, agent: agent, for: person, before: before, limit: limit)
-            reaction.reply(call.id, list: found) { key, out in
-                let task = String(decoding: key, as: UTF8.self)
-                guard engine.may(.read, .task, task), let state = try? Self.read(task, engine).state else {
+                status: status, skill: skill, agent: agent, for: person, before: before, limit: limit, call.caller)
+            var last: [UInt8]?
+            reaction.reply(call.id, list: found, until: { last != nil && engine.meter.isHalfUsed }) { key, out in
+                last = key
+                guard let state = try? Self.read(String(decoding: key, as: UTF8.self), engine).state else {
                     return false
                 }
                 out += Self.view(of: state, engine).encoded()
                 return true
+            } cut: { reply in
+                reply.more = last.flatMap { index.all[$0]?.created }
             }
         case .task(let task, let waitMs): try show(task, waitMs: waitMs, call, &engine, &reaction)
         case .events(let task, let cursor, let waitMs):
@@ -104,8 +111,12 @@ package struct Tasks: DecidingService {
         let given = try body.text("id")
         let terms = try TaskTerms(body, id: given ?? engine.newID().text, createdBy: creator)
         try engine.check(.write, .task, terms.id)
-        for agent in terms.reservedFor { try engine.checkAgent(agent) }
+        for agent in terms.reservedFor {
+            try engine.checkIsNotDenied(.write, .agent, agent)
+            try engine.checkAgent(agent)
+        }
         if given != nil, let known = try? state(of: terms.id, engine) {
+            try engine.check(.read, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(
                     "task \(terms.id.shown) exists with another content; post a different one under a new id")
@@ -158,7 +169,8 @@ package struct Tasks: DecidingService {
     }
 
     private func find(
-        status: String?, skill: String?, agent: String?, for person: String?, before: String?, limit: Int
+        status: String?, skill: String?, agent: String?, for person: String?, before: String?, limit: Int,
+        _ reader: Caller
     ) throws(NodeError) -> [[UInt8]] {
         let wanted = status.flatMap { TaskState.Status(rawValue: $0) }
         if let status, wanted == nil {
@@ -172,10 +184,11 @@ package struct Tasks: DecidingService {
         }
         let (skill, agent) = (skill.map { Array($0.utf8) }, agent.map { Array($0.utf8) })
         let person = person.map { Array($0.utf8) }
-        return index.all.newest(limit, before: end) { entry in
+        return index.all.newest(limit, before: end) { key, entry in
             wanted.map { $0 == entry.status } ?? true && skill.map { entry.skills.contains($0) } ?? true
                 && agent.map { $0 == entry.agent } ?? true
                 && person.map { $0 == entry.agent || entry.reservedFor.contains($0) } ?? true
+                && (reader.isOperator || reader.may(.read, .task, String(decoding: key, as: UTF8.self)))
         }
     }
 
@@ -198,6 +211,7 @@ package struct Tasks: DecidingService {
     ) throws(NodeError) -> (state: TaskState, bytes: Int) {
         let name = DocumentKind.task.name(task)
         let fields = engine.documents.fields(of: name)
+        engine.meter.charge(steps: fields.parseSteps)
         guard let created = engine.documents.created(name), let state = TaskState(fields, created: created) else {
             throw .notFound(
                 "unknown task \(task.shown): post it with POST /api/tasks; if that was done at another node, send that "
@@ -235,7 +249,9 @@ package struct Tasks: DecidingService {
             ("question", state.question ?? .null), ("last_updated", .time(state.updatedMs)),
             ("decided_by", .string(engine.shownName(coordinator(of: terms.id, engine)))),
         ]
-        return .object(members + terms.market + terms.extras)
+        let view = JSONValue.object(members + terms.market + terms.extras)
+        engine.meter.charge(steps: view.valueCount, bytes: terms.description.utf8.count)
+        return view
     }
 
     // MARK: - Deciding
@@ -373,8 +389,10 @@ package struct Tasks: DecidingService {
         case .closing(let id): waits.hurry(id, reaction.now)
         case .abandoned(let id):
             waits.remove(id)
+            cursors[id] = nil
             unpaid.remove(id)
         case .stopping(let why):
+            cursors = [:]
             for (id, _) in waits.takeAll() {
                 engine.refuseDeferred(
                     id, NodeError(status: 503, message: "\(why); the task goes on: ask another node"), &reaction)
@@ -410,7 +428,7 @@ package struct Tasks: DecidingService {
         changed.insert(key)
         guard let state = try? state(of: task, engine) else {
             index.note(key, nil)
-            answerWaits(for: task, &engine, &reaction)
+            waits.hurry(all: .answer(task), reaction.now)
             return documents.forget(key, reaction)
         }
         let decides = Self.coordinator(of: task, engine) == engine.replica
@@ -431,7 +449,7 @@ package struct Tasks: DecidingService {
             }
         }
         let (status, due) = (decider.state.status, decider.state.dueMs)
-        if decider.state.needsAttention { answerWaits(for: task, &engine, &reaction) }
+        if decider.state.needsAttention { waits.hurry(all: .answer(task), reaction.now) }
         let owedMs = status.isFinal ? settle(decider.state, &engine, &reaction) : nil
         index.note(key, TaskIndex.Entry(decider.state))
         // A task that has ended is removed by whichever node is its coordinator by then.

@@ -12,7 +12,7 @@ import JSON
 package struct Votes: Service {
     package typealias Request = VoteRequest
 
-    package static let declarations = Declarations(reports: [Report(topic, on: .cluster, "votes")])
+    package static let declarations = Declarations(reports: [Report(topic, on: .cluster, .fixed("votes"))])
     private static let topic = "VoteEvents"
     /// The most votes that there may be.
     private static let maximum = 100_000
@@ -246,7 +246,9 @@ package struct Votes: Service {
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         while let (key, dueMs) = documents.next(engine, reaction) { check(key, dueMs, &engine, &reaction) }
-        for (request, vote) in waits.takeLate(reaction.now) { reply(request, vote, &engine, &reaction) }
+        while let (request, vote) = waits.nextLate(reaction.now, engine.meter) {
+            reply(request, vote, &engine, &reaction)
+        }
     }
 
     package var wake: Instant? { .earliest(documents.wake, waits.wake) }
@@ -302,7 +304,7 @@ package struct Votes: Service {
             }
         }
         _ = all.note(key, Entry(created: state.created, status: state.status, chat: state.terms.chat))
-        if state.status != .open { for request in waits.take(id) { reply(request, id, &engine, &reaction) } }
+        if state.status != .open { waits.hurry(all: id, reaction.now) }
         documents.follow(key, isLive: true, dueMs: decides ? state.dueMs : nil, engine, reaction)
     }
 

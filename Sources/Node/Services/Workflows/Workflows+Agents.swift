@@ -69,12 +69,12 @@ extension Workflows {
             try report(
                 task, try execution(id, for: engine.caller, engine), part, verb, body, by: agent, &engine, &reaction)
         } else {
-            try engine.check(.write, .task, task)
+            try engine.check(TaskRequest.complete(task).needs)
             // The coordinator of the task decides, and its answer is the client's.
             switch verb {
             case .complete:
                 flush(task, &engine, &reaction)
-                guard body["result"] == nil, let said = tasks.said(about: task, engine) else {
+                guard body["result"] == nil, let said = try tasks.said(about: task, engine) else {
                     return try tasks.answer(.complete(task), call, bytes, &engine, &reaction)
                 }
                 let whole = JSONValue.object(body.members.filter { $0.key != "result" } + [("result", said)]).encoded()

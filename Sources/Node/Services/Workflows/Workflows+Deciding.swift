@@ -106,7 +106,7 @@ extension Workflows {
         for topic in listening.keys where listening[topic]?.remove(key) != nil && listening[topic]?.isEmpty == true {
             listening[topic] = nil
         }
-        tell(waits.take(.end(execution.id)), execution.id, &engine, &reaction)
+        waits.hurry(all: .end(execution.id), reaction.now)
         if let parent = execution.terms.parent?.split(separator: "/").first { documents.note(Array(parent.utf8)) }
     }
 

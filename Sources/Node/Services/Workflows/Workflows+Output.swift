@@ -12,9 +12,16 @@ struct TaskOutput: Sendable {
     static let maximumBytes = 64 << 10
 
     let agent: String
+    /// The name that grants know the task by: its id, or the workflow of which it is a step.
+    let subject: String
     var due: Instant
     var pieces: [JSONValue] = []
     var bytes = 0
+
+    /// An empty output that collects the pieces of the next pause.
+    func next(after now: Instant) -> TaskOutput {
+        TaskOutput(agent: agent, subject: subject, due: now.advanced(milliseconds: Self.pauseMs))
+    }
 
     /// Texts are one text.
     var fields: [(key: String, value: JSONValue)] {
@@ -29,42 +36,44 @@ extension Workflows {
         _ task: String, _ verb: WorkflowRequest.Verb, _ body: RequestBody, _ execution: Execution?, by agent: String,
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
+        let output = TaskOutput(agent: agent, subject: execution?.terms.workflow ?? task, due: reaction.now)
         switch verb {
         case .output:
             guard let piece = body["text"] ?? body["data"] else {
                 throw .invalid(field: "text", "required, what the agent has to say; or data, any JSON")
             }
-            try add(piece, to: task, by: agent, &engine, &reaction)
+            try add(piece, to: task, like: output, &engine, &reaction)
         case .ask:
             switch body["question"] {
             case .string?, .object?: break
             default: throw .invalid(field: "question", "required, what the agent wants to know: a text or an object")
             }
             flush(task, &engine, &reaction)
-            try publish("question", task, [("question", body["question"] ?? .null)], by: agent, &engine, &reaction)
+            try publish("question", task, [("question", body["question"] ?? .null)], like: output, &engine, &reaction)
         case .log, .complete, .fail, .checkpoint: try log(body, execution, by: agent, &engine, &reaction)
         }
     }
 
     private func publish(
-        _ type: String, _ task: String, _ fields: [(key: String, value: JSONValue)], by agent: String,
+        _ type: String, _ task: String, _ fields: [(key: String, value: JSONValue)], like output: TaskOutput,
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         try engine.publish(
-            topic: Tasks.topic(of: task, .output), type, source: agent, correlation: task,
+            topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
+            subject: output.subject,
             [("taskId", .string(task))] + fields, &reaction)
     }
 
     /// The first piece is published at once; those that follow soon are collected.
     private mutating func add(
-        _ piece: JSONValue, to task: String, by agent: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ piece: JSONValue, to task: String, like empty: TaskOutput, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        var output = outputs[task] ?? TaskOutput(agent: agent, due: reaction.now)
+        var output = outputs[task] ?? empty
         output.pieces.append(piece)
         output.bytes += piece.encoded().count
         if output.due <= reaction.now || output.bytes > TaskOutput.maximumBytes {
-            try publish("chunk", task, output.fields, by: agent, &engine, &reaction)
-            output = TaskOutput(agent: agent, due: reaction.now.advanced(milliseconds: TaskOutput.pauseMs))
+            try publish("chunk", task, output.fields, like: output, &engine, &reaction)
+            output = empty.next(after: reaction.now)
         }
         outputs[task] = output
     }
@@ -73,7 +82,7 @@ extension Workflows {
     mutating func flush(_ task: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let output = outputs.removeValue(forKey: task), !output.pieces.isEmpty else { return }
         do throws(NodeError) {
-            try publish("chunk", task, output.fields, by: output.agent, &engine, &reaction)
+            try publish("chunk", task, output.fields, like: output, &engine, &reaction)
         } catch {
             reaction.log(.warning, "task \(task.shown): its output is not published: \(error.message)")
         }
@@ -82,11 +91,9 @@ extension Workflows {
     /// Publishes what has been held back long enough.
     mutating func flushOutputs(_ engine: inout Engine, _ reaction: inout Reaction) {
         for task in outputs.filter({ $0.value.due <= reaction.now }).keys.sorted() {
-            let agent = outputs[task]?.pieces.isEmpty ?? true ? nil : outputs[task]?.agent
+            let output = outputs[task]
             flush(task, &engine, &reaction)
-            guard let agent else { continue }
-            let due = reaction.now.advanced(milliseconds: TaskOutput.pauseMs)
-            outputs[task] = TaskOutput(agent: agent, due: due)
+            if let output, !output.pieces.isEmpty { outputs[task] = output.next(after: reaction.now) }
         }
     }
 
@@ -99,6 +106,9 @@ extension Workflows {
             guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
             for (session, tasks) in sent.sorted(by: { $0.key < $1.key }) where engine.sessions[session] != nil {
                 for task in tasks.keys.sorted() where event["topic"]?.string == Tasks.topic(of: task, .input) {
+                    // Several ids map to one topic, and a posted task may have the id of a step.
+                    let isStep = Self.part(task, engine) != nil
+                    guard event["subject"]?.string.map({ $0.isSame(as: task) && !isStep }) ?? true else { continue }
                     engine.send("input", to: session, ref: nil, &reaction) { out in
                         out.append(key: "task")
                         out.append(json: task)

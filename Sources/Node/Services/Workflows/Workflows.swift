@@ -18,7 +18,7 @@ package struct Workflows: Service {
     package static let declarations = Declarations(
         reportedFields: [.execution: .only([ExecutionField.terms]), .workflow: .only(["current"])],
         reports: [
-            Report(executionTopic, on: .task, isSegment: true), Report(logTopic, on: .task, isSegment: true),
+            Report(executionTopic, on: .task, .nextSegment), Report(logTopic, on: .task, .nextSegment),
             Report(Spending.topic, on: .task),
         ], selfLimitedKinds: [.execution])
 
@@ -474,16 +474,16 @@ package struct Workflows: Service {
         }
     }
 
-    /// Answers requests that wait for an execution.
-    mutating func tell(_ requests: [RequestID], _ id: String, _ engine: inout Engine, _ reaction: inout Reaction) {
-        for request in requests {
-            do throws(NodeError) {
-                let known = try execution(id, for: engine.caller(of: request), engine)
-                reaction.reply(request, Reply(status: known.end == nil ? 202 : 200), view(of: known, engine))
-                engine.complete(request, isWritten: false, &reaction)
-            } catch {
-                engine.refuseDeferred(request, error, &reaction)
-            }
+    /// Answers a request that has waited for an execution.
+    private mutating func respond(
+        to request: RequestID, with id: String, _ engine: inout Engine, _ reaction: inout Reaction
+    ) {
+        do throws(NodeError) {
+            let known = try execution(id, for: engine.caller(of: request), engine)
+            reaction.reply(request, Reply(status: known.end == nil ? 202 : 200), view(of: known, engine))
+            engine.complete(request, isWritten: false, &reaction)
+        } catch {
+            engine.refuseDeferred(request, error, &reaction)
         }
     }
 
@@ -570,9 +570,9 @@ package struct Workflows: Service {
         if !outputs.isEmpty { flushOutputs(&engine, &reaction) }
         answerPolls(&engine, &reaction)
         forgetOldest(&engine, &reaction)
-        for (id, awaited) in waits.takeLate(reaction.now) {
+        while let (id, awaited) = waits.nextLate(reaction.now, engine.meter) {
             switch awaited {
-            case .end(let execution): tell([id], execution, &engine, &reaction)
+            case .end(let execution): respond(to: id, with: execution, &engine, &reaction)
             case .work: endPoll(id, [], &engine, &reaction)
             }
         }

@@ -42,7 +42,7 @@ final class ClientThreads: Clients, LoopPart {
     private var current: [[Effect]]
     private var outgoing: [[Task]]
     private let onDrained: () -> Void
-    private let waker: EventLoop.Waker
+    private unowned let loop: EventLoop
 
     /// Starts a thread for each side. Those listen already; `loop` is the node's.
     init(_ sides: [ClientSide], _ loop: EventLoop, onDrained: @escaping () -> Void) {
@@ -50,7 +50,7 @@ final class ClientThreads: Clients, LoopPart {
         threads = zip(sides, exchanges).map { ClientThread($0, $1, loop.waker) }
         current = sides.map { _ in [] }
         outgoing = sides.map { _ in [] }
-        (self.onDrained, waker) = (onDrained, loop.waker)
+        (self.onDrained, self.loop) = (onDrained, loop)
         loop.add(self)
         for thread in threads { thread.start() }
     }
@@ -68,9 +68,20 @@ final class ClientThreads: Clients, LoopPart {
                 isDrained = isDrained && state.isDrained
                 return inputs
             }
-            for batch in inputs { batch.pass(to: feed) }
+            // Each thread gets at least one input in each turn.
+            for (number, var batch) in inputs.enumerated() {
+                let isDone = (number == 0 || !loop.isOverdue) && batch.pass(to: feed, loop)
+                guard !isDone else { continue }
+                let rest = [batch] + inputs[(number + 1)...]
+                exchange.state.withLock { state in
+                    state.inputs.insert(contentsOf: rest, at: 0)
+                    for batch in rest { state.inputBytes += batch.bytes.count }
+                }
+                hasMore = true
+                break
+            }
         }
-        if hasMore { waker.wake() } else if isDrained { onDrained() }
+        if hasMore { loop.waker.wake() } else if isDrained { onDrained() }
     }
 
     func perform(_ effect: Effect, _ bytes: RawSpan) {
@@ -154,6 +165,8 @@ extension Array {
 struct ClientInputs: Sendable {
     private var list: [(input: NodeCore.Input, body: Range<Int>)] = []
     private(set) var bytes: [UInt8] = []
+    /// The number of inputs that the core has had.
+    private var passed = 0
     /// Whether somebody asks how the node is, metrics included.
     private(set) var askForStatus = false
 
@@ -173,8 +186,14 @@ struct ClientInputs: Sendable {
         if case .request(_, .status, _, _, _) = input { askForStatus = true }
     }
 
-    func pass(to feed: (NodeCore.Input, RawSpan) -> Void) {
-        for (input, body) in list { feed(input, bytes.span.bytes.extracting(body)) }
+    /// Passes on inputs until the loop's turn is overdue, and at least one. Returns whether all were passed on.
+    mutating func pass(to feed: (NodeCore.Input, RawSpan) -> Void, _ loop: EventLoop) -> Bool {
+        while passed < list.count {
+            feed(list[passed].input, bytes.span.bytes.extracting(list[passed].body))
+            passed += 1
+            if loop.isOverdue { break }
+        }
+        return passed == list.count
     }
 }
 

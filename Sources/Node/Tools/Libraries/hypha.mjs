@@ -234,7 +234,8 @@ export class Hypha {
       this.request("POST", `${path}/claim`, { agent_id: this.agent }).then((claim) => (task.token = claim.token), () => {});
     }, 60_000);
     const ask = async (question, waitMs = 600_000) => {
-      let { cursor } = await this.request("GET", `${path}/events`);
+      let { cursor, more } = await this.request("GET", `${path}/events`);
+      while (more) ({ cursor, more } = await this.request("GET", `${path}/events`, undefined, { cursor }));
       await tell("ask", { question });
       for (const end = Date.now() + waitMs; Date.now() < end; ) {
         const news = await this.request("GET", `${path}/events`, undefined, { cursor, wait_ms: 30_000 });

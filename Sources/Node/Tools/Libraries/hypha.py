@@ -313,7 +313,10 @@ class Task:
     def ask(self, question, wait_s=600):
         """Asks whoever has posted the task, and returns the answer."""
         path = f"/api/tasks/{quote(self.id, safe='')}/events"
-        cursor = self.cluster.request("GET", path)["cursor"]
+        page = self.cluster.request("GET", path)
+        while page["more"]:
+            page = self.cluster.request("GET", path, cursor=page["cursor"])
+        cursor = page["cursor"]
         self._tell("ask", question=question)
         end = time.monotonic() + wait_s
         while time.monotonic() < end:
