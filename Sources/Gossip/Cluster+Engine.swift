@@ -24,6 +24,10 @@ extension Cluster {
     ) -> Bool {
         let start = Frame.begin(type, into: &out)
         body(&out)
+        guard out.count - start <= Frame.maximumBytes else {
+            out.removeLast(out.count - start)
+            return false
+        }
         let range = Frame.end(start, into: &out)
         guard let link = mesh.link(to: peer), !outbox.holds(peer) else {
             return keep(Array(out[range]), for: peer, now: now)

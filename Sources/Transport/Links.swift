@@ -258,10 +258,14 @@ public final class Links: EventHandler, LoopPart {
         link(id).flatMap { SocketAddress.local(of: $0.descriptor) }
     }
 
-    /// Writes one frame; ignored if the link is gone or hanging up.
+    /// Writes one frame; ignored if the link is gone or hanging up. A frame above the limit closes the link, as the peer
+    /// would do.
     public func write(_ id: TransportLinkID, _ body: RawSpan) {
         guard let link = link(id), link.phase == .open, !link.isDoomed else { return }
-        precondition(body.byteCount <= settings.frameBytes, "a frame of \(body.byteCount) bytes is above the limit")
+        guard body.byteCount <= settings.frameBytes else {
+            tallies.oversized += 1
+            return doom(link)
+        }
         if link.output.count + body.byteCount > settings.unsentBytes {
             tallies.overflowed += 1
             return doom(link)
