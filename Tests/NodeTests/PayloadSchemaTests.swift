@@ -24,7 +24,7 @@ struct PayloadSchemaTests {
             ),
         ] as [(String, String, String?)])
     func checks(schema: String, value: String, problem: String?) throws {
-        let found = try PayloadSchema(Self.value(schema)).problem(in: Self.value(value))
+        let found = try PayloadSchema(Self.value(schema)).problem(in: Self.value(value), within: Meter())
         #expect(problem.map { found?.contains($0) ?? false } ?? (found == nil), "\(found ?? "fits")")
     }
 
@@ -38,10 +38,13 @@ struct PayloadSchemaTests {
     @Test("What would take a node for ever is refused")
     func endless() throws {
         let loop = try PayloadSchema(Self.value(##"{"$ref":"#"}"##))
-        #expect(loop.problem(in: .null)?.contains("too long") ?? false)
+        #expect(throws: NodeError.self) { try loop.problem(in: .null, within: Meter()) }
+        let negated = try PayloadSchema(
+            Self.value(##"{"$defs":{"a":{"$ref":"#/$defs/a"}},"not":{"$ref":"#/$defs/a"}}"##))
+        #expect(throws: NodeError.self) { try negated.problem(in: .null, within: Meter()) }
         let words = (0..<5_000).map { "\"word \($0)\"" }.joined(separator: ",")
         let many = try PayloadSchema(Self.value("{\"items\":{\"enum\":[\(words)]}}"))
         let list = try Self.value("[" + Array(repeating: "\"word 4999\"", count: 5_000).joined(separator: ",") + "]")
-        #expect(many.problem(in: list)?.contains("too long") ?? false)
+        #expect(throws: NodeError.self) { try many.problem(in: list, within: Meter()) }
     }
 }

@@ -35,7 +35,7 @@ public struct JSONScanner {
     public enum Kind: UInt8, Equatable, Sendable { case object, array, string, number, true_, false_, null }
 
     /// A value in the scanned bytes. Small, because an event's parse holds a dozen of them: no body has 4 GiB.
-    public struct Value: Equatable {
+    public struct Value: Equatable, Sendable {
         @usableFromInline let start: UInt32
         @usableFromInline let end: UInt32
         /// What it is.
@@ -53,8 +53,10 @@ public struct JSONScanner {
 
         /// All of it, quotes and brackets included.
         @inlinable public var range: Range<Int> { Range(uncheckedBounds: (Int(start), Int(end))) }
-        /// For a string: what is between the quotes.
-        @inlinable public var inner: Range<Int> { Int(start) + 1..<Int(end) - 1 }
+        /// For a string: the text between the quotes. Empty for a number of one digit, so that no value makes it trap.
+        @inlinable public var inner: Range<Int> {
+            Range(uncheckedBounds: (Int(start) &+ 1, max(Int(start) &+ 1, Int(end) &- 1)))
+        }
     }
 
     /// Offset of the next byte.

@@ -38,11 +38,30 @@ extension JSONText {
     @usableFromInline static func means(_ string: JSONScanner.Value, _ word: StaticString, _ bytes: RawSpan)
         -> Bool
     {
-        text(string, bytes) == "\(word)"
+        // An escape takes at most six bytes for each byte of text.
+        string.inner.count <= 6 * word.utf8CodeUnitCount && text(string, bytes) == "\(word)"
     }
 
-    package static func isSame(_ a: JSONScanner.Value, _ b: JSONScanner.Value, _ bytes: RawSpan) -> Bool {
-        (a.isLoose || b.isLoose || a.range.count == b.range.count) && canonical(a, bytes) == canonical(b, bytes)
+    /// Throws if two fields have the same name. Takes time linear in the length of the names.
+    package static func checkDistinct(
+        _ fields: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan
+    ) throws(JSONError) {
+        // Comparing a few plain names in pairs is cheaper than building a set.
+        guard fields.count > 16 || fields.contains(where: { $0.key.isLoose }) else {
+            for i in fields.indices {
+                let key = fields[i].key
+                for earlier in 0..<i where isSame(fields[earlier].key.range, key.range, bytes) {
+                    throw JSONError.twice(key)
+                }
+            }
+            return
+        }
+        var names: Set<[UInt8]> = []
+        for (key, _) in fields where !names.insert(canonical(key, bytes)).inserted { throw JSONError.twice(key) }
+    }
+
+    private static func isSame(_ a: Range<Int>, _ b: Range<Int>, _ bytes: RawSpan) -> Bool {
+        a.count == b.count && bytes.withUnsafeBytes { $0[a].elementsEqual($0[b]) }
     }
 
     // MARK: - Values

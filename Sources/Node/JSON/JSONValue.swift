@@ -4,7 +4,7 @@ import CRDT
 ///
 /// The node itself reads events in place and does not build this on its hot path. Numbers keep their text and objects
 /// their order, so that what is written again is what came.
-package indirect enum JSONValue: Equatable, Sendable {
+package enum JSONValue: Equatable, Sendable {
     /// `null`.
     case null
     /// `true` or `false`.
@@ -123,15 +123,18 @@ package indirect enum JSONValue: Equatable, Sendable {
         var members: [(key: String, value: JSONValue?)] = []
         if case .object(let mine) = self { members = mine.map { ($0.key, $0.value) } }
         // By bytes: texts that look alike in Unicode are different keys.
-        var places = Dictionary(members.indices.map { (Array(members[$0].key.utf8), $0) }) { _, last in last }
-        for (key, change) in changes {
-            let place = places[Array(key.utf8)]
+        let places = Dictionary(members.indices.map { (Array(members[$0].key.utf8), $0) }) { _, last in last }
+        // Only the last change of a key counts. Merging each of them would take quadratic time.
+        let lasts = Dictionary(changes.indices.map { (Array(changes[$0].key.utf8), $0) }) { _, last in last }
+        for (index, (key, change)) in changes.enumerated() {
+            let name = Array(key.utf8)
+            guard lasts[name] == index else { continue }
+            let place = places[name]
             if case .null = change {
                 if let place { members[place].value = nil }
             } else if let place {
                 members[place].value = (members[place].value ?? .null).merging(change)
             } else {
-                places[Array(key.utf8)] = members.count
                 members.append((key, JSONValue.null.merging(change)))
             }
         }

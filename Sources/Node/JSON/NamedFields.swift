@@ -10,10 +10,18 @@ public protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawVal
     var word: StaticString { get }
     /// All keys, by raw value. To be stored: each event is compared with them.
     static var words: [StaticString] { get }
+    /// Whether other fields are collected in `extras`, and limited in number. A reader that knows only some fields of
+    /// a stored event skips the others, or it would count fields as unknown that the writer did not.
+    static var keepsExtras: Bool { get }
+}
+
+extension FieldName {
+    /// True by default.
+    public static var keepsExtras: Bool { true }
 }
 
 /// Where the fields of one event lie in its JSON: the one scan that accepting and reading it share.
-public struct NamedFields<Name: FieldName> {
+public struct NamedFields<Name: FieldName>: Sendable {
     @usableFromInline var known: InlineArray<16, JSONScanner.Value?> = .init(repeating: nil)
     /// Where the key `timestamp` starts: the end of what the client said, in an event that a node wrote.
     package private(set) var timestampKey = 0
@@ -25,28 +33,33 @@ public struct NamedFields<Name: FieldName> {
 
     /// Scans the one object that `bytes` must be. `isStored` says that a node has written it.
     package init(_ bytes: RawSpan, isStored: Bool = false) throws(NodeError) {
-        try read(bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue, isStored: isStored)
+        try read(
+            bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue, isStored: isStored,
+            keepsExtras: Name.keepsExtras)
     }
 
     /// Knows nothing of the type: generic code that is called from another module is several times as slow.
     private mutating func read(
-        _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int, isStored: Bool
+        _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int, isStored: Bool,
+        keepsExtras: Bool
     ) throws(NodeError) {
         try JSONScanner.oneObject(bytes, subject, isStored: isStored) { (scanner, key) throws(JSONError) in
             let value = try scanner.value(bytes)
             var at = 0
             while at < words.count, !JSONText.matches(key, words[at], bytes) { at += 1 }
             guard at < words.count else {
+                guard keepsExtras else { return }
                 guard extras.count < JSONText.maximumExtras else {
                     throw JSONError(offset: key.range.lowerBound, reason: "more than 256 unknown fields")
                 }
-                for (other, _) in extras where JSONText.isSame(other, key, bytes) { throw JSONError.twice(key) }
                 return extras.append((key, value))
             }
             guard known[at] == nil else { throw JSONError.twice(key) }
             if at == timestamp { timestampKey = key.range.lowerBound }
             known[at] = value
         }
+        guard extras.count > 1 else { return }
+        do throws(JSONError) { try JSONText.checkDistinct(extras, bytes) } catch { throw .invalid(error, in: bytes) }
     }
 
     /// A member that may be left out and else is a non-empty string; null says as much as nothing.

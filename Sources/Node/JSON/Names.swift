@@ -4,6 +4,6 @@ extension String {
     package func isSame(as other: String) -> Bool { utf8.elementsEqual(other.utf8) }
     /// What follows the first `count` bytes.
     package func dropping(bytes count: Int) -> String { String(decoding: utf8.dropFirst(count), as: UTF8.self) }
-    /// So much of a name as a message shows.
-    package var shown: String { String(prefix(64)) }
+    /// The first 64 characters, for messages. The scalars are limited too, since one character can have any number of them.
+    package var shown: String { String(Substring(unicodeScalars.prefix(256)).prefix(64)) }
 }

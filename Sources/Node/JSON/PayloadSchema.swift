@@ -18,10 +18,16 @@ package struct PayloadSchema: Sendable {
     /// How deep schemas may refer to each other.
     private static let maximumDepth = 64
 
-    /// Alternatives within alternatives could take for ever.
-    private final class Steps { var left = 1_000_000 }
+    /// The most different targets of `$ref`. Finding one takes time linear in the size of the schema.
+    private static let maximumTargets = 1_000
+    /// The most steps of the `Meter` for one value. Alternatives within alternatives could take for ever.
+    private static let maximumSteps = Meter.stepsPerUnit / 2
+
+    private final class Steps { var left = PayloadSchema.maximumSteps }
 
     private let root: JSONValue
+    /// The parts of the schema that it refers to, by reference.
+    private var targets: [String: JSONValue] = [:]
 
     /// Throws for a schema that cannot be checked whole.
     package init(_ schema: JSONValue) throws(NodeError) {
@@ -29,7 +35,7 @@ package struct PayloadSchema: Sendable {
         try check(schema, at: "the schema", depth: 0)
     }
 
-    private func check(_ schema: JSONValue, at place: String, depth: Int) throws(NodeError) {
+    private mutating func check(_ schema: JSONValue, at place: String, depth: Int) throws(NodeError) {
         if case .bool = schema { return }
         guard case .object(let members) = schema, depth < Self.maximumDepth else {
             throw .invalid("\(place): expected an object, true or false, \(Self.maximumDepth) levels deep at the most")
@@ -48,8 +54,12 @@ package struct PayloadSchema: Sendable {
                 for part in parts { try check(part, at: place, depth: depth + 1) }
             case "items", "additionalProperties", "not": try check(value, at: place, depth: depth + 1)
             case "$ref":
-                guard let name = value.string, target(of: name) != nil else {
+                guard let name = value.string, let part = targets[name] ?? target(of: name) else {
                     throw .invalid("\(place): expected a part of the schema itself, as #/$defs/User")
+                }
+                targets[name] = part
+                guard targets.count <= Self.maximumTargets else {
+                    throw .invalid("\(place): a schema may refer to at most \(Self.maximumTargets) of its parts")
                 }
             case "type":
                 let names = value.elements?.map(\.string) ?? [value.string]
@@ -66,22 +76,56 @@ package struct PayloadSchema: Sendable {
         return reference.dropFirst().split(separator: "/").reduce(root) { part, name in part?[String(name)] }
     }
 
-    /// What is wrong with a value, and where; nil if it fits.
-    package func problem(in value: JSONValue) -> String? { problem(value, root, "", 0, Steps()) }
+    /// Describes the first mismatch between a value and the schema; nil if there is none.
+    ///
+    /// - Throws: 422 if the check takes too many steps. An unfinished check has no result, not even inside `not`.
+    package func problem(in value: JSONValue, within meter: Meter) throws(NodeError) -> String? {
+        let work = "checking the data against its schema"
+        try meter.require(for: work)
+        let steps = Steps()
+        let found = problem(value, root, "", 0, steps)
+        meter.charge(steps: Self.maximumSteps - max(0, steps.left))
+        guard steps.left > 0 else {
+            throw NodeError(status: 422, message: "\(work) takes too long; send less data, or simplify the schema")
+        }
+        return found
+    }
 
     private func problem(_ value: JSONValue, _ schema: JSONValue, _ place: String, _ depth: Int, _ steps: Steps)
         -> String?
     {
+        steps.left -= 1
         guard case .object(let rules) = schema else {
             return schema == .bool(false) ? "\(named(place)) is not allowed" : nil
         }
-        // A schema that refers to itself without end fits nothing.
-        steps.left -= 1
-        guard depth < Self.maximumDepth, steps.left > 0 else { return "\(named(place)) takes too long to check" }
+        // A schema may refer to itself without end.
+        if depth >= Self.maximumDepth { steps.left = 0 }
+        guard steps.left > 0 else { return Self.unfinished }
         for (key, rule) in rules {
             if let found = problem(value, key, rule, schema, place, depth, steps) { return found }
         }
         return nil
+    }
+
+    /// Ends the loops of a check that is out of steps. It is never shown.
+    private static let unfinished = ""
+
+    /// The steps of one keyword on one value, apart from those of its subschemas.
+    private static func cost(of key: String, _ rule: JSONValue, in schema: JSONValue, on value: JSONValue) -> Int {
+        let own: Int
+        switch key {
+        // Each name or value is compared with each.
+        case "properties", "required": own = (1 + rule.size) * value.size + rule.size / 8
+        case "additionalProperties": own = (schema.size / 8 + (schema["properties"]?.size ?? 0)) * value.size
+        case "enum": own = max(1, rule.size) * value.weight
+        case "const": own = rule.weight + value.weight
+        case "uniqueItems": own = 4 * value.weight
+        case "$ref": own = rule.weight
+        case "type": own = rule.size + (value.string == nil ? value.textSteps : 0)
+        // Limits are numbers, and are compared with a number or with the length of a string.
+        default: if case .number = rule { own = rule.textSteps + value.textSteps } else { own = 0 }
+        }
+        return 1 + own + schema.size / 8
     }
 
     private func named(_ place: String) -> String { place.isEmpty ? "it" : place }
@@ -92,14 +136,12 @@ package struct PayloadSchema: Sendable {
     ) -> String? {
         func fits(_ part: JSONValue) -> Bool { problem(value, part, place, depth + 1, steps) == nil }
         func say(_ text: String) -> String { "\(named(place)) \(text)" }
-        // Each name or value is compared with each.
-        let names = key == "additionalProperties" ? schema["properties"]?.size ?? 0 : rule.size
-        let compared = ["properties", "additionalProperties", "required"].contains(key) ? value.size : 1
-        steps.left -= names * compared
-        guard steps.left > 0 else { return say("takes too long to check") }
+        guard steps.left > 0 else { return Self.unfinished }
+        steps.left -= Self.cost(of: key, rule, in: schema, on: value)
+        guard steps.left > 0 else { return Self.unfinished }
         switch key {
         case "$ref":
-            return rule.string.flatMap { target(of: $0) }.flatMap { problem(value, $0, place, depth + 1, steps) }
+            return rule.string.flatMap { targets[$0] }.flatMap { problem(value, $0, place, depth + 1, steps) }
         case "type":
             let names = (rule.elements ?? [rule]).compactMap(\.string)
             return names.contains { value.has(type: $0) }
@@ -123,6 +165,7 @@ package struct PayloadSchema: Sendable {
         case .object(let members): return problem(members, key, rule, schema, place, depth, steps)
         case .array(let elements): return problem(elements, key, rule, schema, place, depth, steps)
         case .string(let text):
+            guard key == "minLength" || key == "maxLength" else { return nil }
             let count = text.unicodeScalars.count
             if key == "minLength", let least = rule.double, Double(count) < least {
                 return say("is shorter than \(least)")
@@ -130,7 +173,7 @@ package struct PayloadSchema: Sendable {
             if key == "maxLength", let most = rule.double, Double(count) > most { return say("is longer than \(most)") }
             return nil
         case .number:
-            guard let number = value.double, let bound = rule.double else { return nil }
+            guard let bound = rule.double, let number = value.double else { return nil }
             let isRight =
                 switch key {
                 case "minimum": number >= bound
@@ -211,6 +254,23 @@ extension JSONValue {
         case .object(let members): members.count
         case .array(let elements): elements.count
         case .string, .number, .bool, .null: 0
+        }
+    }
+
+    /// The steps for reading the text of a string or number.
+    fileprivate var textSteps: Int {
+        switch self {
+        case .string(let text), .number(let text): text.utf8.count / Meter.bytesPerStep
+        case .object, .array, .bool, .null: 0
+        }
+    }
+
+    /// The steps for reading the whole value.
+    fileprivate var weight: Int {
+        switch self {
+        case .object(let fields): fields.reduce(1) { $0 + $1.key.utf8.count / Meter.bytesPerStep + $1.value.weight }
+        case .array(let elements): elements.reduce(1) { $0 + $1.weight }
+        case .string, .number, .bool, .null: 1 + textSteps
         }
     }
 

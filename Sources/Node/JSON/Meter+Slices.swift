@@ -1,0 +1,17 @@
+/// A share of work for one loop.
+///
+/// `isExhausted` depends on the other work of the turn, so a loop that runs after busy services might never advance. A loop that
+/// must advance in every turn, or that must not stop earlier than documented, takes a slice instead.
+extension Meter {
+    package struct Slice: Sendable {
+        fileprivate let end: Int
+
+        /// A slice that is over already.
+        package static let empty = Slice(end: 0)
+    }
+
+    /// A slice that is over once this many further steps were charged.
+    package func slice(steps: Int = Meter.backgroundStepsPerTurn) -> Slice { Slice(end: total &+ steps) }
+
+    package func isOver(_ slice: Slice) -> Bool { total >= slice.end }
+}
