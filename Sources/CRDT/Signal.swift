@@ -102,6 +102,9 @@ public struct Signal: Mergeable, Sendable {
     private(set) var operations: [Operation] = []
     /// How many of them change the rates.
     private var tunings = 0
+    /// The rates after the last operation. Stored, so that appending an operation or reading the present value does not
+    /// replay all operations.
+    public private(set) var rates = SignalRates()
 
     /// A signal without operations. `lambda` must be above 0 and at most `maximumLambda`.
     public init(lambda: Double = Signal.defaultLambda) {
@@ -158,7 +161,7 @@ public struct Signal: Mergeable, Sendable {
         guard at == operations.count || operations[at].stamp != stamp else { return .present }
         operations.insert(Operation(operation, at: stamp), at: at)
         if operations[at].kind == .tune { tunings += 1 }
-        refold(from: at)
+        refold(from: at, rates: at == operations.count - 1 ? rates : nil)
         return foldBeyondCap() ? .capped : .inserted
     }
 
@@ -200,9 +203,6 @@ public struct Signal: Mergeable, Sendable {
         if operation.kind == .tune { rates = operation.rates }
     }
 
-    /// How it grows and fades now.
-    public var rates: SignalRates { rates(after: operations.count) }
-
     /// The value at a time, from the operations stamped up to it. Nil if there is no signal then, or if the time is
     /// before the checkpoint.
     public func reading(atMs: UInt64) -> Reading? {
@@ -215,7 +215,8 @@ public struct Signal: Mergeable, Sendable {
         } else {
             return nil
         }
-        let strength = decayed(last.strength, from: last.stamp.milliseconds, to: atMs, rates(after: count))
+        let current = count == operations.count ? rates : rates(after: count)
+        let strength = decayed(last.strength, from: last.stamp.milliseconds, to: atMs, current)
         return strength < Self.vanishing ? nil : Reading(strength: strength, lastUpdatedMs: last.stamp.milliseconds)
     }
 
@@ -273,9 +274,10 @@ public struct Signal: Mergeable, Sendable {
         return at < operations.count && operations[at].stamp == stamp ? at + 1 : at
     }
 
-    /// Computes the strength after each operation from `index` on. All histories are computed here.
-    private mutating func refold(from index: Int) {
-        var rates = rates(after: index)
+    /// Computes the strength after each operation from `index` on. All histories are computed here. `known` are the rates
+    /// before that operation, if the caller has them.
+    private mutating func refold(from index: Int, rates known: SignalRates? = nil) {
+        var rates = known ?? self.rates(after: index)
         var (strength, then) =
             index > 0
             ? (operations[index - 1].strength, operations[index - 1].stamp.milliseconds)
@@ -285,6 +287,7 @@ public struct Signal: Mergeable, Sendable {
             strength = operations[i].strength(after: strength)
             operations[i].strength = strength
         }
+        self.rates = rates
     }
 
     /// Multiplies once for each tick, so that all builds agree to the last bit.

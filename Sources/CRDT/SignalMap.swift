@@ -146,10 +146,17 @@ public struct SignalMap: Sendable {
     /// Whether a scope may have signals; some of them may have faded.
     public func has(scope: RawSpan) -> Bool { scopes.index(of: scope) != nil }
 
+    /// The number of signals in a scope, including faded ones that are not deleted yet.
+    public func count(scope: RawSpan) -> Int { scopes.index(of: scope).map { scopes.values[$0].count } ?? 0 }
+
     /// The signals that exist at a time, by scope and then by pattern. The time must not be before `oldestReadableMs`.
-    public func entries(scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64) -> [Entry] {
+    /// If more than `limit` match, an arbitrary selection of them is returned.
+    public func entries(
+        scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64, atMost limit: Int = .max
+    ) -> [Entry] {
         var found: [Entry] = []
         func collect(_ slot: Int32) {
+            guard found.count < limit else { return }
             let held = slots[Int(slot)]!
             guard let reading = held.signal.reading(atMs: atMs), reading.strength >= minimumStrength else { return }
             found.append(Entry(scope: held.scope, pattern: held.pattern, reading: reading))
