@@ -42,7 +42,7 @@ extension Engine {
         guard let state = sessions[session] else { return }
         occurrences.append(.emptied(session))
         if var resume = state.resume {
-            (resume.isWaiting, resume.sentBytes) = (false, 0)
+            (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
             sessions.setResume(session, resume)
         }
         if state.signals != nil { signalsTaken(session, &reaction) }
@@ -113,6 +113,10 @@ extension Engine {
                 )
             }
             resume = try begin(seen, now: reaction.now)
+        }
+        // The filters that the session has already are indexed again.
+        for filter in (sessions[session]?.filters ?? []).union(filters) {
+            meter.charge(steps: 4 * (filter.types?.count ?? 1) * (filter.agents?.count ?? 1))
         }
         try sessions.subscribe(
             session, filters, wantsCursors: cursor != .none, resume: resume, into: &reaction.effects)

@@ -43,7 +43,9 @@ package enum EventFrame {
     ) -> Range<Int> {
         let start = out.count
         open(form, cursor, into: &out)
-        out.append(contentsOf: out[json])
+        // Appending the slice itself would copy the whole buffer.
+        let event = Array(out[json])
+        out += event
         close(form, from: start, cursor: cursor, into: &out)
         return start..<out.count
     }

@@ -17,21 +17,27 @@ package struct Filter: Hashable, Sendable {
     package var types: [[UInt8]]?
     /// Agent ids, of bus events sources, as canonical text, sorted.
     package var agents: [[UInt8]]?
-    /// What stands in its payload; of bus events in `data`, of messages in `content`. Sorted by path.
-    package var payload: [PayloadTest] = []
+    /// The required fields of the payload: of `data` in bus events, of `content` in messages.
+    var payload: PayloadTests?
 
-    /// A member that has to have a value.
-    package struct PayloadTest: Hashable, Sendable {
-        /// The names that lead to it, with dots between them.
-        let path: String
-        /// The value as JSON.
-        let value: [UInt8]
+    /// Fields that must have given values.
+    struct PayloadTests: Hashable, Sendable {
+        /// A JSON object of paths and values, sorted by path.
+        let json: [UInt8]
+        /// See `PayloadFingerprints`.
+        let fingerprints: [UInt64]
     }
 
     /// Every SEMP event.
     package static let everySEMPEvent = Filter()
 
     package func matches(_ event: EventView, _ json: RawSpan) -> Bool {
+        var fields = PayloadFingerprints()
+        return matches(event, json, &fields)
+    }
+
+    /// The same for one of several filters, which share `fields` so that the payload is scanned only once.
+    package func matches(_ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints) -> Bool {
         guard event.kind == kind else { return false }
         if let types {
             let type = json.extracting(event.typeText)
@@ -42,18 +48,8 @@ package struct Filter: Hashable, Sendable {
             let agent = json.extracting(event.agent)
             guard agents.contains(where: { agent.isEqual(to: $0) }) else { return false }
         }
-        return payload.isEmpty || fits(json)
-    }
-
-    private func fits(_ json: RawSpan) -> Bool {
-        let member = kind == .semp ? "payload" : kind == .bus ? "data" : "content"
-        guard let content = (try? JSONValue(json))?[member] else { return false }
-        return payload.allSatisfy { test in
-            // A name may have dots itself.
-            let found = content[test.path] ?? test.path.split(separator: ".").reduce(content) { $0?[String($1)] }
-            guard let found, let value = try? JSONValue(test.value) else { return false }
-            return found.means(value)
-        }
+        guard let payload else { return true }
+        return fields.contains(payload.fingerprints, kind, json)
     }
 
     /// As clients write it.
@@ -93,10 +89,9 @@ package struct Filter: Hashable, Sendable {
             key("agents", into: &out)
             list(agents, into: &out)
         }
-        if !payload.isEmpty {
+        if let payload {
             key("payload", into: &out)
-            let members = payload.map { ($0.path, (try? JSONValue($0.value)) ?? .null) }
-            out += JSONValue.object(members).encoded()
+            out += payload.json
         }
         if isEmpty { out.append(UInt8(ascii: "{")) }
         out.append(UInt8(ascii: "}"))

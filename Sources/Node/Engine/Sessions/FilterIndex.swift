@@ -76,18 +76,18 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         count -= 1
         change(filter, isInsertion: false) { bucket in
             for key in Self.keys(of: filter) {
-                guard var entries = bucket.entries[key],
-                    let at = entries.firstIndex(where: { $0.target == target && $0.filter == filter })
+                guard let at = bucket.entries[key]?.firstIndex(where: { $0.target == target && $0.filter == filter })
                 else { continue }
-                entries.remove(at: at)
-                bucket.entries[key] = entries.isEmpty ? nil : entries
+                bucket.entries[key]?.remove(at: at)
+                if bucket.entries[key]?.isEmpty == true { bucket.entries[key] = nil }
             }
         }
     }
 
     private mutating func change(_ filter: Filter, isInsertion: Bool, _ body: (inout Bucket) -> Void) {
         func apply(_ bucket: inout Bucket?) {
-            var changed = bucket ?? Bucket()
+            // Taken out, so that changing it does not copy its entries.
+            var changed = bucket.take() ?? Bucket()
             body(&changed)
             changed.namesAgents += filter.agents == nil ? 0 : isInsertion ? 1 : -1
             changed.namesTypes += filter.types == nil ? 0 : isInsertion ? 1 : -1
@@ -157,9 +157,10 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         let root = Int(event.kind.rawValue)
         guard count > 0, root < everywhere.count else { return }
         let before = targets.count
-        if let bucket = everywhere[root] { match(bucket, event, json, into: &targets) }
+        var fields = PayloadFingerprints()
+        if let bucket = everywhere[root] { match(bucket, event, json, &fields, into: &targets) }
         let address = json.extracting(event.address)
-        walk(root, address, from: 0, event, json, into: &targets)
+        walk(root, address, from: 0, event, json, &fields, into: &targets)
         guard targets.count > before + 1 else { return }
         targets[before...].sort()
         var kept = before + 1
@@ -172,38 +173,42 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
 
     private func walk(
         _ at: Int, _ address: RawSpan, from start: Int, _ event: EventView, _ json: RawSpan,
-        into targets: inout [Target]
+        _ fields: inout PayloadFingerprints, into targets: inout [Target]
     ) {
         guard start <= address.byteCount else {
-            if let bucket = nodes[at].here { match(bucket, event, json, into: &targets) }
+            if let bucket = nodes[at].here { match(bucket, event, json, &fields, into: &targets) }
             return
         }
-        if let bucket = nodes[at].tail { match(bucket, event, json, into: &targets) }
+        if let bucket = nodes[at].tail { match(bucket, event, json, &fields, into: &targets) }
         let end = AddressPattern.segmentEnd(address, from: start)
-        if nodes[at].any >= 0 { walk(nodes[at].any, address, from: end + 1, event, json, into: &targets) }
+        if nodes[at].any >= 0 { walk(nodes[at].any, address, from: end + 1, event, json, &fields, into: &targets) }
         guard nodes[at].children > 0 else { return }
         let segment = address.extracting(start..<end)
         if let child = child(of: at, segment, Self.hash(at, segment)) {
-            walk(child, address, from: end + 1, event, json, into: &targets)
+            walk(child, address, from: end + 1, event, json, &fields, into: &targets)
         }
     }
 
-    private func match(_ bucket: Bucket, _ event: EventView, _ json: RawSpan, into targets: inout [Target]) {
-        take(bucket, Key(agent: 0, type: 0), event, json, into: &targets)
+    private func match(
+        _ bucket: Bucket, _ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints,
+        into targets: inout [Target]
+    ) {
+        take(bucket, Key(agent: 0, type: 0), event, json, &fields, into: &targets)
         let agent = bucket.namesAgents > 0 ? Self.hash(json.extracting(event.agent)) : 0
         let type = bucket.namesTypes > 0 ? Self.hash(json.extracting(event.typeText)) : 0
-        if agent != 0 { take(bucket, Key(agent: agent, type: 0), event, json, into: &targets) }
-        if type != 0 { take(bucket, Key(agent: 0, type: type), event, json, into: &targets) }
-        if agent != 0, type != 0 { take(bucket, Key(agent: agent, type: type), event, json, into: &targets) }
+        if agent != 0 { take(bucket, Key(agent: agent, type: 0), event, json, &fields, into: &targets) }
+        if type != 0 { take(bucket, Key(agent: 0, type: type), event, json, &fields, into: &targets) }
+        if agent != 0, type != 0 { take(bucket, Key(agent: agent, type: type), event, json, &fields, into: &targets) }
     }
 
     private func take(
-        _ bucket: Bucket, _ key: Key, _ event: EventView, _ json: RawSpan, into targets: inout [Target]
+        _ bucket: Bucket, _ key: Key, _ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints,
+        into targets: inout [Target]
     ) {
         guard let entries = bucket.entries[key] else { return }
         let isSure = key.agent == 0 && key.type == 0
         // Another text may have the same hash.
-        for entry in entries where isSure && entry.filter.payload.isEmpty || entry.filter.matches(event, json) {
+        for entry in entries where isSure && entry.filter.payload == nil || entry.filter.matches(event, json, &fields) {
             targets.append(entry.target)
         }
     }

@@ -8,6 +8,8 @@ extension Filter {
 
     /// The most members of a payload that one filter names.
     private static let maximumPayloadTests = 16
+    /// The maximum size of these fields and their values as JSON, in bytes.
+    private static let maximumPayloadBytes = 4_096
 
     /// Reads `{"scope" or "topic": pattern, "types": [...], "agents": [...], "payload": {...}}`.
     package init(_ value: JSONScanner.Value, _ bytes: RawSpan) throws(NodeError) {
@@ -61,6 +63,10 @@ extension Filter {
 
     /// Takes an object of names, with dots where they lie deeper, and of the values that they must have.
     private mutating func set(payload text: RawSpan) throws(NodeError) {
+        guard text.byteCount <= Self.maximumPayloadBytes else {
+            throw .invalid(
+                field: "filter.payload", "longer than \(Self.maximumPayloadBytes) bytes; match on a short field")
+        }
         guard case .object(let members)? = try? JSONValue(text), (1...Self.maximumPayloadTests).contains(members.count)
         else {
             throw .invalid(
@@ -68,7 +74,8 @@ extension Filter {
                 "expected an object of 1 to \(Self.maximumPayloadTests) members and their values, as {\"user.role\": \"admin\"}"
             )
         }
-        payload = members.map { PayloadTest(path: $0.key, value: $0.value.encoded()) }.sorted { $0.path < $1.path }
+        let json = JSONValue.object(members.sorted { $0.key < $1.key }).encoded()
+        payload = PayloadTests(json: json, fingerprints: PayloadFingerprints.required(by: json.span.bytes))
     }
 
     /// A filter from the parts of a query; empty lists do not restrict.
@@ -128,6 +135,9 @@ extension Filter {
         let choices = Set(texts).sorted { $0.lexicographicallyPrecedes($1) }
         guard (1...maximumChoices).contains(choices.count) else {
             throw .invalid(field: field, "expected an array of 1 to \(maximumChoices) \(noun)")
+        }
+        guard choices.allSatisfy({ $0.count <= RequestBody.maximumTextBytes }) else {
+            throw .invalid(field: field, "expected \(noun) of at most \(RequestBody.maximumTextBytes) bytes")
         }
         return choices
     }

@@ -21,6 +21,8 @@ package struct Resume: Sendable {
     package var isWaiting = false
     /// Bytes that it was sent since it last had taken everything.
     package var sentBytes = 0
+    /// Steps of the meter that were spent on finding its events since then.
+    package var steps = 0
     /// Entries that it might have missed were dropped, and it was told.
     package var gaps: [Gap] = []
     /// Logs that it has read and that nobody knows any more. What followed there is lost.
@@ -147,7 +149,8 @@ extension Engine {
                 sessions.setResume(session, resume)
                 return .needsPositions(from: from)
             }
-            guard resume.sentBytes < Self.resumeBytes else {
+            // Events that its filters reject take work, too.
+            guard resume.sentBytes < Self.resumeBytes, resume.steps < Meter.backgroundStepsPerTurn else {
                 resume.isWaiting = true
                 resume.covered.merge(cluster.log.seen(through: resume.next - 1))
                 sessions.setResume(session, resume)
@@ -157,6 +160,9 @@ extension Engine {
             let position = resume.positions[resume.at]
             resume.at += 1
             guard cluster.log.holds(position) else { continue }
+            let steps = 16 + resume.seen.entries.count + Int(cluster.log.record(at: position).length) / 8
+            resume.steps += steps
+            meter.charge(steps: steps)
             guard !index.kind(at: position).isForMembers else {
                 sessions.setResume(session, resume)
                 return .show(position: position)
@@ -227,7 +233,8 @@ extension Engine {
     private func isWanted(
         _ json: RawSpan, _ position: Int, _ resume: Resume, _ filters: [Filter], _ session: Sessions.Session
     ) -> Bool {
-        guard let view = EventView(json), filters.contains(where: { $0.matches(view, json) }),
+        var fields = PayloadFingerprints()
+        guard let view = EventView(json), filters.contains(where: { $0.matches(view, json, &fields) }),
             mayRead(view, json, for: session.caller)
         else { return false }
         return !isKnown(view.id, besides: position, resume)
