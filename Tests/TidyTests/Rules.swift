@@ -86,7 +86,7 @@ extension Character {
 enum Rules {
     /// Every rule on one file.
     static func offences(_ page: Page) -> [Offence] {
-        imports(page) + outsideWorld(page) + dependencies(page) + length(page) + marks(page)
+        imports(page) + outsideWorld(page) + responses(page) + dependencies(page) + length(page) + marks(page)
     }
 
     // MARK: One-way imports
@@ -234,6 +234,20 @@ enum Rules {
                 found.append((".random(in:) without using:", chance))
             }
             return found.map { Offence(file: page.path, line: line.number, found: $0.word, instead: $0.instead) }
+        }
+    }
+
+    /// Only the engine computes where the body of a response lies: other bytes can get between the two ends of a range.
+    static func responses(_ page: Page) -> [Offence] {
+        guard ["Services", "Queues", "Deciding"].contains(where: { page.path.hasPrefix("Sources/Node/\($0)/") }) else {
+            return []
+        }
+        return page.code.compactMap { line in
+            guard line.text.contains("append(.reply(") || line.text.drop(while: \.isWhitespace).hasPrefix(".reply(")
+            else { return nil }
+            return Offence(
+                file: page.path, line: line.number, found: "builds a reply effect",
+                instead: "use one of the `reply` methods of `Reaction`")
         }
     }
 

@@ -26,6 +26,14 @@ package struct Reaction: ~Copyable, Sendable {
 
     // MARK: - Replies
 
+    // Writing to the log appends frames for subscribers and peers to `bytes`. So services never compute the range of a body
+    // themselves. The closures below have exclusive access to the buffer, and nothing else can append while they run.
+
+    /// Responds with the event that `Engine.postEvent` or `Engine.post` has just returned.
+    @inline(__always) package mutating func reply(_ id: RequestID, posted: (status: UInt16, body: Range<Int>)) {
+        effects.append(.reply(id, Reply(status: posted.status), body: posted.body))
+    }
+
     /// Answers a request with 200 and a JSON value.
     package mutating func reply(_ id: RequestID, _ body: JSONValue) { reply(id, Reply(status: 200), body) }
 
@@ -61,17 +69,20 @@ package struct Reaction: ~Copyable, Sendable {
     package static let longListBytes = 16 << 20
 
     /// Answers a request with a JSON array. `append` writes one element and says whether there was anything to write.
-    /// Where the list is cut to a bearable size, `cut` may say in the reply's head how to read on.
+    /// Where the list is cut to a bearable size, `cut` may say in the reply's head how to read on. With a `meter`, the list is
+    /// also cut once its elements have taken the work of one request.
     package mutating func reply<Element>(
         _ id: RequestID, _ reply: Reply = Reply(status: 200), list: some Sequence<Element>,
-        atMost limitBytes: Int = maximumListBytes, _ append: (Element, inout [UInt8]) -> Bool,
+        atMost limitBytes: Int = maximumListBytes, within meter: Meter? = nil,
+        _ append: (Element, inout [UInt8]) -> Bool,
         cut: (inout Reply) -> Void = { _ in }
     ) {
         var reply = reply
         let start = bytes.count
+        let slice = meter?.slice(steps: Meter.stepsPerUnit) ?? Meter.Slice.empty
         bytes.append(UInt8(ascii: "["))
         for element in list {
-            guard bytes.count - start < limitBytes else {
+            guard bytes.count - start < limitBytes, meter?.isOver(slice) != true else {
                 cut(&reply)
                 break
             }

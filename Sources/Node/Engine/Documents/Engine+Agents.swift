@@ -65,16 +65,17 @@ extension Engine {
 
     /// The capabilities of which it was said that they include this one.
     package func capabilities(directlyIncluding name: String) -> [String] {
-        documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix).map {
-            $0.name.dropping(bytes: CapabilityField.prefix.utf8.count)
-        }
+        let fields = documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)
+        meter.charge(steps: 4 * fields.count)
+        return fields.map { $0.name.dropping(bytes: CapabilityField.prefix.utf8.count) }
     }
 
     /// A capability, and all that include it, also through others.
     package func capabilities(including name: String) -> [String] {
         var (found, seen, at) = ([name], Set([name]), 0)
         while at < found.count, found.count < Self.maximumIncluding {
-            for other in capabilities(directlyIncluding: found[at]) where seen.insert(other).inserted {
+            for other in capabilities(directlyIncluding: found[at])
+            where found.count <= Self.maximumIncluding && seen.insert(other).inserted {
                 found.append(other)
             }
             at += 1

@@ -24,6 +24,11 @@ extension Engine {
                 message: "one write may change \(DocumentMap.maximumChanges) fields, and this one would change "
                     + "\(changes.count); change fewer members at once")
         }
+        // No node could apply the put.
+        for change in changes {
+            guard let field = change.field, field.utf8.count > DocumentMap.maximumNameBytes else { continue }
+            throw .invalid("\(field.shown)… is longer than \(DocumentMap.maximumNameBytes) bytes; use a shorter name")
+        }
         scratch.removeAll(keepingCapacity: true)
         DocumentMap.encode(document, changes, by: owner(of: document), into: &scratch)
         if changes.contains(where: { if case .set = $0 { true } else { false } }) {
@@ -47,6 +52,7 @@ extension Engine {
             try rehearse(entryBytes: scratch.count)
             let put = scratch
             try? documents.apply(put.span.bytes, at: stamp)
+            rehearsal?.staged?.append(.put(put, stamp))
             return stamp
         }
         _ = write(.put, time: stamp.time, &reaction)
@@ -82,6 +88,32 @@ extension Engine {
             ? try put(document, changes, &reaction) : try create(document, changes, &reaction)
     }
 
+    /// Refuses changes that would make a document grow beyond `limit` bytes of field names and values.
+    ///
+    /// For documents that each request reads or shows whole, and that clients can extend field by field. A document above the
+    /// limit, which the two sides of a partition can produce, may still shrink. `subject` names it in the error message.
+    package func checkSize(
+        of document: String, after changes: [DocumentMap.Change], atMost limit: Int, _ subject: String
+    ) throws(NodeError) {
+        var growth = 0
+        for change in changes.lastOfEachField {
+            guard let field = change.field else { continue }
+            if case .set(_, let value) = change { growth += field.utf8.count + value.count }
+            if let old = documents.value(of: field, in: document) { growth -= field.utf8.count + old.count }
+        }
+        guard growth > 0 else { return }
+        var (size, fields) = (growth, 0)
+        documents.readFields(of: Array(document.utf8).span.bytes, inOrder: false) { name, value, _ in
+            size += name.byteCount + value.byteCount
+            fields += 1
+        }
+        meter.charge(steps: fields / 8)
+        guard size > limit else { return }
+        throw NodeError(
+            status: 413,
+            message: "\(subject) may have \(limit) bytes, and would have \(size); keep large data in shared context")
+    }
+
     /// Lists the document that was written by a put.
     mutating func note(put: RawSpan) {
         var cursor = ByteCursor(put)
@@ -96,6 +128,16 @@ extension Engine {
         let keys = documents.names(prefix: kind.prefix)
         meter.charge(steps: documents.count / 8 + 4 * keys.count)
         return keys
+    }
+}
+
+extension DocumentMap.Change {
+    /// The name of the field that it sets or removes.
+    fileprivate var field: String? {
+        switch self {
+        case .create, .remove: nil
+        case .set(let field, _), .unset(let field): field
+        }
     }
 }
 

@@ -7,7 +7,17 @@ import JSON
 /// In a rehearsal, `put`, `create`, `post` and `publish` refuse what they would refuse, and later writes see the documents
 /// as earlier ones leave them. Nothing goes into the log. Afterwards the documents are as they were. The copy of the
 /// documents shares its memory with the original, so a rehearsal costs only what it changes.
+///
+/// A transaction is a rehearsal that stages its writes. Committing appends exactly those to the log. It runs no check again and
+/// cannot throw, so a request that has passed is written whole, whatever its own writes do to the disk's backlog or the log.
 extension Engine {
+    /// A write of a transaction that has passed all checks.
+    enum StagedWrite: Sendable {
+        /// An encoded put, and the provisional stamp that `put` has returned.
+        case put([UInt8], HybridTimestamp)
+        case event(any EventDraft, [UInt8], UUID)
+    }
+
     struct Rehearsal: Sendable {
         /// The documents and the metrics as they were before.
         let documents: DocumentMap
@@ -18,6 +28,8 @@ extension Engine {
         var events: Set<UUID> = []
         /// The patterns that new events touch.
         var patterns: Set<[UInt8]> = []
+        /// The writes so far; nil unless this is a transaction.
+        var staged: [StagedWrite]?
     }
 
     /// The most bytes of log entries that one request may write: what fits into a frame (`Cluster.maximumRequestBytes`)
@@ -33,6 +45,45 @@ extension Engine {
     package mutating func endRehearsal() {
         guard let tried = rehearsal.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
+    }
+
+    /// From now on writes are staged. Call `commitTransaction` to write them, or `endRehearsal` to discard them.
+    package mutating func beginTransaction() {
+        beginRehearsal()
+        rehearsal?.staged = []
+    }
+
+    /// Stages a SEMP or bus event of a client. Returns the status that `postEvent` would, and the event's id.
+    package mutating func stage(
+        event bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> (status: UInt16, id: UUID?) {
+        let (status, known) = try postEvent(bytes, &reaction)
+        if known.isEmpty, case .event(_, _, let id)? = rehearsal?.staged?.last { return (status, id) }
+        let id = EventView(reaction.bytes.span.bytes.extracting(known))?.id
+        reaction.bytes.removeLast(known.count)
+        return (status, id)
+    }
+
+    /// Writes all that was staged. Returns the final stamp for each provisional stamp of a put.
+    package mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
+        let staged = rehearsal?.staged ?? []
+        // The counters stay, as they have counted these writes.
+        let counted = counters
+        endRehearsal()
+        counters = counted
+        var stamps: [HybridTimestamp: HybridTimestamp] = [:]
+        for entry in staged {
+            switch entry {
+            case .put(let put, let provisional):
+                scratch = put
+                let stamp = cluster.nextStamp(now: reaction.now)
+                _ = write(.put, time: stamp.time, &reaction)
+                applyNewEntries(&reaction)
+                stamps[provisional] = stamp
+            case .event(let draft, let json, let id): commit(event: draft, json.span.bytes, id: id, &reaction)
+            }
+        }
+        return stamps
     }
 
     /// Counts an entry that would be written. Refuses it if the request becomes too large.

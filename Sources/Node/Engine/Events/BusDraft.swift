@@ -46,11 +46,11 @@ package struct PayloadRule: Hashable, Sendable {
 
 extension BusDraft {
     /// Refuses an event whose data do not fit what its type promises.
-    func check(_ rules: [PayloadRule: PayloadSchema], _ bytes: RawSpan) throws(NodeError) {
+    func check(_ rules: [PayloadRule: PayloadSchema], _ bytes: RawSpan, _ meter: Meter) throws(NodeError) {
         let type = JSONText.canonical(self.type, bytes)
         guard let schema = rules[PayloadRule(JSONText.canonical(topic, bytes), type)] else { return }
-        let data = (try? JSONValue(bytes))?["data"] ?? .null
-        guard let problem = schema.problem(in: data) else { return }
+        let data = meter.parse(bytes)?["data"] ?? .null
+        guard let problem = try schema.problem(in: data, within: meter) else { return }
         throw .invalid(
             field: "data",
             "\(problem), says the schema of \(String(decoding: type, as: UTF8.self).shown); see GET /v1/events")

@@ -21,8 +21,8 @@ extension Engine {
         var findsSignals = false
     }
 
-    /// Accepts a JSON array of events, all of them or none, and appends what became of each.
-    package mutating func postList(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) {
+    /// Accepts a JSON array of events, all of them or none. Returns a JSON array with the result of each.
+    package mutating func postList(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
         try checkWritable()
         let drafts = try readList(bytes)
         // What may still be refused is tried first.
@@ -32,6 +32,7 @@ extension Engine {
             var tried: [UInt8] = []
             for i in drafts.order.indices {
                 do throws(NodeError) {
+                    try meter.require(for: "accepting these events")
                     try accept(i, of: drafts, bytes, into: &tried, &reaction)
                 } catch {
                     throw error.located(at: "[\(i)]")
@@ -39,21 +40,21 @@ extension Engine {
             }
         }
         if !drafts.semp.isEmpty { try checkRoom() }
-        var out: [UInt8] = []
+        var out = [UInt8(ascii: "[")]
         out.reserveCapacity(drafts.order.count * 64)
         for i in drafts.order.indices { try accept(i, of: drafts, bytes, into: &out, &reaction) }
-        reaction.bytes.append(UInt8(ascii: "["))
-        reaction.bytes.append(copying: out.span.bytes)
-        reaction.bytes.append(UInt8(ascii: "]"))
+        out.append(UInt8(ascii: "]"))
+        return out
     }
 
-    /// Accepts the events on the lines of the bytes, each on its own, and appends what became of each.
-    package mutating func postLines(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) {
+    /// Accepts the events on the lines of the bytes, each on its own. Returns a JSON array with the result of each.
+    package mutating func postLines(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
         try checkWritable()
-        var out: [UInt8] = []
+        var out = [UInt8(ascii: "[")]
         var drafts = Drafts()
         var (start, count) = (0, 0)
-        while start < bytes.byteCount {
+        // A body of tiny lines would otherwise get a response forty times its size.
+        while start < bytes.byteCount, count < 10 * Self.maximumListedEvents {
             var end = Self.lineEnd(from: start, bytes)
             defer { start = end + 1 }
             // Programs on Windows end their lines with a carriage return.
@@ -66,6 +67,7 @@ extension Engine {
                         status: 413,
                         message: "one request takes \(Self.maximumListedEvents) events; send this in another")
                 }
+                try meter.require(for: "accepting these events")
                 try add(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end, to: &drafts)
                 if drafts.order.last?.isBus == false { try checkRoom() }
                 try accept(drafts.order.count - 1, of: drafts, bytes, into: &out, &reaction)
@@ -76,9 +78,8 @@ extension Engine {
                 out.append(UInt8(ascii: "}"))
             }
         }
-        reaction.bytes.append(UInt8(ascii: "["))
-        reaction.bytes.append(copying: out.span.bytes)
-        reaction.bytes.append(UInt8(ascii: "]"))
+        out.append(UInt8(ascii: "]"))
+        return out
     }
 
     /// The offset of the next line feed, or the end of the bytes.
@@ -181,7 +182,7 @@ extension Engine {
     }
 
     private static func beginResult(_ status: UInt16, _ out: inout ByteRoom) {
-        if out.count > 0 { out.append(UInt8(ascii: ",")) }
+        if out.count > 1 { out.append(UInt8(ascii: ",")) }
         out.append(constant: "{\"status\":")
         if status == 201 { out.append(constant: "201") } else { out.append(json: UInt64(status)) }
     }

@@ -2,6 +2,18 @@ import CRDT
 import Gossip
 import JSON
 
+/// The events that a search has found, the newest first.
+package struct EventPage {
+    /// The most steps of one search. The rest of a request's work is left for the response.
+    package static let searchSteps = Meter.stepsPerUnit * 3 / 4
+
+    package var positions: [Int] = []
+    /// If the search stopped before it was complete: the stamp before which it continues.
+    package var next: HybridTimestamp?
+
+    package init() {}
+}
+
 /// Accepting, replicating and reading events.
 extension Engine {
     // MARK: - Accepting
@@ -55,7 +67,7 @@ extension Engine {
                 "only nodes publish here, what has happened to agents, chats, tasks and context; change those, or choose "
                     + "another topic")
         }
-        if !payloadRules.isEmpty { try draft.check(payloadRules, bytes) }
+        if !payloadRules.isEmpty { try draft.check(payloadRules, bytes, meter) }
         return draft
     }
 
@@ -89,10 +101,10 @@ extension Engine {
         let id = draft.id ?? newID()
         let owner = patterns.isEmpty || caller.isOperator ? nil : Self.owner(caller)
         let before = owner == nil ? 0 : signals.byteCount
-        guard try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction) != nil else { return false }
+        let position = try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction)
         if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
         counters.accepted += 1
-        return true
+        return position != nil
     }
 
     /// Accepts one event of any kind, or answers its repetition.
@@ -119,18 +131,41 @@ extension Engine {
         _ draft: some EventDraft, _ bytes: RawSpan, id: UUID, patterns: [[UInt8]] = [], _ reaction: inout Reaction
     ) throws(NodeError) -> Int? {
         let contentBytes = bytes.byteCount + patterns.reduce(0) { $0 + $1.count + 3 }
-        guard contentBytes + 4_096 <= LogEntry.maximumBodyBytes else {
-            throw NodeError(
-                status: 413, message: "the event is too large with the signals it touches; shorten its payload")
-        }
+        guard contentBytes + 4_096 <= LogEntry.maximumBodyBytes else { throw Self.eventTooLarge }
         guard rehearsal == nil else {
             try rehearse(draft.id, bytes: contentBytes)
+            rehearsal?.staged?.append(.event(draft, bytes.array, id))
             return nil
         }
+        let (view, stamp) = render(draft, bytes, id: id, patterns: patterns, reaction)
+        // A message in a chat also holds names from the request's path and headers.
+        guard scratch.count <= LogEntry.maximumBodyBytes else { throw Self.eventTooLarge }
+        return write(view, isNew: draft.id == nil, at: stamp, &reaction)
+    }
+
+    private static var eventTooLarge: NodeError {
+        NodeError(status: 413, message: "the event is too large with the signals it touches; shorten its payload")
+    }
+
+    /// Writes a SEMP or bus event that a transaction has staged. Its signals are chosen now, after the earlier writes.
+    mutating func commit(event draft: some EventDraft, _ bytes: RawSpan, id: UUID, _ reaction: inout Reaction) {
+        var touched: [[UInt8]] = []
+        if let semp = draft as? SEMPDraft { touched = patterns(for: semp, bytes, now: reaction.now) }
+        let (view, stamp) = render(draft, bytes, id: id, patterns: touched, reaction)
+        let before = signals.byteCount
+        _ = write(view, isNew: draft.id == nil, at: stamp, &reaction)
+        let owner = touched.isEmpty || caller.isOperator ? nil : Self.owner(caller)
+        if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
+    }
+
+    /// Stamps an event and renders it into `scratch`.
+    @inline(__always) private mutating func render(
+        _ draft: some EventDraft, _ bytes: RawSpan, id: UUID, patterns: [[UInt8]], _ reaction: borrowing Reaction
+    ) -> (view: EventView, stamp: HybridTimestamp) {
         var acceptance = nextAcceptance(signals: patterns, reaction)
         if !patterns.isEmpty { acceptance.alpha = draft.ownAlpha(bytes, signals, atMs: acceptance.stamp.milliseconds) }
         let view = draft.render(bytes, id: id, accepted: acceptance, into: &scratch)
-        return write(view, isNew: draft.id == nil, at: acceptance.stamp, &reaction)
+        return (view, acceptance.stamp)
     }
 
     /// What this node adds to the event that it writes next, into `scratch`.
@@ -195,7 +230,9 @@ extension Engine {
         let start = reaction.bytes.count
         if isHeld { readEvent(at: known) { reaction.bytes.append(copying: $0) } } else { reaction.bytes += scratch }
         let json = start..<reaction.bytes.count
+        meter.charge(bytes: 4 * json.count)
         guard !isHeld || Self.isSameEvent(scratch.span.bytes, reaction.bytes.span.bytes.extracting(json)) else {
+            reaction.bytes.removeLast(json.count)
             throw .conflict("event \(id.text) is stored with another content; send a different event under a new id")
         }
         counters.repeated += 1
@@ -213,6 +250,9 @@ extension Engine {
             b.extracting(right.content).withUnsafeBytes { mine.elementsEqual($0) }
         }
         if same { return true }
+        // Another spelling is at most six times as long. So a small request cannot make the node parse a large event.
+        let sizes = (left.content.count, right.content.count)
+        guard max(sizes.0, sizes.1) <= 8 * min(sizes.0, sizes.1) else { return false }
         // Bytes differ: a client may have written the members in another order or a number in another way.
         func said(_ bytes: RawSpan) -> JSONValue? {
             guard case .object(let members)? = try? JSONValue(bytes) else { return nil }
@@ -242,6 +282,7 @@ extension Engine {
         let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
             // The answer names them.
             guard caller.may(.read, .scope, scope) else { return [] }
+            meter.charge(steps: signals.count(scope: scope))
             return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.nowMs(now)).map(\.pattern)
         }
         guard let tried = rehearsal?.patterns else { return strongest }
@@ -258,26 +299,32 @@ extension Engine {
     }
     /// The most ancestors that are asked for theirs.
     private static let maximumAncestors = 64
+    /// The search for ancestors ends once their entries add up to this many bytes.
+    private static let maximumAncestorBytes = 2 << 20
 
     /// Breadth first over the parents in order, each event once: the patterns of the nearest generation that has any.
     /// One that is unknown here could be nearer than all others, so it decides that there are none.
     private func patterns(ofAncestors parents: [UUID?]) -> [[UInt8]] {
         var generation = parents
         var seen: Set<UUID> = []
+        var readBytes = 0
         while !generation.isEmpty {
             var found: [[UInt8]] = []
+            var distinct: Set<[UInt8]> = []
             var next: [UUID?] = []
             for id in generation {
                 guard let id else { return [] }
                 guard seen.insert(id).inserted else { continue }
-                guard seen.count <= Self.maximumAncestors else { return found }
+                guard seen.count <= Self.maximumAncestors, readBytes < Self.maximumAncestorBytes else { return found }
                 guard let position = index.newest(id, log: cluster.log), isReadable(position, for: caller)
                 else { return [] }
                 readEvent(at: position) { json in
+                    readBytes += json.byteCount
+                    meter.charge(steps: 8, bytes: 4 * json.byteCount)
                     guard let fields = try? SEMPFields(json), let view = EventView(json) else { return }
                     view.eachPattern(json) { pattern in
                         let text = pattern.withUnsafeBytes { Array($0) }
-                        if found.count < Self.maximumPatterns, !found.contains(text) { found.append(text) }
+                        if found.count < Self.maximumPatterns, distinct.insert(text).inserted { found.append(text) }
                     }
                     if let parents = fields.parents { next += SEMPFields.ids(in: parents, json) }
                 }
@@ -436,14 +483,16 @@ extension Engine {
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
     }
 
-    /// Answers a request with the events at these positions. `append` may write something else for an event than its JSON.
+    /// Responds with a page of events. `append` may write something else for an event than its JSON.
     /// Where the list is cut, `Hypha-More` says how to read on.
     package func reply(
-        _ id: RequestID, events: [Int], _ reaction: inout Reaction,
+        _ id: RequestID, events: EventPage, _ reaction: inout Reaction,
         _ append: (_ json: RawSpan, _ out: inout [UInt8]) -> Void = { $1.append(copying: $0) }
     ) {
         var last: Int?
-        reaction.reply(id, list: events, atMost: Reaction.longListBytes) { position, out in
+        let head = Reply(status: 200, more: events.next)
+        reaction.reply(id, head, list: events.positions, atMost: Reaction.longListBytes, within: meter) {
+            position, out in
             guard readEvent(at: position, for: caller, { append($0, &out) }) != nil else { return false }
             last = position
             return true
@@ -462,24 +511,40 @@ extension Engine {
         return (cluster.log.replica(in: Int(record.slot)), record.sequence)
     }
 
-    /// The newest of the candidates that match and that the caller may see, by stamp. Nearly all do: those that share a hash with another text do not.
-    package func newest(
+    /// The newest of the candidates that match and that the caller may see, by stamp. Candidates can fail to match, because
+    /// they may only share a hash with the wanted text.
+    package func page(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
-    ) -> [Int] {
-        var positions: [Int] = []
-        var end = before
-        while positions.count < most {
-            let batch = highest(candidates, before: end, most: most)
-            for key in batch where positions.count < most {
+    ) -> EventPage {
+        var found = EventPage()
+        var (end, size) = (before, most)
+        let slice = meter.slice(steps: EventPage.searchSteps)
+        while found.positions.count < most {
+            let batch = highest(candidates, before: end, most: size)
+            meter.charge(steps: candidates.count / 16)
+            for key in batch {
                 let isWanted = readEvent(at: key.position, for: caller) { json in
                     EventView(json).map { matches($0, json) }
                 }
-                if isWanted == true { positions.append(key.position) }
+                if isWanted == true { found.positions.append(key.position) }
+                if found.positions.count == most { return found }
+                guard !meter.isOver(slice) else {
+                    found.next = key.stamp
+                    return found
+                }
             }
-            guard batch.count == most else { break }
-            end = batch.last?.stamp
+            guard batch.count == size else { break }
+            // Each round looks at all candidates, so the rounds have to be few.
+            (end, size) = (batch.last?.stamp, size * 8)
         }
-        return positions
+        return found
+    }
+
+    /// The positions of the first page, for responses that show only the newest events.
+    package func newest(
+        _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
+    ) -> [Int] {
+        page(candidates, before: before, most: most, where: matches).positions
     }
 
     /// The highest stamps of the candidates, without sorting all of them for a page of few.

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 
 /// An event as a client sent it: validated, not yet accepted.
-package protocol EventDraft {
+package protocol EventDraft: Sendable {
     /// What kind of event it is.
     static var kind: EventKind { get }
     /// The id that the client gave it.

@@ -143,6 +143,7 @@ private enum MessageField: Int, FieldName {
     case id, sender, receiver, chatID, from, to, messageType, isPrivate, correlationID, timestamp
 
     static let subject: StaticString = "a message"
+    static let keepsExtras = false
 
     static let words = allCases.map(\.word)
 

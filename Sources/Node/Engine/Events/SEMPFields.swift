@@ -67,7 +67,7 @@ package struct SEMPFields: ~Copyable {
     }
 
     /// What signals need to know of the payload.
-    package struct Payload {
+    package struct Payload: Sendable {
         package var pattern: JSONScanner.Value?
         package var action: JSONScanner.Value?
         package var value: JSONScanner.Value?
@@ -165,6 +165,7 @@ package struct SEMPFields: ~Copyable {
             guard case .none = known[name.rawValue] else { throw JSONError.twice(key) }
             try readValue(name, keyStart: key.range.lowerBound, &scanner, bytes)
         }
+        if extras.count > 1 { try JSONText.checkDistinct(extras, bytes) }
     }
 
     /// Scans the next member if it has this name. Transparent, because the compiler has to see the name as a constant.
@@ -192,7 +193,6 @@ package struct SEMPFields: ~Copyable {
         guard extras.count < JSONText.maximumExtras else {
             throw JSONError(offset: key.range.lowerBound, reason: "more than 256 unknown fields")
         }
-        for (other, _) in extras where JSONText.isSame(other, key, bytes) { throw JSONError.twice(key) }
         extras.append((key, try scanner.value(bytes)))
     }
 

@@ -62,7 +62,7 @@ extension Accounts {
             parameters: [
                 agent, .query("before", .text(), "Only entries older than this: an entry's id, a stamp or a time."),
                 .limit(default: Query.defaultLimit),
-            ], answers: [.ok("The entries.", .array(.named("AccountEntry"))), unknown],
+            ], answers: [.ok("The entries.", .array(.named("AccountEntry"))), unknown], headers: ["Hypha-More"],
             make: { path, query, _ in
                 let page = try query.page()
                 return .statement(path["agent_id"] ?? "", before: page.before, limit: page.limit)

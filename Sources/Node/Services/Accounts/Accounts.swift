@@ -87,11 +87,11 @@ package struct Accounts: Service {
     ) throws(NodeError) {
         let name = JSONText.canonical(agent)
         let candidates = engine.index.candidates(trace: name.span.bytes)
-        let found = engine.newest(candidates, before: try engine.stamp(before: before), most: limit) { view, json in
+        let found = engine.page(candidates, before: try engine.stamp(before: before), most: limit) { view, json in
             view.kind == .bus && json.extracting(view.address).isEqual(to: Array(topic.utf8))
                 && json.extracting(view.correlation).isEqual(to: name)
         }
-        reaction.reply(call.id, list: found) { position, out in
+        reaction.reply(call.id, Reply(status: 200, more: found.next), list: found.positions) { position, out in
             guard let event = engine.readEvent(at: position, for: call.caller, engine.meter.parse),
                 case .object(let data)? = event["data"]
             else { return false }

@@ -18,6 +18,7 @@ extension Batch {
                 .refusal(404, "A write changes what does not exist."),
                 .refusal(
                     413, "The batch has more than 1,000 writes or 4 MiB, or would add more than 10 MiB to the log."),
+                .refusal(422, "The batch takes more work than one request may use."),
             ],
             make: { _, _, _ in .write })
     ]

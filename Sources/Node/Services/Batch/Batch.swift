@@ -6,8 +6,8 @@ import JSON
 
 /// Several writes in one request, of which every node applies all or none.
 ///
-/// The engine joins what one request writes. So only the refusals are left: the batch first tries all writes, and does
-/// them once it knows that none is refused. Each write goes through the function that a request of its own would call.
+/// The engine joins the entries of one request. The batch stages its writes in a transaction, and commits them once none was
+/// refused. Each write goes through the function that a request of its own would call.
 package struct Batch: Service {
     package typealias Request = BatchRequest
 
@@ -22,41 +22,32 @@ package struct Batch: Service {
     ) throws(NodeError) {
         try engine.checkWritable()
         let writes = try Write.all(body)
-        engine.beginRehearsal()
-        let refusal = Self.perform(writes, call.caller, &context, graph, &engine, &reaction).refusal
-        engine.endRehearsal()
-        // The rehearsal may have made namespaces.
-        for case .context(_, let namespace, _) in writes.map(\.action) {
-            context.apply(.document(.context, key: Array(namespace.utf8)), engine)
-        }
-        if let refusal { throw refusal }
-        let (results, failure) = Self.perform(writes, call.caller, &context, graph, &engine, &reaction)
-        // Nothing has left this node yet. So stopping it keeps the promise, and going on would not.
-        precondition(failure == nil, "a write was refused that had been tried: \(failure?.message ?? "")")
-        reaction.reply(call.id, .array(results))
-    }
-
-    /// Does the writes in order, up to the first that is refused.
-    private static func perform(
-        _ writes: [Write], _ caller: Caller, _ context: inout Contexts, _ graph: Graph, _ engine: inout Engine,
-        _ reaction: inout Reaction
-    ) -> (results: [JSONValue], refusal: NodeError?) {
-        var results: [JSONValue] = []
+        engine.beginTransaction()
+        var results: [Outcome] = []
         for write in writes {
             do throws(NodeError) {
-                results.append(try perform(write, caller, &context, graph, &engine, &reaction))
+                try engine.meter.require(for: "a batch with this write")
+                results.append(try Self.stage(write, call.caller, &context, graph, &engine, &reaction))
             } catch {
-                return (results, error.located(at: write.location))
+                engine.endRehearsal()
+                // The service has noted namespaces that do not exist after all.
+                for case .context(_, let namespace, _) in writes.map(\.action) {
+                    context.apply(.document(.context, key: Array(namespace.utf8)), engine)
+                }
+                throw error.located(at: write.location)
             }
         }
-        return (results, nil)
+        let stamps = engine.commitTransaction(&reaction)
+        reaction.reply(call.id, .array(results.map { Self.json($0, stamps) }))
     }
 
-    /// Does one write, and returns its result.
-    private static func perform(
+    /// The head of the response that a write would get on its own, and the id of its event or node.
+    private typealias Outcome = (reply: Reply, id: String?)
+
+    private static func stage(
         _ write: Write, _ caller: Caller, _ context: inout Contexts, _ graph: Graph, _ engine: inout Engine,
         _ reaction: inout Reaction
-    ) throws(NodeError) -> JSONValue {
+    ) throws(NodeError) -> Outcome {
         let body = write.body.span.bytes
         let node: Graph.Answer
         switch write.action {
@@ -66,14 +57,10 @@ package struct Batch: Service {
         }
         switch write.action {
         case .event:
-            let (status, json) = try engine.postEvent(body, &reaction)
-            let id = EventView(reaction.bytes.span.bytes.extracting(json))?.id
-            // The event is the last thing there, and the answer does not show it.
-            reaction.bytes.removeLast(json.count)
-            return result(Reply(status: status), id: id?.text)
+            let (status, id) = try engine.stage(event: body, &reaction)
+            return (Reply(status: status), id?.text)
         case .context(let action, let namespace, let key):
-            return result(
-                try context.write(action, key, in: namespace, caller, body, &engine, &reaction).reply, id: nil)
+            return (try context.write(action, key, in: namespace, caller, body, &engine, &reaction).reply, nil)
         case .postNode: node = try graph.post(body, &engine, &reaction)
         case .patchNode(let id): node = try graph.patch(id, body, &engine, &reaction)
         case .deleteNode(let id): node = try graph.delete(id, &engine, &reaction)
@@ -81,13 +68,15 @@ package struct Batch: Service {
         case .deleteEdges(let from, let to, let type):
             node = try graph.deleteEdges(from: from, to: to, type, &engine, &reaction)
         }
-        return result(node.reply, id: node.node.dropping(bytes: DocumentKind.node.prefix.utf8.count))
+        return (node.reply, node.node.dropping(bytes: DocumentKind.node.prefix.utf8.count))
     }
 
-    private static func result(_ reply: Reply, id: String?) -> JSONValue {
-        .object(
-            [("status", .number(Int(reply.status)))] + (id.map { [("id", .string($0))] } ?? [])
-                + (reply.stamp.map { [("stamp", .string($0.description))] } ?? []))
+    /// `stamps` maps provisional stamps to final ones. A stamp of an earlier request is not among them.
+    private static func json(_ outcome: Outcome, _ stamps: [HybridTimestamp: HybridTimestamp]) -> JSONValue {
+        var fields: [(key: String, value: JSONValue)] = [("status", .number(Int(outcome.reply.status)))]
+        if let id = outcome.id { fields.append(("id", .string(id))) }
+        if let stamp = outcome.reply.stamp { fields.append(("stamp", .string((stamps[stamp] ?? stamp).description))) }
+        return .object(fields)
     }
 }
 

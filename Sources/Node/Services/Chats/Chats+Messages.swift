@@ -34,10 +34,11 @@ extension Chats {
         _ draft: ChatDraft, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let (status, json) = try engine.post(draft, bytes, &reaction)
-        reaction.bytes.removeLast()
-        reaction.bytes.append(constant: ",\"status\":\"sent\"}")
-        reaction.effects.append(
-            .reply(call.id, Reply(status: status), body: json.lowerBound..<reaction.bytes.count))
+        let message = Array(reaction.bytes[json].dropLast())
+        reaction.reply(call.id, Reply(status: status)) { out in
+            out += message
+            out.append(constant: ",\"status\":\"sent\"}")
+        }
     }
 
     func checkMaySend(

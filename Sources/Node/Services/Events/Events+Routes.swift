@@ -97,7 +97,10 @@ extension Events {
                 .query("pattern", .text(), "Only those of this pattern."),
                 .query("min_strength", .number(0...1), "Only those that are at least as strong."), moment,
             ],
-            answers: [.ok("The signals.", .array(.named("Signal"))), tooOld], headers: ["Hypha-Tick"],
+            answers: [
+                .ok("The signals.", .array(.named("Signal"))), tooOld,
+                .refusal(422, "More than 100,000 signals, or 16 MiB of names, match."),
+            ], headers: ["Hypha-Tick"],
             make: { _, query, _ in
                 .signals(
                     scope: query["scope"], pattern: query["pattern"], minimumStrength: try query.strength(),

@@ -16,23 +16,23 @@ package struct Events: Service {
     ) throws(NodeError) {
         switch request {
         case .post where Self.isArray(body):
-            let start = reaction.bytes.count
-            try engine.postList(body, &reaction)
-            reaction.effects.append(.reply(call.id, Reply(status: 200), body: start..<reaction.bytes.count))
+            let results = try engine.postList(body, &reaction)
+            reaction.reply(call.id) { $0 += results }
         case .postLines:
-            let start = reaction.bytes.count
-            try engine.postLines(body, &reaction)
-            reaction.effects.append(.reply(call.id, Reply(status: 200), body: start..<reaction.bytes.count))
+            let results = try engine.postLines(body, &reaction)
+            reaction.reply(call.id) { $0 += results }
         case .post:
-            let (status, event) = try engine.postEvent(body, &reaction)
-            reaction.effects.append(.reply(call.id, Reply(status: status), body: event))
+            let posted = try engine.postEvent(body, &reaction)
+            reaction.reply(call.id, posted: posted)
         case .newest(let page):
-            var found: [Int] = []
+            var found = EventPage()
+            let slice = engine.meter.slice(steps: EventPage.searchSteps)
             engine.index.descending(before: try engine.stamp(before: page.before), log: engine.cluster.log) {
                 position in
-                guard found.count < page.limit else { return false }
-                if engine.isReadable(position, for: call.caller) { found.append(position) }
-                return true
+                guard found.positions.count < page.limit else { return false }
+                if engine.isReadable(position, for: call.caller) { found.positions.append(position) }
+                if engine.meter.isOver(slice) { found.next = engine.cluster.log.stamp(at: position) }
+                return found.next == nil
             }
             engine.reply(call.id, events: found, &reaction)
         case .event(let text):
@@ -50,7 +50,7 @@ package struct Events: Service {
             let text = JSONText.canonical(trace)
             let candidates = engine.index.candidates(trace: text.span.bytes)
             // Events of other kinds have it as their correlation id.
-            let found = engine.newest(candidates, before: try engine.stamp(before: page.before), most: page.limit) {
+            let found = engine.page(candidates, before: try engine.stamp(before: page.before), most: page.limit) {
                 !$0.kind.isForMembers && $1.extracting($0.kind == .semp ? $0.trace : $0.correlation).isEqual(to: text)
             }
             engine.reply(call.id, events: found, &reaction)
@@ -69,9 +69,7 @@ package struct Events: Service {
             try engine.openStream(call.id, filter, cursor: wanted.cursor, agent: wanted.agent, &reaction)
         case .signals(let scope, let pattern, let minimum, let at):
             let atMs = try Self.moment(at, engine, reaction)
-            let found = engine.signals.entries(
-                scope: scope.map { JSONText.canonical($0) }, pattern: pattern.map { JSONText.canonical($0) },
-                minimumStrength: minimum ?? 0, atMs: atMs)
+            let found = try Self.signals(scope: scope, pattern: pattern, minimum: minimum ?? 0, atMs: atMs, engine)
             reaction.reply(call.id, Reply(status: 200, tick: atMs), list: found, atMost: .max) { signal, out in
                 guard call.caller.may(.read, .scope, signal.scope.span.bytes) else { return false }
                 engine.append(signal: signal.pattern, in: signal.scope, signal.reading, atMs: atMs, into: &out)
@@ -91,6 +89,27 @@ package struct Events: Service {
         }
     }
 
+    /// The signals of a list. They have no pages, so a list that is too long is refused.
+    private static func signals(
+        scope: String?, pattern: String?, minimum: Double, atMs: UInt64, _ engine: borrowing Engine
+    ) throws(NodeError) -> [SignalMap.Entry] {
+        let scope = scope.map { JSONText.canonical($0) }
+        var scanned = engine.signals.count
+        if let scope { scanned = pattern == nil ? engine.signals.count(scope: scope.span.bytes) : 1 }
+        try engine.meter.require(steps: scanned, for: "reading all these signals")
+        let found = engine.signals.entries(
+            scope: scope, pattern: pattern.map { JSONText.canonical($0) }, minimumStrength: minimum, atMs: atMs,
+            atMost: Query.maximumLimit + 1)
+        let bytes = found.reduce(0) { $0 + $1.scope.count + $1.pattern.count }
+        guard found.count <= Query.maximumLimit, bytes <= Reaction.longListBytes else {
+            throw NodeError(
+                status: 422, message: "too many signals for one response; narrow it with scope, pattern or min_strength"
+            )
+        }
+        engine.meter.charge(steps: 20 * found.count, bytes: bytes)
+        return found
+    }
+
     private static func isArray(_ body: RawSpan) -> Bool {
         var scanner = JSONScanner(body)
         return (try? scanner.peek(body)) == .array
@@ -102,7 +121,7 @@ package struct Events: Service {
         _ page: PageRequest, _ call: Call, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let before = try engine.stamp(before: page.before)
-        let found = engine.newest(candidates, before: before, most: page.limit) { view, json in
+        let found = engine.page(candidates, before: before, most: page.limit) { view, json in
             view.kind == kind && json.extracting(part(view)).isEqual(to: text)
         }
         engine.reply(call.id, events: found, &reaction)
