@@ -15,6 +15,8 @@ struct EventMessage {
 
     private static let scopes: StaticString = "$HYPHA.scope."
     private static let mail: StaticString = "$HYPHA.mail."
+    /// NATS clients get an event's headers until their names, one for each value, add up to this many bytes.
+    private static let maximumHeaderBytes = 512 << 10
 
     /// Nil for an event that is for no client of NATS.
     init?(_ json: RawSpan) {
@@ -50,11 +52,22 @@ struct EventMessage {
         if let time = fields[.timestamp] { header("ce-time", JSONText.text(time, json)) }
         var (isText, encoded) = (false, nil as JSONScanner.Value?)
         for (key, value) in fields.extras {
-            if JSONText.matches(key, "datacontenttype", json) { isText = JSONText.text(value, json).hasPrefix("text/") }
-            if JSONText.matches(key, "data_base64", json) { encoded = value }
+            if value.kind == .string {
+                if JSONText.matches(key, "data_base64", json) { encoded = value }
+                if JSONText.matches(key, "datacontenttype", json) {
+                    isText = JSONText.text(value, json).hasPrefix("text/")
+                }
+            }
             guard JSONText.matches(key, "headers", json) else { continue }
             guard case .object(let members)? = try? JSONValue(json.extracting(value.range)) else { continue }
-            for (name, value) in members { for one in value.elements ?? [value] { header(name, one.plain) } }
+            // A name is repeated for each of its values, so the headers could be far larger than the event.
+            var headerBytes = 0
+            for (name, value) in members {
+                for one in value.elements ?? [value] {
+                    headerBytes += name.utf8.count + 4
+                    if headerBytes <= Self.maximumHeaderBytes { header(name, one.plain) }
+                }
+            }
         }
         finish(subject) { out in
             if let encoded {
@@ -98,7 +111,8 @@ struct EventMessage {
             bytes.extracting(range).withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
         }
         var (type, source, id) = ("message", source, nil as String?)
-        var others: [(key: String, value: JSONValue)] = []
+        var names: [String] = []
+        var values: [String: [String]] = [:]
         for line in text(message.headers).split(separator: "\r\n").dropFirst() {
             guard let colon = line.firstIndex(of: ":") else { continue }
             let (name, value) = (String(line[..<colon]), String(line[line.index(after: colon)...].drop { $0 == " " }))
@@ -108,11 +122,8 @@ struct EventMessage {
             case "ce-id" where UUID(value) != nil, "nats-msg-id" where UUID(value) != nil: id = value
             case "ce-specversion", "ce-time": break
             default:
-                if let at = others.firstIndex(where: { $0.key == name }) {
-                    others[at].value = .array((others[at].value.elements ?? [others[at].value]) + [.string(value)])
-                } else {
-                    others.append((name, .string(value)))
-                }
+                if values[name] == nil { names.append(name) }
+                values[name, default: []].append(value)
             }
         }
         var out: [UInt8] = []
@@ -126,7 +137,11 @@ struct EventMessage {
             out.append(constant: ",\"id\":")
             out.append(json: id)
         }
-        if !others.isEmpty {
+        if !names.isEmpty {
+            let others = names.map { name -> (key: String, value: JSONValue) in
+                let texts = values[name] ?? []
+                return (name, texts.count == 1 ? .string(texts[0]) : .texts(texts))
+            }
             out.append(constant: ",\"headers\":")
             out += JSONValue.object(others).encoded()
         }

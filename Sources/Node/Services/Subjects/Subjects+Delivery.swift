@@ -31,6 +31,7 @@ struct Route: Sendable {
     var peerQueues: [(name: [UInt8], nodes: [ReplicaID])] = []
 
     var isEmpty: Bool { everybody.isEmpty && queues.isEmpty && peers.isEmpty && peerQueues.isEmpty }
+    var receiverCount: Int { everybody.count + queues.count + peers.count + peerQueues.count }
 }
 
 /// From those who publish to those who want it.
@@ -43,8 +44,11 @@ extension Subjects {
 
     /// Finds out who wants what is said on a subject. No wildcard covers the names of inboxes, and what nodes say of themselves: that is
     /// only for those who know the name, or may know it.
-    private mutating func route(_ subject: RawSpan) -> Route {
-        if let known = routes.index(of: subject) { return routes.values[known] }
+    private mutating func route(_ subject: RawSpan, _ meter: Meter) -> Route {
+        if let known = routes.index(of: subject) {
+            meter.charge(steps: routes.values[known].receiverCount)
+            return routes.values[known]
+        }
         func begins(with start: [UInt8]) -> Bool {
             subject.byteCount > start.count && subject.extracting(0..<start.count).isEqual(to: start)
         }
@@ -53,23 +57,29 @@ extension Subjects {
         var (found, foundPeers) = ([Int32](), [PeerInterest]())
         local.match(subject, named: named, into: &found)
         remote.match(subject, named: named, into: &foundPeers)
+        meter.charge(steps: 4 * (found.count + foundPeers.count))
         var route = Route()
+        // For each queue name: its index in `route.queues`, and in `route.peerQueues`.
+        var places: [[UInt8]: Int] = [:]
+        var peerPlaces: [[UInt8]: Int] = [:]
         for id in found.sorted() {
             let queue = queue(of: id)
             if queue.isEmpty {
                 route.everybody.append(id)
-            } else if let at = route.queues.firstIndex(where: { $0.name == queue }) {
+            } else if let at = places[queue] {
                 route.queues[at].members.append(id)
             } else {
+                places[queue] = route.queues.count
                 route.queues.append((queue, [id]))
             }
         }
         for interest in foundPeers.sorted(by: { $0.peer < $1.peer }) {
             if interest.queue.isEmpty {
                 if route.peers.last != interest.peer { route.peers.append(interest.peer) }
-            } else if let at = route.peerQueues.firstIndex(where: { $0.name == interest.queue }) {
+            } else if let at = peerPlaces[interest.queue] {
                 route.peerQueues[at].nodes.append(interest.peer)
-            } else if !route.queues.contains(where: { $0.name == interest.queue }) {
+            } else if places[interest.queue] == nil {
+                peerPlaces[interest.queue] = route.peerQueues.count
                 route.peerQueues.append((interest.queue, [interest.peer]))
             }
         }
@@ -87,7 +97,7 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID?, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) -> Bool {
-        let route = route(bytes.extracting(message.subject))
+        let route = route(bytes.extracting(message.subject), engine.meter)
         guard !route.isEmpty else { return false }
         let silent = session.flatMap { clients[$0]?.settings.hasEcho == false ? $0 : nil }
         var written = WrittenMessage(message)
@@ -105,9 +115,9 @@ extension Subjects {
 
     /// Gives a message of the node to the matching subscriptions of one client.
     mutating func respond(
-        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ reaction: inout Reaction
+        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ meter: Meter, _ reaction: inout Reaction
     ) {
-        var found = route(bytes.extracting(message.subject))
+        var found = route(bytes.extracting(message.subject), meter)
         removeClients(from: &found) { $0 != session }
         var written = WrittenMessage(message)
         _ = deliver(&written, bytes, to: found, except: nil, &reaction)
@@ -170,7 +180,7 @@ extension Subjects {
 
     /// Tells a client that nobody wants its request.
     mutating func sayNobody(
-        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ reaction: inout Reaction
+        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ meter: Meter, _ reaction: inout Reaction
     ) {
         counters.unheard += 1
         let subject = bytes.extracting(message.reply).withUnsafeBytes { Array($0) }
@@ -178,7 +188,7 @@ extension Subjects {
         let answer = SubjectMessage(
             subject: 0..<subject.count, reply: 0..<0, headers: subject.count..<all.count, payload: all.count..<all.count
         )
-        respond(answer, all.span.bytes, to: session, &reaction)
+        respond(answer, all.span.bytes, to: session, meter, &reaction)
     }
 
     // MARK: - Other nodes
@@ -188,8 +198,7 @@ extension Subjects {
         _ queues: [[UInt8]], _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         guard engine.cluster.unsentBytes(to: peer) < Self.maximumUnsent else { return counters.dropped += 1 }
-        counters.forwarded += 1
-        engine.send(SubjectFrame.type, to: peer, &reaction) { out in
+        let isSent = engine.send(SubjectFrame.type, to: peer, &reaction) { out in
             out += [1, (forEverybody ? 1 : 0) | (isSecond ? 2 : 0)]
             if message.isDeadLetter { out[out.count - 1] |= 4 }
             out.append(varint: UInt64(queues.count))
@@ -200,21 +209,22 @@ extension Subjects {
             }
             out.append(copying: bytes.extracting(message.payload))
         }
+        if isSent { counters.forwarded += 1 } else { counters.dropped += 1 }
     }
 
     mutating func receive(
         message cursor: inout ByteCursor, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(DecodeError) {
         let kind = try cursor.u8(bytes)
-        var queues: [[UInt8]] = []
+        var queues: Set<[UInt8]> = []
         for _ in 0..<(try cursor.count(bytes, limit: 65_536)) {
-            queues.append(bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) })
+            queues.insert(bytes.extracting(try cursor.block(bytes, limit: 4_096)).withUnsafeBytes { Array($0) })
         }
         let subject = try cursor.block(bytes, limit: 4_096)
         let reply = try cursor.block(bytes, limit: 4_096)
         let headers = try cursor.block(bytes, limit: 2 << 20)
         let payload = headers.upperBound..<bytes.byteCount
-        var route = route(bytes.extracting(subject))
+        var route = route(bytes.extracting(subject), engine.meter)
         if kind & 1 == 0 { route.everybody = [] }
         // The last member here may have left meanwhile: then another node gets the message, once.
         let others = route.peerQueues.filter { queues.contains($0.name) }
@@ -244,8 +254,11 @@ extension Subjects {
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         let positions = news
         news = []
-        for position in positions where engine.cluster.log.holds(position) { show(position, &engine, &reaction) }
-        silent = [:]
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
+        for position in positions where engine.cluster.log.holds(position) {
+            if engine.meter.isOver(slice) { news.append(position) } else { show(position, &engine, &reaction) }
+        }
+        if let next = news.first { silent = silent.filter { $0.key >= next } } else { silent = [:] }
         tellPeers(&engine, &reaction)
     }
 
@@ -267,7 +280,7 @@ extension Subjects {
         _ event: EventMessage, _ position: Int, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         let bytes = event.bytes.span.bytes
-        var route = route(bytes.extracting(event.parts.subject))
+        var route = route(bytes.extracting(event.parts.subject), engine.meter)
         route.peers = []
         if engine.name(ofEntryAt: position).log != engine.replica { (route.queues, route.peerQueues) = ([], []) }
         guard !route.isEmpty else { return }

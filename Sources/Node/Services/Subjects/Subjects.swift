@@ -15,6 +15,13 @@ package struct Subjects: Service {
 
     static let maximumSubscriptions = 10_000
     static let maximumPeerInterests = 65_536
+    /// A message to a peer names each queue group that is to get it there. With these limits the names take about 1 MiB.
+    private static let maximumQueueInterests = 4_096
+    private static let maximumQueueNameBytes = 256
+    /// Each segment of a pattern is a node in the trees of this node and of every peer.
+    private static let maximumSegments = 64
+    /// The most deliveries of messages that are not stored, for all commands of one read from a connection.
+    private static let maximumDeliveriesPerInput = 2 * Meter.stepsPerUnit
 
     struct Client: Sendable {
         let settings: SubjectClient
@@ -63,6 +70,8 @@ package struct Subjects: Service {
     private(set) var inboxes = InboxOwners()
     /// The errors of refused commands, until the audit takes them.
     private var refusals: [NodeError] = []
+    /// How many of these interests have a queue.
+    private var queueInterests = 0
     private var changes: [SubjectFrame.Change] = []
     /// Whether peers were told where this node takes clients.
     private var isKnown = false
@@ -73,6 +82,8 @@ package struct Subjects: Service {
     /// Events that clients have not been shown, and who has published them if it wants none of its own.
     var news: [Int] = []
     var silent: [Int: SessionID] = [:]
+    /// The work that the commands of the current input may take.
+    private var slice = Meter.Slice.empty
     /// Chooses the members of queues in turn.
     var turn = 0
     var counters = (published: 0, delivered: 0, forwarded: 0, dropped: 0, unheard: 0, stored: 0, refused: 0)
@@ -104,10 +115,11 @@ package struct Subjects: Service {
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
             var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             if !shown.isEmpty { message.shown = shown }
-            respond(message, bytes, to: session, &reaction)
+            respond(message, bytes, to: session, engine.meter, &reaction)
         case .commands(let session, let commands):
             clients[session]?.caller = engine.caller
             guard let settings = clients[session]?.settings else { break }
+            slice = engine.meter.slice(steps: Self.maximumDeliveriesPerInput)
             for command in commands { perform(command, of: session, settings, bytes, &engine, &reaction) }
         }
         tellPeers(&engine, &reaction)
@@ -188,10 +200,13 @@ package struct Subjects: Service {
                     try store(message, bytes, from: session, settings, &engine, &reaction)
                 } else {
                     try checkMayPublish(message, bytes, from: session, engine)
+                    guard !engine.meter.isOver(slice) else {
+                        throw NodeError(status: 422, message: "Too Many Deliveries: publish fewer messages at once")
+                    }
                     counters.published += 1
                     let isHeard = pass(message, bytes, from: session, &engine, &reaction)
                     if !isHeard, !reply.isEmpty, settings.wantsNoResponders {
-                        sayNobody(message, bytes, to: session, &reaction)
+                        sayNobody(message, bytes, to: session, engine.meter, &reaction)
                     }
                 }
             } catch {
@@ -210,8 +225,15 @@ package struct Subjects: Service {
     private mutating func subscribe(
         _ session: SessionID, _ number: UInt32, _ interest: Interest, _ engine: borrowing Engine
     ) throws(NodeError) {
-        guard let pattern = AddressPattern(interest.pattern) else {
+        guard let pattern = AddressPattern(interest.pattern), pattern.segments.count <= Self.maximumSegments else {
             throw NodeError(status: 400, message: "Invalid Subject")
+        }
+        guard interest.queue.count <= Self.maximumQueueNameBytes else {
+            throw NodeError(
+                status: 400, message: "Invalid Queue Name: longer than \(Self.maximumQueueNameBytes) bytes")
+        }
+        guard interest.queue.isEmpty || interests[interest] != nil || queueInterests < Self.maximumQueueInterests else {
+            throw NodeError(status: 400, message: "maximum subscriptions exceeded")
         }
         guard clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions else {
             throw NodeError(status: 400, message: "maximum subscriptions exceeded")
@@ -229,7 +251,9 @@ package struct Subjects: Service {
         inboxes.count(interest, by: 1)
         if Self.isOwn(pattern) { ownSubjects += 1 }
         interests[interest, default: 0] += 1
-        if interests[interest] == 1 { changes.append(SubjectFrame.Change(isNew: true, interest: interest)) }
+        guard interests[interest] == 1 else { return }
+        if !interest.queue.isEmpty { queueInterests += 1 }
+        changes.append(SubjectFrame.Change(isNew: true, interest: interest))
     }
 
     /// Whether it names what the node itself says.
@@ -250,7 +274,9 @@ package struct Subjects: Service {
         if Self.isOwn(old.pattern) { ownSubjects -= 1 }
         let left = (interests[old.interest] ?? 1) - 1
         interests[old.interest] = left == 0 ? nil : left
-        if left == 0 { changes.append(SubjectFrame.Change(isNew: false, interest: old.interest)) }
+        guard left == 0 else { return }
+        if !old.interest.queue.isEmpty { queueInterests -= 1 }
+        changes.append(SubjectFrame.Change(isNew: false, interest: old.interest))
     }
 
     /// The queue of a subscription; empty for none.
@@ -273,7 +299,8 @@ package struct Subjects: Service {
     /// The frames about all that clients here want to hear.
     private func everything(_ address: String) -> [[UInt8]] {
         let all = interests.keys.sorted {
-            ($0.pattern + [0] + $0.queue).lexicographicallyPrecedes($1.pattern + [0] + $1.queue)
+            $0.pattern == $1.pattern
+                ? $0.queue.lexicographicallyPrecedes($1.queue) : $0.pattern.lexicographicallyPrecedes($1.pattern)
         }
         return Self.frames(all.map { SubjectFrame.Change(isNew: true, interest: $0) }, isWhole: true, address)
     }
