@@ -14,6 +14,7 @@ extension Queues {
         guard let options = groups[name]?.options, engine.position(of: key) != nil,
             let id = engine.index.id(at: position)
         else { return decide(name, .void(key), &engine, &reaction) }
+        guard !engine.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &engine, &reaction) }
         let topic = JSONText.canonical(options.deadLetterTopic)
         let seed = Array("\(name)\0\(id.text)".utf8)
         // Every node computes the same id, so two nodes that publish the dead letter publish one event.
@@ -26,16 +27,17 @@ extension Queues {
         }
         if !isDone {
             let attempts = Int(attempt % GroupDecider.takeoverStep)
-            let letter = Self.letter(letterID, name, options, id, attempts, event: Self.event(at: position, engine))
-            do throws(NodeError) {
-                try engine.publish(deadLetter: letter.span.bytes, id: letterID, &reaction)
-            } catch {
-                reaction.log(.warning, "group \(name): a dead letter is not written (\(error.message))")
+            let whole = Self.letter(letterID, name, options, id, attempts, event: Self.event(at: position, engine))
+            var failure = Self.post(whole, id: letterID, &engine, &reaction)
+            if let status = failure?.status, status < 500 {
+                // The event may be too large or too deep to be wrapped.
+                let bare = Self.letter(letterID, name, options, id, attempts, event: .null)
+                failure = Self.post(bare, id: letterID, &engine, &reaction)
+            }
+            if let failure {
+                reaction.log(.warning, "group \(name): a dead letter is not written (\(failure.message))")
                 // Only a failure of the node, such as a full disk, can pass.
-                guard error.status < 500 else {
-                    let later = GroupMessage.nack(key, attempt: 0, delayMs: 1_000)
-                    return decide(name, .received(later, from: view.me), &engine, &reaction)
-                }
+                guard failure.status < 500 else { return postpone(key, of: name, ms: 1_000, &engine, &reaction) }
             }
         }
         groups[name]?.decider.counters.deadLettered += 1
@@ -50,6 +52,26 @@ extension Queues {
             return json.extracting(view.address).isEqual(to: topic)
         }
         return found ?? false
+    }
+
+    private mutating func postpone(
+        _ key: EntryKey, of name: String, ms: UInt64, _ engine: inout Engine, _ reaction: inout Reaction
+    ) {
+        let later = GroupMessage.nack(key, attempt: 0, delayMs: ms)
+        decide(name, .received(later, from: view.me), &engine, &reaction)
+    }
+
+    /// Returns the error if the letter was not written.
+    private static func post(_ letter: [UInt8], id: UUID, _ engine: inout Engine, _ reaction: inout Reaction)
+        -> NodeError?
+    {
+        engine.meter.beginUnit()
+        do throws(NodeError) {
+            try engine.publish(deadLetter: letter.span.bytes, id: id, &reaction)
+            return nil
+        } catch {
+            return error
+        }
     }
 
     private static func letter(

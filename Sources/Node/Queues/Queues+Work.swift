@@ -7,6 +7,8 @@ import JSON
 extension Queues {
     /// The most positions of the log looked at in one turn, so that no turn is long.
     private static let scannedPerTurn = 1_024
+    /// The most steps per turn for offering new events to groups, and again for all other work.
+    private static let stepsPerTurn = Meter.stepsPerUnit / 2
 
     /// Does what has become due. Takes the place of `Service.advance`, which has no adapter.
     package mutating func advance(
@@ -33,12 +35,16 @@ extension Queues {
             }
         }
         if !arrived.isEmpty { offerArrived(&adapter, &engine, &reaction) }
-        if !undelivered.isEmpty, undeliveredEnd != engine.index.end {
+        slice = engine.meter.slice(steps: Self.stepsPerTurn)
+        if !undelivered.isEmpty, hasPostponedDeliveries || undeliveredEnd != engine.index.end {
+            hasPostponedDeliveries = false
             for name in undelivered.sorted() { deliver(name, &adapter, engine, &reaction) }
         }
         for name in work(&adapter, &engine, &reaction) {
             groupsDue = .earliest(groupsDue, groups[name]?.wake(now: reaction.now))
         }
+        if undelivered.isEmpty { hasPostponedDeliveries = false }
+        if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, reaction.now.advanced(milliseconds: 1)) }
         isDue = false
     }
 
@@ -187,11 +193,17 @@ extension Queues {
     private mutating func deliver(
         _ name: String, _ adapter: inout some ConsumerAdapter, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) {
+        guard !engine.meter.isOver(slice) else { return postponeDeliveries(of: name) }
         let keys = groups[name]?.undelivered ?? []
         groups[name]?.undelivered = []
         undelivered.remove(name)
         for key in keys {
             guard let delivery = groups[name]?.consumers.deliveries[key], delivery.id == nil else { continue }
+            guard !engine.meter.isOver(slice) else {
+                groups[name]?.undelivered.append(key)
+                postponeDeliveries(of: name)
+                continue
+            }
             guard let position = engine.position(of: key), let id = engine.index.id(at: position) else {
                 groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
@@ -221,6 +233,11 @@ extension Queues {
         }
     }
 
+    private mutating func postponeDeliveries(of name: String) {
+        undelivered.insert(name)
+        hasPostponedDeliveries = true
+    }
+
     private func send(_ event: AssignedEvent, _ engine: borrowing Engine, _ reaction: inout Reaction) {
         engine.send("event", to: event.session, ref: nil, name: "message", &reaction) { out in
             out.append(constant: ",\"group\":")
@@ -248,9 +265,16 @@ extension Queues {
         _ adapter: inout some ConsumerAdapter, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         var names: [String] = []
+        let offering = engine.meter.slice(steps: Self.stepsPerTurn)
         for event in arrived where engine.cluster.log.holds(event.position) {
             engine.readEvent(at: event.position, for: .node) { index.match(event.view, $0, into: &names) }
             for name in names where groups[name]?.backlog == nil {
+                guard !engine.meter.isOver(offering) else {
+                    // The group finds this event and later ones by scanning the log.
+                    groups[name]?.backlog = event.position
+                    touch(name)
+                    continue
+                }
                 look(at: event.position, event.view, name, &adapter, &engine, &reaction)
             }
             names.removeAll(keepingCapacity: true)
@@ -281,7 +305,7 @@ extension Queues {
     ) {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
         for position in max(backlog, engine.cluster.log.start)..<max(backlog, engine.index.end) {
-            guard budget > 0, groups[name]?.decider.hasRoom == true else {
+            guard budget > 0, !engine.meter.isOver(slice), groups[name]?.decider.hasRoom == true else {
                 groups[name]?.backlog = position
                 return
             }

@@ -58,6 +58,10 @@ package struct Queues: Service {
     /// Groups with undelivered events, and how long the log was when delivering was last tried.
     var undelivered: Set<String> = []
     var undeliveredEnd = 0
+    /// The work that delivering, scanning and dead letters may take in this turn.
+    var slice = Meter.Slice.empty
+    /// Some deliveries were left for the next turn.
+    var hasPostponedDeliveries = false
     /// No group is due before this moment.
     var groupsDue: Instant?
     /// Something has happened outside of `advance`.

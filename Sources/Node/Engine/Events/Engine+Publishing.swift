@@ -26,16 +26,6 @@ extension Engine {
         counters.announced += 1
     }
 
-    /// Posts a bus event that this node has composed, with the node's authority. It may be nested as deeply as stored JSON.
-    /// Reserved topics and schemas apply as they do to clients, since a client may have chosen the topic.
-    package mutating func postOwn(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) {
-        try checkWritable()
-        let before = exchange(&caller, with: .node)
-        defer { caller = before }
-        let draft = try busDraft(BusFields(bytes, isStored: true), bytes)
-        _ = try accept(draft, bytes, &reaction)
-    }
-
     /// Strengthens a signal, or weakens it by an amount below zero, as this node's own judgement. `trace` is what led to it.
     package mutating func judge(
         _ pattern: String, in scope: String, by amount: Double, trace: String, _ reaction: inout Reaction
