@@ -60,7 +60,8 @@ struct KeyWatch {
         .ask(.get(URLText("/api/context/\(bucket)?values=false&limit=1000").adding("after", after))) { answer in
             let names = (answer.body.elements ?? []).compactMap { $0["key"]?.string }
             let all = found + names.filter { pattern.matches(Array($0.utf8).span.bytes) }
-            return names.count == 1_000 ? keys(all, after: names.last, then: then) : then(all)
+            // A page of large values ends early, so only an empty page is the last one.
+            return names.isEmpty ? then(all) : keys(all, after: names.last, then: then)
         }
     }
 

@@ -47,13 +47,16 @@ extension Contexts {
             make: { _, query, _ in .namespaces(after: query["after"], limit: try query.page().limit) }),
         Endpoint(
             method: .get, path: "/api/context/{namespace}", tag: tag, summary: "List a namespace's keys and values",
-            about: "In the order of their names; an unknown namespace is empty.",
+            about: "In the order of their names; an unknown namespace is empty. A page of large values ends early.",
             parameters: [
                 namespace,
                 .query("q", .wanted, "Only keys whose name or value has one of these words, the best first."), after,
                 .query("values", .text(choices: ["true", "false"]), "`false` leaves the values out."), limit,
             ],
-            answers: [.ok("The entries.", .array(.named("ContextEntry")))],
+            answers: [
+                .ok("The entries.", .array(.named("ContextEntry"))),
+                .refusal(503, "With `q`: the namespace is not fully indexed yet; repeat the request."),
+            ],
             make: { path, query, _ in
                 let values = query["values"] ?? "true"
                 guard ["true", "false"].contains(values) else { throw query.refusal("values", "true or false", values) }
@@ -76,7 +79,7 @@ extension Contexts {
                     "Only changes before this one: its id, its stamp, or a time like 2026-01-31T12:00:00Z."),
                 limit,
             ],
-            answers: [.ok("The changes.", .array(.named("ContextChange")))],
+            answers: [.ok("The changes.", .array(.named("ContextChange")))], headers: ["Hypha-More"],
             make: { path, query, _ in
                 .history(namespace: path["namespace"] ?? "", key: query["key"], try query.page())
             }),

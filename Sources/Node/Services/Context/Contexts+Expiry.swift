@@ -25,6 +25,7 @@ extension Contexts {
         let name = DocumentKind.contextExpiry.name(namespace)
         let fields = engine.documents.fields(of: name)
         guard !fields.isEmpty else { return expiries.forget(namespaceKey, reaction) }
+        engine.meter.charge(steps: 4 * fields.count)
         let nowMs = engine.nowMs(reaction)
         let decides = engine.coordinator(of: namespaceKey, preferred: nil) == engine.replica && engine.canDecide
         var next = UInt64.max
@@ -42,9 +43,15 @@ extension Contexts {
         engine.beginRequest()
         defer { engine.endRequest(&reaction) }
         do throws(NodeError) {
-            // It may have been written again since, and not expire any more.
-            for key in due { try remove(expired: key, in: namespace, nowMs: nowMs, &engine, &reaction) }
-            try engine.put(name, due.map { .unset(field: $0) }, &reaction)
+            var removed: [DocumentMap.Change] = []
+            let slice = engine.meter.slice()
+            for key in due where !engine.meter.isOver(slice) {
+                // It may have been written again since, and not expire any more.
+                try remove(expired: key, in: namespace, nowMs: nowMs, &engine, &reaction)
+                removed.append(.unset(field: key))
+            }
+            // After this write the namespace is checked again, which finds the keys that were left.
+            try engine.put(name, removed, &reaction)
         } catch {
             reaction.log(.warning, "expired keys of namespace \(namespace.shown): \(error.message)")
             expiries.forget(namespaceKey, reaction)

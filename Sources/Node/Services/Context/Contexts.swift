@@ -86,25 +86,25 @@ package struct Contexts: DecidingService {
             reaction.reply(call.id, .array(list))
         case .entries(let namespace, let words, let after, let limit, let withValues):
             try Self.check(namespace: namespace)
-            let documents = engine.documents
+            let (documents, meter) = (engine.documents, engine.meter)
             var page: [String]
             if let words {
                 let name = DocumentKind.context.name(namespace)
-                let found = try search.find(words, in: name, prefix: Self.keyPrefix, documents, engine.meter)
+                let found = try search.find(words, in: name, prefix: Self.keyPrefix, documents, meter)
                 page = Array(found.prefix(limit))
             } else {
                 page = Self.page(Self.keys(of: namespace, documents), after: after, limit)
             }
             let nowMs = engine.nowMs(reaction)
-            reaction.reply(call.id, list: page, atMost: Reaction.longListBytes) { key, out in
-                guard let entry = Entry(key, in: namespace, documents, nowMs: nowMs) else { return false }
+            reaction.reply(call.id, list: page, atMost: Reaction.longListBytes, within: meter) { key, out in
+                guard let entry = Entry(key, in: namespace, engine, nowMs: nowMs) else { return false }
                 out += entry.shown(withValue: withValues).encoded()
                 return true
             }
         case .value(let namespace, let key, let condition):
             try Self.check(namespace: namespace)
             try Self.check(key: key)
-            guard let entry = Entry(key, in: namespace, engine.documents, nowMs: engine.nowMs(reaction)) else {
+            guard let entry = Entry(key, in: namespace, engine, nowMs: engine.nowMs(reaction)) else {
                 throw Self.unknown(key, namespace)
             }
             let stamp = Self.stamp(of: key, in: namespace, engine.documents)
@@ -128,11 +128,12 @@ package struct Contexts: DecidingService {
                 key.map { engine.index.candidates(trace: $0.span.bytes) }
                 ?? engine.index.candidates(.bus, address: topic.span.bytes)
             let before = try engine.stamp(before: page.before)
-            let found = engine.newest(candidates, before: before, most: page.limit) { view, json in
+            let found = engine.page(candidates, before: before, most: page.limit) { view, json in
                 view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
                     && (key.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true)
             }
-            engine.reply(call.id, events: found, &reaction) { $1 += Self.change($0).encoded() }
+            let meter = engine.meter
+            engine.reply(call.id, events: found, &reaction) { $1 += Self.change($0, meter).encoded() }
         case .watch(let namespace, let agents, let cursor):
             let filter = try Filter(scope: nil, topic: Self.topic(of: namespace), agents: agents)
             try engine.openStream(call.id, filter, cursor: cursor, agent: call.caller.agent, &reaction)
@@ -170,7 +171,7 @@ package struct Contexts: DecidingService {
         _ reaction: inout Reaction
     ) throws(NodeError) -> Decision {
         let (key, namespace) = (command.key, command.namespace)
-        let exists = Entry(key, in: namespace, engine.documents, nowMs: engine.nowMs(reaction)) != nil
+        let exists = Entry(key, in: namespace, engine, nowMs: engine.nowMs(reaction)) != nil
         try command.condition.check(key, exists ? Self.stamp(of: key, in: namespace, engine.documents) : nil)
         let (reply, entry) = try write(command.action, key, in: namespace, caller, body, &engine, &reaction)
         let shown = command.action == .delete ? [] : entry.encoded()
@@ -190,7 +191,7 @@ package struct Contexts: DecidingService {
         // The writer becomes the source of an event.
         if let agent { try Self.check(agent, "agent_name") }
         let nowMs = engine.nowMs(reaction)
-        let old = Entry(key, in: namespace, engine.documents, nowMs: nowMs)
+        let old = Entry(key, in: namespace, engine, nowMs: nowMs)
         if old == nil {
             guard action == .set else { throw Self.unknown(key, namespace) }
             try checkRoom(in: namespace, engine)
@@ -202,6 +203,8 @@ package struct Contexts: DecidingService {
         let untilMs = ttlMs.map { nowMs + $0 } ?? (action == .update ? old?.untilMs : nil)
         let entry = Entry(key: key, value: new, agent: agent, at: nowMs, untilMs: untilMs)
         let stored = entry.stored.encoded()
+        // The value is rendered for the document, the event and the response.
+        engine.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
         guard stored.count <= Self.maximumValueBytes else {
             throw NodeError(
                 status: 413,
@@ -226,7 +229,7 @@ package struct Contexts: DecidingService {
     func remove(
         expired key: String, in namespace: String, nowMs: UInt64, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        guard let entry = Entry(key, in: namespace, engine.documents, nowMs: 0), entry.untilMs ?? .max <= nowMs else {
+        guard let entry = Entry(key, in: namespace, engine, nowMs: 0), entry.untilMs ?? .max <= nowMs else {
             return
         }
         try engine.put(DocumentKind.context.name(namespace), [.unset(field: Self.keyPrefix + key)], &reaction)
@@ -337,9 +340,10 @@ package struct Contexts: DecidingService {
         }
 
         /// Nil if the key holds nothing, has expired, or holds something that no node writes.
-        init?(_ key: String, in namespace: String, _ documents: DocumentMap, nowMs: UInt64) {
-            let bytes = documents.value(of: keyPrefix + key, in: DocumentKind.context.name(namespace))
-            guard let stored = bytes.flatMap({ try? JSONValue($0) }), let value = stored["value"] else { return nil }
+        init?(_ key: String, in namespace: String, _ engine: borrowing Engine, nowMs: UInt64) {
+            guard let bytes = engine.documents.value(of: keyPrefix + key, in: DocumentKind.context.name(namespace)),
+                let stored = engine.meter.parse(bytes.span.bytes), let value = stored["value"]
+            else { return nil }
             func moment(_ name: String) -> UInt64? { stored[name]?.whole }
             let untilMs = moment("until")
             guard untilMs ?? .max > nowMs else { return nil }
@@ -390,8 +394,8 @@ package struct Contexts: DecidingService {
     }
 
     /// An entry of a history, from the event about the change.
-    private static func change(_ json: RawSpan) -> JSONValue {
-        let event = (try? JSONValue(json)) ?? .null
+    private static func change(_ json: RawSpan, _ meter: Meter) -> JSONValue {
+        let event = meter.parse(json) ?? .null
         let data = event["data"] ?? .null
         return .object(
             ["id", "stamp", "timestamp"].map { ($0, event[$0] ?? .null) }
