@@ -50,6 +50,9 @@ package struct AgentView {
     }
     func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
 
+    /// The work of reading and showing the agent, in steps of the meter.
+    var steps: Int { members.values.reduce(20) { $0 + 8 * $1.count } }
+
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent last gave a sign of life: its introduction, registration or heartbeat.
     var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, created.milliseconds) }

@@ -148,9 +148,11 @@ extension Agents {
         let seed = XXH64.hash(text.span.bytes)
         typealias Load = (isBusy: Int, tasks: Int, waiting: Int, messages: Int, weight: UInt64)
         var best: (id: String, load: Load)?
-        // An agent may be found by several of them, and is judged alike each time.
+        // An agent may be found by several of them.
+        var judged: Set<UInt32> = []
         let names = capability.map { engine.capabilities(including: $0).map { Optional($0) } } ?? [nil]
         func judge(_ number: UInt32) -> Bool {
+            guard names.count == 1 || judged.insert(number).inserted else { return true }
             let isBusy = index.has(number, busy) ? 1 : 0
             guard isBusy <= best?.load.isBusy ?? 1, !isOffline(number, offline, engine, now: now) else { return true }
             let bytes = index.id(number)

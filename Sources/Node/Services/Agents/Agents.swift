@@ -19,6 +19,9 @@ package struct Agents: Service {
     /// How often a sign of life is written, in milliseconds: each is an entry in the log of every node.
     static let signsOfLifeEveryMs: UInt64 = 10_000
 
+    /// The most bytes of an agent's document. Most requests about an agent read all of it.
+    private static let maximumBytes = 4 << 20
+
     var index = AgentIndex()
     /// Agents not introduced because there are too many.
     private var refused = 0
@@ -39,8 +42,9 @@ package struct Agents: Service {
             let found = find(
                 [(.status, status), (.resource, resource)], capability: capability, after: after, atMost: limit, engine)
             let now = reaction.now
-            reaction.reply(call.id, list: found, atMost: Reaction.longListBytes) { id, out in
+            reaction.reply(call.id, list: found, atMost: Reaction.longListBytes, within: engine.meter) { id, out in
                 guard engine.may(.read, .agent, id), let view = AgentView(id, engine.documents) else { return false }
+                engine.meter.charge(steps: view.steps)
                 view.appendManifest(chats: chats.chats(of: id, engine), engine, now: now, into: &out)
                 return true
             }
@@ -65,8 +69,9 @@ package struct Agents: Service {
         case .registered(let type, let status, let capability, let after, let limit):
             let now = reaction.now
             let found = findRegistered(type, status, capability, after: after, atMost: limit, engine, now: now)
-            reaction.reply(call.id, list: found, atMost: Reaction.longListBytes) { id, out in
+            reaction.reply(call.id, list: found, atMost: Reaction.longListBytes, within: engine.meter) { id, out in
                 guard engine.may(.read, .agent, id), let view = AgentView(id, engine.documents) else { return false }
+                engine.meter.charge(steps: view.steps)
                 let messages = mailboxes.load(of: id, engine).messages
                 view.appendRegistration(isOffline: isOffline(view, engine, now: now), messages: messages, into: &out)
                 return true
@@ -76,7 +81,7 @@ package struct Agents: Service {
         case .leastBusy(let capability, let key):
             try showLeastBusy(call, capability: capability, key: key, tasks, &mailboxes, engine, &reaction)
         case .capabilities(let after, let limit):
-            listCapabilities(call, after: after, limit: limit, engine, &reaction)
+            try listCapabilities(call, after: after, limit: limit, engine, &reaction)
         case .relate(let name): try relate(name, call, body, &engine, &reaction)
         case .heartbeat(let agent):
             let (view, reply) = try heartbeat(of: agent, by: call.caller, &engine, &reaction)
@@ -155,6 +160,7 @@ package struct Agents: Service {
         let name = DocumentKind.agent.name(agent)
         if let old = changes.view {
             guard !list.isEmpty else { return (old, Reply(status: 200)) }
+            try engine.checkSize(of: name, after: list, atMost: Self.maximumBytes, "an agent")
             let reply = Reply(status: 200, stamp: try engine.put(name, list, &reaction))
             let view = try engine.agent(agent)
             if !view.status.isSame(as: old.status) {

@@ -10,6 +10,9 @@ package struct Attention: Service {
 
     package static let declarations = Declarations(reportedFields: [.attention: .all])
 
+    /// The most bytes of an agent's queue. Each request reads all of it.
+    private static let maximumBytes = 2 << 20
+
     package init() {}
 
     package mutating func answer(
@@ -63,7 +66,9 @@ package struct Attention: Service {
         dialogue.state = body["state"] ?? dialogue.state
         var reply = Reply(status: known == nil ? 201 : 200)
         if dialogue != known {
-            reply.stamp = try engine.putOrCreate(DocumentKind.attention.name(agent), [dialogue.change], &reaction)
+            let (name, changes) = (DocumentKind.attention.name(agent), [dialogue.change])
+            try engine.checkSize(of: name, after: changes, atMost: Self.maximumBytes, "an attention queue")
+            reply.stamp = try engine.putOrCreate(name, changes, &reaction)
         }
         return reply
     }
@@ -102,7 +107,12 @@ package struct Attention: Service {
             changes.append(.set(field: AttentionQueue.focusField, value: JSONValue.string(next.id).encoded()))
         }
         guard !changes.isEmpty else { return nil }
-        let stamp = try engine.put(DocumentKind.attention.name(agent), changes, &reaction)
+        let name = DocumentKind.attention.name(agent)
+        // An agent with a full queue can still move on.
+        if body["state"] != nil {
+            try engine.checkSize(of: name, after: changes, atMost: Self.maximumBytes, "an attention queue")
+        }
+        let stamp = try engine.put(name, changes, &reaction)
         if next != nil { try publishFocus(of: agent, by: caller, &engine, &reaction) }
         return stamp
     }

@@ -22,6 +22,7 @@ extension Agents {
         guard let capability else { return find(terms, after: after, atMost: limit, where: isWanted) }
         let names = engine.capabilities(including: capability)
         let found = names.flatMap { find(terms + [(.skill, $0)], after: after, atMost: limit, where: isWanted) }
+        engine.meter.charge(steps: 10 * names.count + 8 * found.count)
         guard names.count > 1 else { return found }
         let ordered = Set(found.map { Array($0.utf8) }).sorted { $0.lexicographicallyPrecedes($1) }
         return ordered.prefix(limit).map { String(decoding: $0, as: UTF8.self) }
@@ -29,11 +30,12 @@ extension Agents {
 
     mutating func listCapabilities(
         _ call: Call, after: String?, limit: Int, _ engine: borrowing Engine, _ reaction: inout Reaction
-    ) {
+    ) throws(NodeError) {
         index.refresh(engine.documents)
         let related = engine.keys(of: .capability).map { String(decoding: $0, as: UTF8.self) }
         var included: [String: [String]] = [:]
         for name in related {
+            try engine.meter.require(for: "listing the relations of all capabilities")
             for other in engine.capabilities(directlyIncluding: name) { included[other, default: []].append(name) }
         }
         let names = Set(index.texts(of: .skill) + related + included.keys)
@@ -49,7 +51,7 @@ extension Agents {
             }
             shown.append(name)
         }
-        reaction.reply(call.id, list: shown) { name, out in
+        reaction.reply(call.id, list: shown, within: engine.meter) { name, out in
             out += capability(name, included[name] ?? [], engine).encoded()
             return true
         }
@@ -61,10 +63,12 @@ extension Agents {
         }
         // Some agent may have described it.
         var about: String?
+        let slice = engine.meter.slice()
         for agent in agents where about == nil {
             let value = engine.documents.value(
                 of: "\(SkillField.capability)\(name)", in: DocumentKind.agent.name(agent))
-            about = value.flatMap { (try? JSONValue($0))?["description"]?.string }
+            guard let value, !engine.meter.isOver(slice) else { continue }
+            about = engine.meter.parse(value.span.bytes)?["description"]?.string
         }
         return .object([
             ("name", .string(name)), ("description", .optional(about)), ("includes", .texts(included.sorted())),
@@ -85,7 +89,7 @@ extension Agents {
         }
         let wanted = names.filter { !$0.isSame(as: name) }
         let field = CapabilityField.within(name)
-        let known = engine.keys(of: .capability).map { String(decoding: $0, as: UTF8.self) }
+        let known = Set(engine.keys(of: .capability).map { String(decoding: $0, as: UTF8.self) })
         let before = Set(
             known.filter { engine.documents.value(of: field, in: DocumentKind.capability.name($0)) != nil })
         guard known.count + wanted.count(where: { !known.contains($0) }) <= Self.maximumCapabilities else {

@@ -19,6 +19,10 @@ package struct Graph: Service {
     private static let maximumMembers = 4_000
     /// The most bytes of a member's name.
     private static let maximumMemberBytes = 1_024
+    /// The most bytes of a node with its data and edges. Each response shows the whole node.
+    private static let maximumNodeBytes = 8 << 20
+    /// No body describes a node whose data are larger than this.
+    private static let maximumPostedBytes = 2 << 20
 
     package init() {}
 
@@ -29,9 +33,10 @@ package struct Graph: Service {
         let answer: Answer
         switch request {
         case .nodes(let limit):
-            let documents = engine.documents
+            let (documents, meter) = (engine.documents, engine.meter)
             let newest = documents.newest(limit, prefix: DocumentKind.node.prefix).filter { documents.isNode($0) }
-            return reaction.reply(call.id, list: newest, atMost: Reaction.longListBytes) { name, out in
+            return reaction.reply(call.id, list: newest, atMost: Reaction.longListBytes, within: meter) { name, out in
+                meter.charge(steps: 10 * documents.fieldCount(of: name))
                 Self.append(name, documents, into: &out)
                 return true
             }
@@ -88,11 +93,17 @@ package struct Graph: Service {
         }
         let name = DocumentKind.node.name(id.text)
         if engine.documents.isNode(name), let created = engine.documents.created(name) {
-            let stored = engine.documents.fields(of: name, prefix: Self.dataPrefix).map { field in
-                (field.name.dropping(bytes: Self.dataPrefix.utf8.count), (try? JSONValue(field.value)) ?? .null)
+            let known = engine.documents.fields(of: name, prefix: Self.dataPrefix)
+            let size = known.reduce(0) { $0 + $1.value.count }
+            var stored: [(key: String, value: JSONValue)] = []
+            for field in known where size <= Self.maximumPostedBytes {
+                let value = engine.meter.parse(field.value.span.bytes) ?? .null
+                stored.append((field.name.dropping(bytes: Self.dataPrefix.utf8.count), value))
             }
             let given = members["data"].flatMap { try? JSONValue(body.extracting($0.range)) } ?? .object([])
-            guard engine.documents.value(of: "type", in: name) == type, given.means(.object(stored)) else {
+            guard stored.count == known.count, engine.documents.value(of: "type", in: name) == type,
+                given.means(.object(stored))
+            else {
                 throw .conflict("node \(id.text) exists with another content; use a new id, or PATCH it")
             }
             return (name, Reply(status: 200, stamp: created))
@@ -120,8 +131,11 @@ package struct Graph: Service {
             changes.append(.set(field: "type", value: try Self.text(type, "type", body)))
         }
         if let patch = members["data"] {
-            changes += try Self.changes(of: engine.documents.fields(of: name, prefix: Self.dataPrefix), by: patch, body)
+            let stored = engine.documents.fields(of: name, prefix: Self.dataPrefix)
+            engine.meter.charge(steps: 10 * stored.count, bytes: stored.reduce(0) { $0 + $1.value.count })
+            changes += try Self.changes(of: stored, by: patch, body, engine.meter)
         }
+        try engine.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
         return (name, Reply(status: 200, stamp: changes.isEmpty ? nil : try engine.put(name, changes, &reaction)))
     }
 
@@ -150,7 +164,9 @@ package struct Graph: Service {
         var value = Array("{\"to\":\"\(target.text)\"".utf8)
         value.append(member: "type", canonical: type)
         value.append(UInt8(ascii: "}"))
-        return (name, Reply(status: 201, stamp: try engine.put(name, [.set(field: field, value: value)], &reaction)))
+        let changes = [DocumentMap.Change.set(field: field, value: value)]
+        try engine.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
+        return (name, Reply(status: 201, stamp: try engine.put(name, changes, &reaction)))
     }
 
     /// Removes the edges to a target: those of one type, or with nil all of them.
@@ -191,7 +207,7 @@ package struct Graph: Service {
     /// What a merge patch (RFC 7396) does to the members of a node's data: null removes a member, an object is merged into
     /// the one that is there, and anything else takes its place.
     private static func changes(
-        of stored: [DocumentMap.Field], by patch: JSONScanner.Value, _ body: RawSpan
+        of stored: [DocumentMap.Field], by patch: JSONScanner.Value, _ body: RawSpan, _ meter: Meter
     ) throws(NodeError) -> [DocumentMap.Change] {
         guard patch.kind != .null else { return stored.map { .unset(field: $0.name) } }
         let known = Dictionary(uniqueKeysWithValues: stored.map { (Array($0.name.utf8), $0.value) })
@@ -201,7 +217,8 @@ package struct Graph: Service {
             let field = dataPrefix + name
             let old = known[Array(field.utf8)]
             if value.kind == .object, let new = try? JSONValue(body.extracting(value.range)) {
-                let whole = old.flatMap { try? JSONValue($0) } ?? .null
+                try meter.require(for: "merging this patch")
+                let whole = old.flatMap { meter.parse($0.span.bytes) } ?? .null
                 changes.append(.set(field: field, value: whole.merging(new).encoded()))
             } else if value.kind != .null {
                 changes.append(.set(field: field, value: compact(value, body)))
