@@ -17,6 +17,7 @@ extension Chats {
         guard let (chat, entry) = index.find(position, event.view, engine), index[chat].includes(entry) else { return }
         let name = JSONText.canonical(index.id(of: chat))
         var channels: [ChannelID] = []
+        var fields = PayloadFingerprints()
         for participant in listeners(in: chat, engine.sessions.chatChannels) {
             guard let role = index[chat].role(of: participant), index[chat].maySee(entry, (participant, role)) else {
                 continue
@@ -27,7 +28,7 @@ extension Chats {
                     own.filter { channel in
                         let subscription = engine.sessions.subscription(of: channel)
                         return subscription.grants?.allows(.read, .chat, name.span.bytes) ?? true
-                            && subscription.filters.contains { $0.matches(event.view, json) }
+                            && subscription.filters.contains { $0.matches(event.view, json, &fields) }
                     }
                 } ?? []
             guard !wanted.isEmpty else { continue }
@@ -40,7 +41,7 @@ extension Chats {
         var frames: [Sessions.Subscription: Range<Int>] = [:]
         for channel in channels.sorted() {
             var form = engine.sessions.subscription(of: channel)
-            (form.filters, form.agent) = ([], nil)
+            (form.filters, form.agent, form.grants) = ([], nil, nil)
             if frames[form] == nil {
                 let hasCursor = form.form != .webSocket || form.wantsCursors
                 let cursor = hasCursor ? engine.cursorText(through: position) : nil
@@ -116,13 +117,14 @@ extension Chats {
     private mutating func missed(
         _ position: Int, by session: SessionID, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) -> [UInt8]? {
+        var fields = PayloadFingerprints()
         guard let state = engine.sessions[session], let agent = state.agent, let resume = state.resume,
             !resume.covers(position, engine.cluster.log),
             let view = engine.readEvent(
                 at: position, for: .node,
                 { json in
                     EventView(json).flatMap { view in
-                        (state.filters ?? []).contains { $0.matches(view, json) } ? view : nil
+                        (state.filters ?? []).contains { $0.matches(view, json, &fields) } ? view : nil
                     }
                 }),
             let (chat, entry) = index.find(position, view, engine), index[chat].includes(entry),

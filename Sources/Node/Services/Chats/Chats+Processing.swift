@@ -47,6 +47,8 @@ struct ChatProcessor: Equatable, Sendable {
 /// Messages that were passed to the processors of their chats, by the event that did so.
 struct MessagesInProcess: Sendable {
     static let maximum = 4_096
+    /// All of them can become due in one turn.
+    static let maximumBytes = 32 << 20
 
     struct Message: Sendable {
         let call: Call
@@ -64,6 +66,7 @@ struct MessagesInProcess: Sendable {
 
     var isEmpty: Bool { messages.isEmpty }
     var count: Int { messages.count }
+    var byteCount: Int { messages.values.reduce(0) { $0 + $1.body.count } }
     var wake: Instant? { messages.values.map(\.due).min() }
 
     static func topic(of event: UUID) -> String { "reply.\(event.text)" }
@@ -114,7 +117,7 @@ extension Chats {
         _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) {
-        guard processing.count < MessagesInProcess.maximum else {
+        guard processing.count < MessagesInProcess.maximum, processing.byteCount < MessagesInProcess.maximumBytes else {
             throw NodeError(
                 status: 503, message: "\(processing.count) messages are being processed here; ask another node")
         }
@@ -169,6 +172,7 @@ extension Chats {
             return message.body
         }
         let kept = changes.filter { !fixed.contains($0.key) && !["eventType", "timestamp"].contains($0.key) }
-        return JSONValue.object(members.filter { member in !kept.contains { $0.key == member.key } } + kept).encoded()
+        let replaced = Set(kept.map { $0.key })
+        return JSONValue.object(members.filter { !replaced.contains($0.key) } + kept).encoded()
     }
 }

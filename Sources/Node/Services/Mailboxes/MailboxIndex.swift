@@ -160,9 +160,10 @@ struct MailboxIndex: Sendable {
     /// Adds an agent's waiting messages that are missing from the index.
     private mutating func fileAgain(for agent: [UInt8], at place: Int, _ engine: borrowing Engine) {
         let (filed, name) = (Set(boxes.values[place].direct.map(\.position)), XXH64.hash(agent.span.bytes))
+        let opened = boxes.values[place].opened ?? .max
         var entries: [Mailbox.Entry] = []
         for position in engine.index.positions(from: 0, .message, address: agent.span.bytes).reversed()
-        where position < end && !filed.contains(position) {
+        where position < end && !filed.contains(position) && engine.cluster.log.record(at: position).time >= opened {
             engine.readEvent(at: position, for: .node) { json in
                 guard let fields = try? MessageFields(json),
                     let entry = Mailbox.Entry(

@@ -24,18 +24,21 @@ extension Mailboxes {
             return XXH64.hash(text.span.bytes)
         }
         let since = try since.map { text throws(NodeError) in try Self.stamp(of: text, engine) }
-        let found = index.history(engine).filter { entry in
-            guard name == nil || name == entry.sender || name == entry.receiver else { return false }
-            guard engine.cluster.log.holds(entry.position), engine.index.isCanonical(entry.position) else {
-                return false
-            }
-            if let run, engine.readEvent(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true {
-                return false
-            }
-            return engine.isReadable(entry.position, for: engine.caller)
-                && since.map { engine.cluster.log.stamp(at: entry.position) > $0 } ?? true
-        }.map(\.position)
-        return since == nil ? found.suffix(limit) : found.prefix(limit)
+        let history = index.history(engine)
+        var found: [Int] = []
+        for offset in 0..<history.count where found.count < limit {
+            // Without `since`, the search begins with the newest message.
+            let entry = history[since == nil ? history.endIndex - 1 - offset : history.startIndex + offset]
+            guard name == nil || name == entry.sender || name == entry.receiver,
+                engine.cluster.log.holds(entry.position), engine.index.isCanonical(entry.position)
+            else { continue }
+            if let since, engine.cluster.log.stamp(at: entry.position) <= since { continue }
+            try engine.meter.require(for: "searching these messages")
+            if let run, engine.readEvent(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true { continue }
+            if engine.isReadable(entry.position, for: engine.caller) { found.append(entry.position) }
+        }
+        if since == nil { found.reverse() }
+        return found[...]
     }
 
     /// Whether a message belongs to a run, given as canonical text.

@@ -248,11 +248,20 @@ extension Mailboxes {
     }
 
     /// Gives messages that have come to clients that wait, and tells those whose time is up that there are none.
-    mutating func answerWaits(for receivers: [[UInt8]], _ engine: inout Engine, _ reaction: inout Reaction) {
+    /// Returns the agents whose clients were left for the next turn.
+    mutating func answerWaits(
+        for receivers: [[UInt8]], _ engine: inout Engine, _ reaction: inout Reaction
+    ) -> [[UInt8]] {
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit / 2)
+        var left: [[UInt8]] = []
         let isForAll = receivers.contains(MailboxIndex.everybody)
         let agents = isForAll ? waits.subjects.sorted { $0.lexicographicallyPrecedes($1) } : receivers
         for agent in agents {
             for id in waits.requests(for: agent) {
+                guard !engine.meter.isOver(slice) else {
+                    left.append(agent)
+                    break
+                }
                 guard let (wanted, _) = waiting[id], hasMessages(wanted, engine),
                     let reader = Self.reader(of: wanted, .request(id), engine)
                 else { continue }
@@ -264,6 +273,7 @@ extension Mailboxes {
         for (id, _) in waits.takeLate(reaction.now) {
             endWait(id, &engine, &reaction) { _, _, reaction in reaction.reply(id, .array([])) }
         }
+        return left
     }
 
     private mutating func endWait(

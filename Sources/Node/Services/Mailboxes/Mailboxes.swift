@@ -59,8 +59,8 @@ package struct Mailboxes: Service {
     ) throws(NodeError) {
         switch request {
         case .postMessage:
-            let (status, message) = try post(body, &engine, &reaction)
-            reaction.effects.append(.reply(call.id, Reply(status: status), body: message))
+            let posted = try post(body, &engine, &reaction)
+            reaction.reply(call.id, posted: posted)
         case .take(let agent, let type, let most, let waitMs):
             let wanted = WantedMessages(
                 agent: try Self.agent(agent), type: try Self.type(type),
@@ -248,8 +248,8 @@ package struct Mailboxes: Service {
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         if !engine.isCatchingUp { index.rebuild(engine) }
         if !receivers.isEmpty || waits.wake.map({ $0 <= reaction.now }) ?? false {
-            answerWaits(for: receivers.sorted { $0.lexicographicallyPrecedes($1) }, &engine, &reaction)
-            receivers.removeAll()
+            let agents = receivers.sorted { $0.lexicographicallyPrecedes($1) }
+            receivers = Set(answerWaits(for: agents, &engine, &reaction))
         }
         advanceReceives(&engine, &reaction)
         reservations.sweep(reaction.now)
@@ -261,7 +261,8 @@ package struct Mailboxes: Service {
     }
 
     package var wake: Instant? {
-        .earliest(.earliest(receives.wake, reservations.wake), .earliest(waits.wake, dropDue))
+        guard receivers.isEmpty else { return Instant(microseconds: 0) }
+        return .earliest(.earliest(receives.wake, reservations.wake), .earliest(waits.wake, dropDue))
     }
 
     // MARK: - Showing

@@ -11,13 +11,15 @@ package struct Replies: Service {
     private var waits = ReplyWaits()
     /// Events that may be replies. `advance` matches them, after the grants of waiting clients were checked again.
     private var arrived: [AppliedEvent] = []
+    /// Requests whose reply was found but not sent yet, with the JSON of that reply.
+    private var answered: [(wait: ReplyWaits.Wait, reply: [UInt8])] = []
     /// Requests refused because too many waited.
     private var refused = 0
 
     package init() {}
 
     package var followedEvents: EventKinds { waits.isEmpty ? [] : .bus }
-    package var wake: Instant? { waits.wake }
+    package var wake: Instant? { answered.isEmpty ? waits.wake : Instant(microseconds: 0) }
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("reply_waiting", "Requests that wait for their reply.", waits.count)
@@ -56,11 +58,12 @@ package struct Replies: Service {
         _ reaction: inout Reaction
     ) throws(NodeError) {
         try engine.checkWritable()
-        guard waits.hasRoom else {
+        guard waits.count + answered.count < ReplyWaits.maximum else {
             refused += 1
             throw NodeError(
                 status: 503,
-                message: "\(waits.count) requests wait for their reply here already, and nothing was published; retry "
+                message:
+                    "\(ReplyWaits.maximum) requests wait for their reply here already, and nothing was published; retry "
                     + "later or at another node")
         }
         let timeoutMs = timeoutMs ?? ReplyWaits.defaultTimeoutMs
@@ -84,7 +87,9 @@ package struct Replies: Service {
             client: client, key: key, type: text("response_event"), event: id, timeoutMs: timeoutMs,
             deadline: reaction.now.advanced(milliseconds: UInt64(timeoutMs)), hasOwnTopic: hasOwnTopic)
         // If the client asks again under the same id, the reply may have come already.
-        if status == 200, let reply = Self.find(wait, engine) { return Self.answer(wait, reply, &engine, &reaction) }
+        if status == 200, let reply = try Self.find(wait, engine) {
+            return Self.answer(wait, reply, &engine, &reaction)
+        }
         waits.add(wait)
     }
 
@@ -124,12 +129,15 @@ package struct Replies: Service {
     }
 
     /// The first reply in the log that the engine's caller may read.
-    private static func find(_ wait: ReplyWaits.Wait, _ engine: borrowing Engine) -> [UInt8]? {
+    private static func find(_ wait: ReplyWaits.Wait, _ engine: borrowing Engine) throws(NodeError) -> [UInt8]? {
         let reader = wait.hasOwnTopic ? Caller.node : engine.caller
-        let found = engine.index.candidates(trace: wait.key.correlation.span.bytes).filter { position in
-            engine.readEvent(at: position, for: reader) { json in EventView(json).map { wait.isAnswered(by: $0, json) }
+        var found: [Int] = []
+        for position in engine.index.candidates(trace: wait.key.correlation.span.bytes) {
+            try engine.meter.require(for: "searching the events with this correlation_id for a reply")
+            let isReply = engine.readEvent(at: position, for: reader) { json in
+                EventView(json).map { wait.isAnswered(by: $0, json) }
             }
-                ?? false
+            if isReply == true { found.append(position) }
         }
         let first = found.min { engine.cluster.log.stamp(at: $0) < engine.cluster.log.stamp(at: $1) }
         return first.flatMap { engine.readEvent(at: $0, for: reader) { $0.array } }
@@ -152,7 +160,9 @@ package struct Replies: Service {
                 if wait.hasOwnTopic { return true }
                 return engine.mayRead(event.view, json, for: Self.caller(of: wait.client, engine))
             }
-            for wait in found { answered.append((wait, json.array)) }
+            // All requests share one copy.
+            let reply = found.isEmpty ? [] : json.array
+            for wait in found { answered.append((wait, reply)) }
             return ()
         }
         return answered
@@ -169,8 +179,16 @@ package struct Replies: Service {
         let events = arrived
         arrived = []
         for event in events {
-            for (wait, reply) in takeAnswered(by: event, engine) { Self.answer(wait, reply, &engine, &reaction) }
+            let found = takeAnswered(by: event, engine)
+            answered += found
         }
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit / 2)
+        var done = 0
+        while done < answered.count, !engine.meter.isOver(slice) {
+            Self.answer(answered[done].wait, answered[done].reply, &engine, &reaction)
+            done += 1
+        }
+        answered.removeFirst(done)
         for wait in waits.takeLate(reaction.now) {
             Self.giveUp(
                 wait, status: 504,
@@ -181,10 +199,12 @@ package struct Replies: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
         switch occurrence {
-        case .abandoned(let id): waits.forget { $0 == .request(id) }
-        case .closed(let session, _): waits.forget { if case .session(session, _) = $0 { true } else { false } }
+        case .abandoned(let id): forget { $0 == .request(id) }
+        case .closed(let session, _): forget { if case .session(session, _) = $0 { true } else { false } }
         case .stopping(let why):
-            for wait in waits.takeAll() {
+            let all = answered.map { $0.wait } + waits.takeAll()
+            answered = []
+            for wait in all {
                 Self.giveUp(
                     wait, status: 503,
                     "\(why) before a reply came; the request stays published: wait for its reply at another node, with "
@@ -194,9 +214,15 @@ package struct Replies: Service {
         }
     }
 
+    private mutating func forget(where isGone: (ReplyWaits.Client) -> Bool) {
+        waits.forget(where: isGone)
+        answered.removeAll { isGone($0.wait.client) }
+    }
+
     private static func answer(
         _ wait: ReplyWaits.Wait, _ reply: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction
     ) {
+        engine.meter.charge(steps: 10, bytes: 2 * reply.count)
         switch wait.client {
         case .request(let id):
             reaction.reply(id) { $0 += reply }

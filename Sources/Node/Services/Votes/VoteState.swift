@@ -62,14 +62,17 @@ struct VoteTerms: Equatable, Sendable {
     }
 }
 
+/// An agent's vote. The option is an index into `VoteTerms.options`, so that counting compares no texts.
+typealias Ballot = (agent: String, option: Int)
+
 /// What one node has counted when the time was over.
 struct VoteResult: Sendable {
     let node: ReplicaID
-    /// Who had voted, and for what.
-    let ballots: [(agent: String, option: String)]
+    /// The votes that were counted.
+    let ballots: [Ballot]
     let atMs: UInt64
 
-    init(node: ReplicaID, ballots: [(agent: String, option: String)], atMs: UInt64) {
+    init(node: ReplicaID, ballots: [Ballot], atMs: UInt64) {
         (self.node, self.ballots, self.atMs) = (node, ballots, atMs)
     }
 
@@ -81,14 +84,12 @@ struct VoteResult: Sendable {
         self.init(
             node: node,
             ballots: members.compactMap { agent, number in
-                number.whole.flatMap { $0 < options.count ? (agent, options[Int($0)]) : nil }
+                number.whole.flatMap { $0 < options.count ? (agent, Int($0)) : nil }
             }, atMs: at)
     }
 
-    func json(_ options: [String]) -> JSONValue {
-        let ballots = ballots.map { ballot in
-            (ballot.agent, JSONValue.number(options.firstIndex(of: ballot.option) ?? 0))
-        }
+    var json: JSONValue {
+        let ballots = self.ballots.map { ($0.agent, JSONValue.number($0.option)) }
         return .object([("ballots", .object(ballots)), ("at", .number(Int(atMs)))])
     }
 }
@@ -113,14 +114,15 @@ struct VoteState: Sendable {
 
     /// All names of those who have voted have to fit into a result, also if both sides of a partition take some.
     static let maximumBallotBytes = 512 << 10
-    var ballotBytes: Int { ballots.reduce(0) { $0 + $1.agent.utf8.count } }
+    /// The size of these names as JSON, where an escape takes up to six bytes.
+    var ballotBytes: Int { ballots.reduce(0) { $0 + JSONText.canonical($1.agent).count } }
 
     enum Status: String, CaseIterable, Sendable { case open, decided, undecided, cancelled }
 
     let terms: VoteTerms
     let created: HybridTimestamp
     /// By agent.
-    private(set) var ballots: [(agent: String, option: String)] = []
+    private(set) var ballots: [Ballot] = []
     private(set) var results: [VoteResult] = []
     private(set) var cancelledBy: String?
     private var cancelledMs: UInt64?
@@ -134,13 +136,17 @@ struct VoteState: Sendable {
             let terms = VoteTerms(document: value)
         else { return nil }
         self.init(terms, created: created)
+        // Hashing the bytes is much faster than hashing a string that is not ASCII.
+        let options = Dictionary(terms.options.indices.map { (Array(terms.options[$0].utf8), $0) }) { first, _ in first
+        }
         for field in documents.fields(of: name) {
             guard field.name != Self.termsField, let value = try? JSONValue(field.value) else { continue }
             if field.name == Self.cancelledField {
                 (cancelledBy, cancelledMs) = (value.string, field.stamp.milliseconds)
             }
             if field.name == Self.toldField { told = value.string.flatMap { ReplicaID(text: $0) } }
-            if field.name.hasPrefix(Self.ballotPrefix), let option = value.string, terms.options.contains(option) {
+            if field.name.hasPrefix(Self.ballotPrefix), let text = value.string, let option = options[Array(text.utf8)]
+            {
                 ballots.append((field.name.dropping(bytes: Self.ballotPrefix.utf8.count), option))
             }
             if field.name.hasPrefix(Self.resultPrefix),
@@ -160,7 +166,7 @@ struct VoteState: Sendable {
     }
 
     /// What was counted: that of the result, or while it is open what is here.
-    private var counted: [(agent: String, option: String)] { result?.ballots ?? ballots }
+    private var counted: [Ballot] { result?.ballots ?? ballots }
     /// Who has voted, but too late to be counted.
     var late: [String] {
         guard let result else { return [] }
@@ -169,7 +175,9 @@ struct VoteState: Sendable {
     }
 
     var counts: [(key: String, value: Int)] {
-        terms.options.map { option in (option, counted.count { $0.option == option }) }
+        var counts = terms.options.map { (key: $0, value: 0) }
+        for ballot in counted { counts[ballot.option].value += 1 }
+        return counts
     }
 
     /// The option with the most votes; nil where several have as many, or too few have voted.

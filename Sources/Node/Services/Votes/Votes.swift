@@ -27,6 +27,8 @@ package struct Votes: Service {
     private var documents = DocumentsToCheck(.vote)
     private var all = DocumentsByAge<Entry>()
     private var waits = LongPolls<String>()
+    /// Requests whose wait is over, and that get their response in this turn or a later one.
+    private var due: [(request: RequestID, vote: String)] = []
     private var refused = 0
 
     package init() {}
@@ -51,11 +53,12 @@ package struct Votes: Service {
             let found = all.newest(limit, before: end) { entry in
                 chat.map { $0 == entry.chat } ?? true && Self.may(.read, entry.chat, call.caller, engine)
             }
-            reaction.reply(call.id, list: found) { key, out in
+            let meter = engine.meter
+            reaction.reply(call.id, list: found, within: meter) { key, out in
                 guard let state = VoteState(String(decoding: key, as: UTF8.self), engine.documents) else {
                     return false
                 }
-                out += state.json.encoded()
+                out += Self.render(state, meter)
                 return true
             }
         case .vote(let id, let waitMs):
@@ -182,11 +185,11 @@ package struct Votes: Service {
         } else if let chat = terms.chat {
             try Self.checkIsMember(agent, of: chat, engine)
         }
-        let option = try body.requiredText("option")
-        guard terms.options.contains(option) else {
+        let given = try body.requiredText("option")
+        guard let option = terms.options.first(where: { $0.isSame(as: given) }) else {
             throw .invalid(
                 field: "option",
-                "expected one of \(terms.options.prefix(20).joined(separator: ", ")), found \(option.shown)")
+                "expected one of \(terms.options.prefix(20).joined(separator: ", ")), found \(given.shown)")
         }
         guard state.status == .open, engine.nowMs(reaction) < terms.deadlineMs else {
             throw .conflict("vote \(id.shown) has ended; \(agent.shown) comes too late")
@@ -234,9 +237,14 @@ package struct Votes: Service {
         documents.note(occurrence)
         switch occurrence {
         case .closing(let id): waits.hurry(id, reaction.now)
-        case .abandoned(let id): waits.remove(id)
+        case .abandoned(let id):
+            waits.remove(id)
+            due.removeAll { $0.request == id }
         case .stopping(let why):
-            for (id, _) in waits.takeAll() {
+            var ids = due.map { $0.request }
+            for (id, _) in waits.takeAll() { ids.append(id) }
+            due = []
+            for id in ids {
                 engine.refuseDeferred(
                     id, NodeError(status: 503, message: "\(why); the vote goes on: ask another node"), &reaction)
             }
@@ -246,10 +254,23 @@ package struct Votes: Service {
 
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         while let (key, dueMs) = documents.next(engine, reaction) { check(key, dueMs, &engine, &reaction) }
-        for (request, vote) in waits.takeLate(reaction.now) { reply(request, vote, &engine, &reaction) }
+        for (request, vote) in waits.takeLate(reaction.now) { due.append((request, vote)) }
+        let slice = engine.meter.slice()
+        while !due.isEmpty, !engine.meter.isOver(slice) {
+            let (request, vote) = due.removeFirst()
+            reply(request, vote, &engine, &reaction)
+        }
     }
 
-    package var wake: Instant? { .earliest(documents.wake, waits.wake) }
+    package var wake: Instant? { due.isEmpty ? .earliest(documents.wake, waits.wake) : Instant(microseconds: 0) }
+
+    /// Renders a vote, and charges the work of reading and rendering it.
+    private static func render(_ state: VoteState, _ meter: Meter) -> [UInt8] {
+        let value = state.json
+        let json = value.encoded()
+        meter.charge(steps: 10 * (value.valueCount + state.ballots.count), bytes: 4 * json.count)
+        return json
+    }
 
     private func reply(_ request: RequestID, _ vote: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let state = VoteState(vote, engine.documents) else {
@@ -261,7 +282,8 @@ package struct Votes: Service {
                 return engine.refuseDeferred(request, error, &reaction)
             }
         }
-        reaction.reply(request, state.json)
+        let json = Self.render(state, engine.meter)
+        reaction.reply(request) { $0 += json }
         engine.complete(request, isWritten: false, &reaction)
     }
 
@@ -288,7 +310,7 @@ package struct Votes: Service {
                     let result = VoteResult(node: engine.replica, ballots: state.ballots, atMs: engine.nowMs(reaction))
                     let field = VoteState.resultPrefix + engine.replica.description
                     try engine.put(
-                        name, [.set(field: field, value: result.json(state.terms.options).encoded())], &reaction)
+                        name, [.set(field: field, value: result.json.encoded())], &reaction)
                     state = VoteState(id, engine.documents) ?? state
                 }
                 if let result = state.result, state.cancelledBy == nil, state.told != result.node {
@@ -302,7 +324,7 @@ package struct Votes: Service {
             }
         }
         _ = all.note(key, Entry(created: state.created, status: state.status, chat: state.terms.chat))
-        if state.status != .open { for request in waits.take(id) { reply(request, id, &engine, &reaction) } }
+        if state.status != .open { for request in waits.take(id) { due.append((request, id)) } }
         documents.follow(key, isLive: true, dueMs: decides ? state.dueMs : nil, engine, reaction)
     }
 

@@ -21,6 +21,8 @@ package struct Turns: DecidingService {
     private var agents: [[UInt8]: Set<[UInt8]>] = [:]
     /// Chats where a turn ends after so many messages.
     private var counted: Set<[UInt8]> = []
+    /// For these chats: the messages of the current turn that were counted, and the position up to which the log was read.
+    private var tallies: [[UInt8]: (agent: String, sinceMs: UInt64, count: Int, end: Int)] = [:]
     /// How many changes of each kind this node has published.
     private var published: [String: Int] = [:]
 
@@ -203,7 +205,7 @@ package struct Turns: DecidingService {
         case .document(.chat, let chat): if agents[chat] != nil { documents.note(chat) }
         // It may have retired.
         case .document(.agent, let agent): for chat in chats[agent] ?? [] { documents.note(chat) }
-        case .everything: (chats, agents) = ([:], [:])
+        case .everything: (chats, agents, tallies) = ([:], [:], [:])
         case .event(let event):
             guard event.kind == .chat else { break }
             let chat = engine.readEvent(at: event.position, for: .node) {
@@ -256,7 +258,7 @@ package struct Turns: DecidingService {
                 if decides, decider.state.rules.messages != nil, let granted = decider.state.granted,
                     granted.writtenMs > 0
                 {
-                    let count = Self.messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, engine)
+                    let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, engine)
                     try decider.handle(.spoke(count), into: &effects)
                 }
                 try carryOut(effects, of: decider, &engine, &reaction)
@@ -271,6 +273,7 @@ package struct Turns: DecidingService {
             counted.insert(key)
         } else {
             counted.remove(key)
+            tallies[key] = nil
         }
         documents.follow(
             key, isLive: !present.isEmpty || decider.awaitsRevocation, dueMs: decides ? decider.state.dueMs : nil,
@@ -278,12 +281,16 @@ package struct Turns: DecidingService {
     }
 
     /// How many messages an agent has sent in a chat since it has the turn. Private ones need none.
-    private static func messages(of agent: String, sinceMs: UInt64, in chat: String, _ engine: borrowing Engine) -> Int
+    private mutating func messages(of agent: String, sinceMs: UInt64, in chat: String, _ engine: borrowing Engine)
+        -> Int
     {
-        let (address, name) = (JSONText.canonical(chat), JSONText.canonical(agent))
-        var count = 0
+        let (address, name, key) = (JSONText.canonical(chat), JSONText.canonical(agent), Array(chat.utf8))
+        var (count, end) = (0, 0)
+        if let known = tallies[key], known.sinceMs == sinceMs, known.agent.isSame(as: agent) {
+            (count, end) = (known.count, known.end)
+        }
         engine.index.descending(.chat, address: address.span.bytes) { position in
-            guard engine.cluster.log.stamp(at: position).milliseconds >= sinceMs else { return false }
+            guard position >= end, engine.cluster.log.stamp(at: position).milliseconds >= sinceMs else { return false }
             engine.readEvent(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return
@@ -292,6 +299,7 @@ package struct Turns: DecidingService {
             }
             return true
         }
+        tallies[key] = (agent, sinceMs, count, engine.index.end)
         return count
     }
 
