@@ -67,13 +67,22 @@ extension A2A {
 
         /// Texts that follow each other are one.
         private static func joined(_ pieces: [JSONValue]) -> [JSONValue] {
-            pieces.reduce(into: []) { all, piece in
-                if let text = piece.string, let last = all.last?.string {
-                    all[all.count - 1] = .string(last + text)
+            var all: [JSONValue] = []
+            var texts: [String] = []
+            func endText() {
+                if !texts.isEmpty { all.append(.string(texts.joined())) }
+                texts = []
+            }
+            for piece in pieces {
+                if let text = piece.string {
+                    texts.append(text)
                 } else {
+                    endText()
                     all.append(piece)
                 }
             }
+            endText()
+            return all
         }
 
         /// Finds a task of this endpoint's agent. One that another node has just made may come in a moment.

@@ -71,6 +71,9 @@ extension MCP.Client {
 
     // MARK: - Looking around
 
+    /// How much of each agent, task and signal `about` is looked for in.
+    private static let searchedBytes = 16 << 10
+
     private func overview(about: String?) -> Step {
         let requests: [APIRequest] = [
             .get("/api/cluster"), .get("/api/manifests?limit=200"), .get("/api/tasks?status=open&limit=200"),
@@ -79,8 +82,11 @@ extension MCP.Client {
         ]
         return .ask(requests) { answers in
             func list(_ index: Int) -> [JSONValue] { answers[index].body.elements ?? [] }
+            let search = about.map { ByteSearch(Array($0.utf8)) }
             func isWanted(_ value: JSONValue) -> Bool {
-                about.map { String(decoding: value.encoded(), as: UTF8.self).lowercased().contains($0) } ?? true
+                guard let search else { return true }
+                let text = String(decoding: value.encoded().prefix(Self.searchedBytes), as: UTF8.self)
+                return search.isFound(in: Array(text.lowercased().utf8))
             }
             var lines = ["You are \(agent)."]
             func add(_ title: String, _ found: [String], most: Int, more: String) {

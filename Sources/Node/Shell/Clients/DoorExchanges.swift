@@ -68,6 +68,8 @@ final class DoorExchanges: LoopPart {
     /// How many bytes of answers are read in one turn, and how many were.
     private static let mostBytes = 1 << 20
     private var takenBytes = 0
+    /// The most JSON values of a response that is parsed for an adapter.
+    private static let mostValues = 500_000
     /// The core was asked in this turn, and may want another one.
     private var hasAsked = false
 
@@ -214,16 +216,32 @@ final class DoorExchanges: LoopPart {
 
     /// Whether a reply of the core is for a door.
     func take(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) -> Bool {
-        guard !asked.isEmpty, let (exchange, _) = asked[request] else { return false }
+        guard !asked.isEmpty, let (exchange, index) = asked[request] else { return false }
         if !reply.tokens.clock.isEmpty, let seen = try? CompactVector(text: bytes.extracting(reply.tokens.clock)) {
             let client = exchange.client
             if client.clock == nil { client.clock = seen } else { client.clock?.merge(seen) }
         }
         takenBytes += body.count
+        // Only a read can be refused afterwards.
+        if case .ask(let requests, _)? = exchange.next, requests.indices.contains(index),
+            requests[index].method == .get,
+            Self.hasTooManyValues(bytes.extracting(body))
+        {
+            let text = "the response has more than \(Self.mostValues) values; request fewer with limit=, or use HTTP"
+            answered(request, status: 413, ["message": .string(text)])
+            return true
+        }
         answered(
             request, status: reply.status, (try? JSONValue(bytes.extracting(body))) ?? .null,
             tag: reply.tag.map { "\"\($0)\"" }, stamp: reply.stamp?.description)
         return true
+    }
+
+    /// Estimates the values by the commas. A response that is no longer than a request body always passes.
+    private static func hasTooManyValues(_ json: RawSpan) -> Bool {
+        guard json.byteCount > 1 << 20 else { return false }
+        let commas: Int = json.withUnsafeBytes { bytes in bytes.count(where: { $0 == UInt8(ascii: ",") }) }
+        return commas > mostValues
     }
 
     private func answered(
