@@ -106,6 +106,8 @@ package struct Replies: Service {
         }
         for position in engine.index.candidates(trace: key.correlation.span.bytes) {
             if let since, engine.cluster.log.stamp(at: position) >= since { continue }
+            // An unfinished search proves nothing.
+            guard !engine.meter.isExhausted else { return true }
             let isMatch: Bool? = engine.readEvent(at: position, for: .node) { json in
                 guard let view = EventView(json), view.id != request, let fields = try? BusFields(json, isStored: true)
                 else { return false }
