@@ -81,7 +81,6 @@ extension ClientServer {
             if !connection.input.isEmpty, connection.output.count > settings.unsentBytes { return }
             if connection.output.isEmpty { doom(connection) } else { finish(connection) }
         case .finishing: markDirty(connection)
-        case .webSocket where connection.isResuming: return
         case .webSocket, .lines, .eventStream, .closing, .lingering: doom(connection)
         }
     }
@@ -176,8 +175,6 @@ extension ClientServer {
                 }
                 connection.parser.reset()
                 used += size
-                // A request that waits for its response has not taken any time yet.
-                if !connection.isWaiting, postpone(connection, bytes.count - used) { break reading }
             case .refused where connection.isWaiting:
                 // The refusal comes after the answers to earlier requests, and then this one is read again.
                 connection.parser.reset()
@@ -188,13 +185,6 @@ extension ClientServer {
             }
         }
         return used..<used
-    }
-
-    /// In a long turn, leaves a connection's remaining bytes for the next turn, so that other clients are served in between.
-    private func postpone(_ connection: ClientConnection, _ remaining: Int) -> Bool {
-        guard remaining > 0, loop.isTurnLong else { return false }
-        resume(connection)
-        return true
     }
 
     private func processFrames(
@@ -212,7 +202,6 @@ extension ClientServer {
                 guard connection.phase == .webSocket else { continue }
                 count { $0.messages += 1 }
                 handler.message(connection.id, kind, UnsafeRawBufferPointer(rebasing: bytes[range]).bytes)
-                if postpone(connection, bytes.count - used) { break reading }
             case .assembled(let kind):
                 guard connection.phase == .webSocket else { continue }
                 count { $0.messages += 1 }

@@ -244,7 +244,7 @@ extension ClientServer {
         var wanted: Readiness = []
         let isPaused =
             connection.hasEnded || connection.isHeld || connection.output.count > settings.unsentBytes
-            || ((connection.isWaiting || connection.isResuming) && connection.input.count > Self.waitingBytes)
+            || (connection.isWaiting && connection.input.count > Self.waitingBytes)
         if !isPaused { wanted.insert(.read) }
         if connection.isFull { wanted.insert(.write) }
         if wanted != connection.watched {

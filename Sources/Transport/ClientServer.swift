@@ -319,9 +319,9 @@ public final class ClientServer: EventHandler, LoopPart {
     /// Sends the bytes of this turn, and checks the time limits.
     public func endTurn(now: UInt64) {
         // Limited: bytes that the handler adds after that leave in the next turn, which `deadline` asks for.
-        for round in 0..<8 {
+        for _ in 0..<8 {
             flushAll()
-            if round == 0 || resuming.isEmpty || !loop.isTurnLong { resumeAll() }
+            resumeAll()
             tellAll()
             if !doomed.isEmpty {
                 let gone = doomed

@@ -183,10 +183,6 @@ public final class EventLoop {
     /// Ends `run` after this turn.
     public func stop() { isStopping = true }
 
-    /// Whether this turn has run for so long that work which can wait should be left for the next one. Reads the clock.
-    var isTurnLong: Bool { clock() &- now > Self.longTurnMicroseconds }
-    private static let longTurnMicroseconds: UInt64 = 50_000
-
     /// The longest turn of the last ten seconds, in microseconds. No event was served later than that.
     public func longestTurn() -> UInt64 { lag.longest(now: now) }
 
@@ -217,7 +213,7 @@ public final class EventLoop {
         onTurnEnd?(now)
         for part in parts { part.endTurn(now: now) }
         let took = clock() &- now
-        lag.record(took, now: now &+ took)
+        lag.record(took, now: now)
         onTurnMeasured?(took)
     }
 
