@@ -269,9 +269,9 @@ package struct NodeCore: ~Copyable, Sendable {
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
         engine.beginBurst()
-        let start = engine.meter.total
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
         for (id, body) in items {
-            guard engine.meter.total &- start < Meter.stepsPerUnit else {
+            guard !engine.meter.isOver(slice) else {
                 let message = "the posts before this one took a whole turn of the node; send it again"
                 engine.refuse(id, NodeError(status: 503, message: message, retrySeconds: 1), &reaction)
                 continue

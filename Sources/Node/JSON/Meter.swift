@@ -52,9 +52,6 @@ package final class Meter: @unchecked Sendable {
     /// Whether work that can continue later should stop now.
     package var isExhausted: Bool { total >= yieldAt }
 
-    /// Whether the current unit has used half of its steps. A page ends here if one more item may take the other half.
-    package var isHalfUsed: Bool { total - unitStart >= Self.stepsPerUnit / 2 }
-
     package func charge(steps: Int = 0, bytes: Int = 0) { total &+= steps &+ bytes / Self.bytesPerStep }
 
     /// Charges work before it is done.

@@ -104,11 +104,9 @@ extension Tasks {
         cursors[call.id] = covered
     }
 
-    /// Events about a task in the order of their stamps, and the cursor after them if more follow.
+    /// Events about a task in the order of their stamps, and the cursor after them if more follow. Pages are short,
+    /// about 2 MiB of text, because adapters parse them on the loop.
     private typealias Page = (events: [[UInt8]], next: VersionVector?)
-
-    /// A page ends after this many steps for parsing it, because adapters parse it on the loop: about 8 MiB of text.
-    private static let stepsPerPage = 500_000
 
     /// The positions of the events that may be about a task, in the order of the log.
     private func candidates(_ task: String, _ engine: borrowing Engine) -> [Int] {
@@ -147,12 +145,13 @@ extension Tasks {
         -> Page
     {
         let (reader, positions) = (Self.reader(caller), candidates(task, engine))
-        var (events, cursor, start) = ([(stamp: HybridTimestamp, json: [UInt8])](), covered, engine.meter.total)
+        var (events, cursor) = ([(stamp: HybridTimestamp, json: [UInt8])](), covered)
+        let slice = engine.meter.slice()
         var next: VersionVector?
         for position in positions where engine.cluster.log.holds(position) {
             let entry = engine.name(ofEntryAt: position)
             guard entry.sequence > covered[entry.log] else { continue }
-            guard engine.meter.total - start < Self.stepsPerPage else {
+            guard !engine.meter.isOver(slice) else {
                 next = cursor
                 break
             }

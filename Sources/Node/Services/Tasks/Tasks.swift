@@ -68,7 +68,7 @@ package struct Tasks: DecidingService {
             let found = try find(
                 status: status, skill: skill, agent: agent, for: person, before: before, limit: limit, call.caller)
             var last: [UInt8]?
-            reaction.reply(call.id, list: found, until: { last != nil && engine.meter.isHalfUsed }) { key, out in
+            reaction.reply(call.id, list: found, within: engine.meter) { key, out in
                 last = key
                 guard let state = try? Self.read(String(decoding: key, as: UTF8.self), engine).state else {
                     return false

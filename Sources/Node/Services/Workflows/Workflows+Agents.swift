@@ -202,14 +202,14 @@ extension Workflows {
     /// Sends the agents here the parts of an execution that they were given, and tells them what nobody needs any more.
     mutating func deliver(_ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction) {
         var current: Set<String> = []
-        let start = engine.meter.total
+        let slice = engine.meter.slice()
         for part in execution.open {
             guard let claim = execution.claim(part.name), claim.state == .running, let seat = claim.seat,
                 seat.node == engine.replica
             else { continue }
             let task = "\(execution.id):\(part.name)"
             current.insert(task)
-            guard engine.meter.total - start < Self.stepsPerDecision else {
+            guard !engine.meter.isOver(slice) else {
                 documents.note(Array(execution.id.utf8))
                 continue
             }

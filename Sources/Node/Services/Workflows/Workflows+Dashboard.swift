@@ -264,9 +264,10 @@ extension Workflows {
     ) throws(NodeError) -> JSONValue {
         let (_, workflow) = try workflow(name, engine)
         let prices = Spending.prices(engine)
+        let slice = engine.meter.slice(steps: Meter.stepsPerPage)
         let past = index.all.newest(100, before: nil) { $0.workflow == name && $0.status == .completed }
             .compactMap {
-                engine.meter.isHalfUsed
+                engine.meter.isOver(slice)
                     ? nil : try? execution(String(decoding: $0, as: UTF8.self), for: engine.caller, engine)
             }
         var (cost, total, known) = (0.0, Usage.zero, 0)

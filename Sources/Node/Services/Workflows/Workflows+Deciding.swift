@@ -116,7 +116,7 @@ extension Workflows {
     ) -> ExecutionDecider.Facts {
         var facts = ExecutionDecider.Facts(workers: workers.workers)
         var events = EventFinder(since: execution.created, mandate)
-        let start = engine.meter.total
+        let slice = engine.meter.slice()
         engine.meter.charge(steps: 20 * execution.open.count)
         for part in execution.open {
             let work = execution.work(part)
@@ -131,7 +131,7 @@ extension Workflows {
             }
             guard let claim = execution.claim(part.name), claim.state != .failed else { continue }
             // Writing the outcomes that were found leads to another decision.
-            guard facts.outcomes.isEmpty || engine.meter.total - start < Self.stepsPerDecision else {
+            guard facts.outcomes.isEmpty || !engine.meter.isOver(slice) else {
                 facts.unknown.insert(part.name)
                 continue
             }
@@ -170,8 +170,6 @@ extension Workflows {
         return end.status == .completed ? .value(end.output) : .failure(end.error ?? end.status.rawValue)
     }
 
-    /// The steps of the `Meter` after which a decision leaves further parts to the next one.
-    static let stepsPerDecision = 250_000
     /// The topics on which agents are asked by events, and on which they answer.
     static let requestTopic = "action-requests"
     static let answerTopic = "action-results"

@@ -39,13 +39,13 @@ extension Workflows {
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
         guard !effects.isEmpty else { return false }
-        let (execution, start) = (decider.execution, engine.meter.total)
+        let (execution, slice) = (decider.execution, engine.meter.slice())
         var decided = Decided()
         var (current, failed): (String?, String?) = (nil, nil)
         engine.beginRequest()
         defer { engine.endRequest(&reaction) }
         for effect in effects where failed == nil || effect.part != failed {
-            let isFull = decided.bytes > Self.maximumOtherBytes || engine.meter.total - start > Self.stepsPerDecision
+            let isFull = decided.bytes > Self.maximumOtherBytes || engine.meter.isOver(slice)
             if effect.part != current, isFull, !decided.changes.isEmpty { break }
             current = effect.part
             do throws(NodeError) {

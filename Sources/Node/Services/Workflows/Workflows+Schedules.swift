@@ -163,13 +163,13 @@ extension Workflows {
             defer { engine.endRequest(&reaction) }
             do throws(NodeError) {
                 let (terms, _) = try terms(of: schedule, name, by: schedule.author, engine)
-                let work = engine.meter.total
+                let slice = engine.meter.slice()
                 for ms in isUnderWay && schedule.overlap == .skip ? [] : start {
                     let id = Self.execution(of: name, at: ms)
                     guard !engine.documents.exists(DocumentKind.execution.name(id)) else { continue }
                     try begin(id, terms, &engine, &reaction)
                     // The next decision begins the other missed ones.
-                    guard engine.meter.total - work > Self.stepsPerDecision else { continue }
+                    guard engine.meter.isOver(slice) else { continue }
                     lastMs = ms
                     break
                 }

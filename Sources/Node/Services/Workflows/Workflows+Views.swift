@@ -52,7 +52,7 @@ extension Workflows {
 
     /// For what an execution waits, in words.
     private func waiting(_ execution: Execution, _ engine: borrowing Engine) -> [JSONValue] {
-        let start = engine.meter.total
+        let slice = engine.meter.slice()
         return execution.open.prefix(100).compactMap { part in
             let claim = execution.claim(part.name)
             let why: String
@@ -79,7 +79,7 @@ extension Workflows {
                     by.isEmpty
                     ? (execution.terms.definers.last ?? execution.terms.author).name : by.joined(separator: " or ")
                 // Every question is in its event `asked`, too.
-                let hasTime = engine.meter.total - start < Self.stepsPerDecision
+                let hasTime = !engine.meter.isOver(slice)
                 let text =
                     hasTime
                     ? try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, engine.meter) : nil

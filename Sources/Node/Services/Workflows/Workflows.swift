@@ -428,19 +428,15 @@ package struct Workflows: Service {
         _ keys: [[UInt8]], _ call: Call, _ engine: borrowing Engine, _ reaction: inout Reaction,
         item: (inout Workflows, _ id: String, borrowing Engine) -> JSONValue?
     ) {
-        var (items, reply, bytes) = ([[UInt8]](), Reply(status: 200), 0)
-        for (number, key) in keys.enumerated() {
-            guard number == 0 || bytes < Reaction.maximumListBytes && !engine.meter.isHalfUsed else {
-                reply.more = index.all[keys[number - 1]]?.created
-                break
-            }
-            guard let text = item(&self, String(decoding: key, as: UTF8.self), engine)?.encoded() else { continue }
-            items.append(text)
-            bytes += text.count
-        }
-        reaction.reply(call.id, reply, list: items, atMost: .max) { text, out in
-            out += text
+        var last: [UInt8]?
+        let created = index.all
+        reaction.reply(call.id, list: keys, within: engine.meter) { key, out in
+            last = key
+            guard let value = item(&self, String(decoding: key, as: UTF8.self), engine) else { return false }
+            out += value.encoded()
             return true
+        } cut: { reply in
+            reply.more = last.flatMap { created[$0]?.created }
         }
     }
 
