@@ -1,0 +1,343 @@
+"""No request ends or stalls a node or its peers, neither at once nor after a restart.
+
+The tests assert outcomes, not durations: a request gets a response, an execution ends, and all nodes accept and replicate
+writes afterwards. A node may refuse a hostile request with a reason, so each test first sends a harmless variant that must
+succeed. Nodes run under an address-space limit, which turns a memory bomb into a crash and protects the machine.
+"""
+
+import contextlib
+import json
+import signal
+import uuid
+
+import pytest
+
+from callers import REFUSED, Client, event, read_until, secret, secured, shared  # noqa: F401
+from cluster import poll
+
+LIMITED = ("prlimit", f"--as={1536 << 20}", "--core=0")
+MINE = ("read task mine", "write task mine")
+PAUSE = {"id": "a", "wait": {"for_ms": 1}}
+
+
+@pytest.fixture
+def lone(secured):
+    return secured(wrap=lambda index: LIMITED)
+
+
+@pytest.fixture
+def pair(secured):
+    return secured(2, durable=True, wrap=lambda index: LIMITED)
+
+
+def assert_serving(cluster):
+    """Every node is healthy, and an event that it accepts reaches all others."""
+    topic = secret()
+    for node in cluster:
+        assert node.alive(), f"{node.name} has ended"
+        node.emit(event(topic))
+    for node in cluster:
+        poll(lambda: len(node.get(f"/api/events/topic/{topic}").json()) == len(cluster), 10, f"{node.name} has all new events")
+        assert not node.get("/health").json().get("quarantined")
+
+
+def assert_survives(cluster, again=lambda node: None):
+    """The nodes serve now and after a restart. `again` repeats a harmful read at each node."""
+    for is_restarted in (False, True):
+        if is_restarted:
+            cluster.restart()
+        for node in cluster:
+            again(node)
+        assert_serving(cluster)
+
+
+def start(client: Client, steps: list[dict], **fields) -> str | None:
+    """Starts an execution and returns its id, or None if the node refuses it with a reason."""
+    reply = client.request("POST", "/api/executions?wait_ms=0", {"name": "mine", "steps": steps, **fields})
+    if reply.status_code in REFUSED:
+        assert reply.json()["message"]
+        return None
+    assert reply.ok, reply.text[:500]
+    return reply.json()["executionId"]
+
+
+def outcome(client: Client, execution: str | None) -> str:
+    """`refused`, or the status of the execution after waiting for its end."""
+    return client.ok("GET", f"/api/executions/{execution}?wait_ms=15000")["status"] if execution else "refused"
+
+
+def run_after_replication(cluster, client: Client, step: dict, **fields) -> str:
+    """Runs a step once its execution is on every node's disk, where it would harm any node that takes over."""
+    gate = secret()
+    first = {"id": "first", "wait": {"topic": "gate", "correlation_id": gate}}
+    if execution := start(client, [first, step | {"id": "second", "dependsOn": ["first"]}], **fields):
+        for node in cluster:
+            poll(lambda: node.get(f"/api/executions/{execution}").ok, 10, f"{node.name} has the execution")
+        cluster[0].emit(event("gate", correlation_id=gate))
+    return outcome(client, execution)
+
+
+def nested(levels: int) -> list:
+    return json.loads("[" * levels + "]" * levels)
+
+
+def peak_bytes(node) -> int:
+    with open(f"/proc/{node.pid}/status") as status:
+        return next(int(line.split()[1]) for line in status if line.startswith("VmHWM")) << 10
+
+
+# Workflows
+
+
+def test_an_awaited_event_of_the_greatest_depth_ends_its_execution(pair):
+    """A step's result wraps the event, and is therefore nested more deeply than any request."""
+    def deliver(levels: int) -> str:
+        topic = f"orders.depth{levels}"
+        execution = start(pair.operator, [{"id": "paid", "wait": {"topic": topic}}])
+        reply = pair[1].post("/api/events", event(topic, nested(levels)))
+        return "refused" if reply.status_code in REFUSED else outcome(pair.operator, execution)
+
+    assert deliver(100) == "completed"
+    for levels in (127, 126, 125, 124):
+        assert deliver(levels) in ("refused", "failed", "completed"), levels
+    assert_survives(pair)
+
+
+def repeating(kind: str, times: int) -> dict:
+    """A step whose template repeats the execution's input. It ends by itself."""
+    template = "{{input}}" * times
+    if kind == "question":
+        return {"approve": {"question": template, "within_ms": 1, "else": "approve"}}
+    return {"event": "go", "input": template, "timeout_ms": 50, "retry": {"attempts": 1}}
+
+
+def test_a_template_does_not_multiply_the_memory_of_its_request(lone):
+    client = lone.client("mallory", *MINE, "read topic gate")
+    assert run_after_replication(lone, client, repeating("question", 1), input="x" * 100_000) == "completed"
+    before = peak_bytes(lone[0])
+    result = run_after_replication(lone, client, repeating("question", 200), input="x" * 500_000)
+    assert peak_bytes(lone[0]) - before <= 90 << 20
+    assert result in ("refused", "failed")
+
+
+def test_a_question_that_would_render_25_gigabytes_fails(secured):
+    cluster = secured(3, durable=True, wrap=lambda index: LIMITED)
+    client = cluster.client("mallory", *MINE, "read topic gate")
+    assert run_after_replication(cluster, client, repeating("question", 2), input="x") == "completed"
+    assert run_after_replication(cluster, client, repeating("question", 50_000), input="x" * 500_000) in ("refused", "failed")
+    assert_survives(cluster)
+
+
+def test_a_step_input_that_would_render_24_gigabytes_fails(pair):
+    run_after_replication(pair, pair.operator, repeating("input", 2), input="ab")
+    assert "abab" in json.dumps(pair.operator.events("action-requests"))
+    assert run_after_replication(pair, pair.operator, repeating("input", 60_000), input="x" * 400_000) in ("refused", "failed")
+    assert_survives(pair)
+
+
+@pytest.mark.parametrize("author, width", [("narrow", 2), ("operator", 3)])
+def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width):
+    client = pair.operator if author == "operator" else pair.client("mallory", *MINE, "read topic gate")
+    reply = client.request("PUT", "/api/workflows/mine", {"steps": [{"id": "each", "forEach": "input", "workflow": "mine"}]})
+    if reply.status_code not in REFUSED:
+        assert run_after_replication(pair, client, {"workflow": "mine"}, input=[]) == "completed"
+        assert run_after_replication(pair, client, {"workflow": "mine"}, input=[0] * width) in ("refused", "failed")
+    assert_survives(pair)
+
+
+@pytest.mark.parametrize("steps", [
+    [{"id": "a", "next": "b"}] * 6_000, [{"id": f"s{number}", "next": "s"} for number in range(30_000)],
+], ids=["6000", "30000"])
+def test_a_workflow_with_too_many_linked_steps_is_refused(lone, steps):
+    client = lone.client("mallory", *MINE)
+    client.ok("PUT", "/api/workflows/mine", {"steps": [PAUSE | {"next": "b"}, PAUSE | {"id": "b"}]})
+    assert client.request("PUT", "/api/workflows/mine", {"steps": steps}).status_code in (400, 413, 422)
+    assert_serving(lone)
+
+
+def fields(count: int, prefix: str = "") -> dict:
+    return {f"{prefix}{number:x}": 0 for number in range(count)}
+
+
+def test_a_condition_that_compares_two_large_objects_ends(lone):
+    client = lone.client("mallory", *MINE)
+
+    def compare(count: int) -> str:
+        given = {"a": fields(count), "b": dict(reversed(fields(count).items()))}
+        return outcome(client, start(client, [PAUSE | {"when": "input.a == input.b"}], input=given))
+
+    assert compare(10) == "completed"
+    assert compare(15_000) in ("refused", "failed", "completed")
+    assert_serving(lone)
+
+
+def test_conditions_have_a_limit_on_their_work(lone):
+    client = lone.client("mallory", *MINE)
+
+    def search(searches: int, length: int) -> str:
+        condition = "size([" + ",".join(["1 in input"] * searches) + "]) > 0"
+        return outcome(client, start(client, [PAUSE | {"id": f"s{n}", "when": condition} for n in range(10)], input=[0] * length))
+
+    assert search(3, 20) == "completed"
+    assert search(300, 2_000) in ("refused", "failed", "completed")
+    # Each of these conditions needs 30 million comparisons.
+    assert search(300, 100_000) in ("refused", "failed")
+    assert_serving(lone)
+
+
+@pytest.mark.parametrize("tokens", [1 << 40, (1 << 63) - 1, 1e300, -1])
+def test_huge_usage_in_results_ends_no_node(pair, tokens):
+    operator = pair.operator
+    operator.ok("PUT", "/api/context/prices/m", {"value": {"input": 1e300, "output": 1e300}})
+    operator.ok("PUT", "/api/workflows/spend", {"steps": [{"id": "a", "agent": "spender"}]})
+
+    def report(count: int, times: int) -> bool:
+        operator.ok("POST", "/api/workflows/spend/execute?wait_ms=0", {})
+        [task] = operator.ok("POST", "/api/tasks/claim", {"agent_id": "spender", "wait_ms": 5_000})
+        usage = [{"model": "m", "prompt_tokens": count, "completion_tokens": count}] * times
+        reply = operator.request("POST", f"/api/tasks/{task['id']}/complete", {"agent_id": "spender", "token": task["token"], "usage": usage})
+        assert reply.ok or reply.status_code in REFUSED, reply.text
+        return reply.ok
+
+    def read_sums(node):
+        replies = [node.get(path) for path in ("/api/costs/summary", "/api/costs", "/api/executions", "/api/traces", "/api/budgets")]
+        for reply in [*replies, node.post("/api/workflows/spend/estimate", {})]:
+            assert reply.ok and reply.json() is not None, reply.url
+        assert replies[0].json()["totalTokens"] >= 0
+
+    assert report(5, 1) and operator.ok("GET", "/api/costs/summary")["totalTokens"] == 10
+    for _ in range(2):
+        report(tokens, 1_000)
+    assert_survives(pair, read_sums)
+
+
+def test_huge_usage_that_settles_a_reservation_ends_no_node(pair):
+    operator = pair.operator
+    operator.ok("PUT", "/api/context/prices/m", {"value": {"input": 1e9, "output": 1}})
+    operator.ok("PUT", "/api/context/budgets/ada", {"value": {"usd": 5, "tokens": 1_000, "per": "day"}})
+    for tokens, accepted in [(0, (201,)), (1 << 40, (201, *REFUSED))]:
+        usage = {"model": "m", "promptTokens": 0, "completionTokens": 1}
+        reservation = poll(lambda: operator.ok("POST", "/api/budgets/ada/reserve", usage)["id"], 10, "the budget is available", every=0.1)
+        reply = operator.request("POST", "/api/costs", usage | {"promptTokens": tokens, "agentId": "ada", "reservation": reservation})
+        assert reply.status_code in accepted, reply.text
+    assert_survives(pair)
+
+
+# Shared context and batches
+
+
+def test_a_patch_with_20000_fields_is_applied_or_refused(lone):
+    client = lone.client("mallory", "read context mine", "write context mine")
+    for count, accepted in [(10, (200,)), (20_000, (200, *REFUSED))]:
+        client.ok("PUT", "/api/context/mine/k", {"value": fields(count)})
+        reply = client.request("PATCH", "/api/context/mine/k", {"value": fields(count, "z")})
+        assert reply.status_code in accepted, reply.text[:500]
+        assert len(client.ok("GET", "/api/context/mine/k")["value"]) == (2 * count if reply.ok else count)
+    assert_serving(lone)
+
+
+def write(key: str, value=None, method: str = "PUT", **options) -> dict:
+    return {"method": method, "context": {"namespace": "mine", "key": key} | ({} if value is None else {"value": value}) | options}
+
+
+EVENT_ID = str(uuid.UUID(int=1, version=4))
+BATCHES = {
+    "one-id-for-two-events": [{"event": event("t", number, source="mallory", id=EVENT_ID)} for number in (1, 2)],
+    "a-large-escaped-value-twice": [write("a", "\x01" * 80_000), write("a", "\x02" * 80_000)],
+    "a-deep-value-twice": [write("d", nested(100))] * 2,
+    "many-large-values": [write("b", "x" * 500_000)] * 8,
+    "expiry-then-patch": [write("t", 1, ttl_ms=1), write("t", {"a": 1}, "PATCH")],
+    "set-delete-set": [write("e", {}), write("e", method="DELETE"), write("e", 1)],
+    "expiry-many-writes-patch": [write("u", {}, ttl_ms=1), *(write(f"f{n}", "x" * 3_000) for n in range(900)), write("u", {"a": 1}, "PATCH")],
+}
+
+
+@pytest.mark.parametrize("name", BATCHES)
+def test_a_batch_whose_writes_affect_each_other_ends_no_node(lone, name):
+    """A batch is checked as a whole and then written. Its own writes must not make the second pass fail."""
+    client = lone.client("mallory")
+    client.ok("POST", "/api/batch", {"writes": [write("plain", 1), {"event": event("t", source="mallory")}]})
+    reply = client.request("POST", "/api/batch", {"writes": BATCHES[name]})
+    assert reply.status_code < 500, reply.text[:500]
+    assert_serving(lone)
+
+
+def test_batches_that_fill_the_disk_backlog_end_no_node(pair):
+    patches = [write("plan", {"n": number}, "PATCH") for number in range(6)]
+    pair.operator.ok("PUT", "/api/context/mine/plan", {"value": {"text": "x" * 400_000}})
+    pair.operator.ok("POST", "/api/batch", {"writes": patches[:1]})
+    with contextlib.ExitStack() as stack:
+        # The node is paused, so that it finds all requests in one turn.
+        pair[0].child.send_signal(signal.SIGSTOP)
+        try:
+            wires = [stack.enter_context(pair.operator.send("POST", "/api/batch", {"writes": patches})) for _ in range(12)]
+        finally:
+            pair[0].child.send_signal(signal.SIGCONT)
+        statuses = {wire.answer().status for wire in wires}
+    assert statuses <= {200, 201, 413, 422, 503}
+    assert_survives(pair)
+
+
+# Events and their readers
+
+
+def test_the_response_to_a_list_of_events_is_json_while_a_subscriber_is_connected(shared):
+    ready = {"type": "ready", "scope": "ui.x", "trace_id": "t", "agent_id": "ada", "payload": {}}
+    with shared.operator.socket() as subscriber:
+        assert len(shared.operator.ok("POST", "/api/events", [ready, ready])) == 2
+        assert "ui.x" in read_until(subscriber, "ui.x")
+
+
+def test_a_large_event_meets_256_payload_filters_at_each_node(pair):
+    def post(kind: str, rows: int):
+        return pair[0].post("/api/events", event("jobs.x", {"rows": [1] * rows, "kind": kind}))
+
+    with contextlib.ExitStack() as stack:
+        readers = [stack.enter_context(Client(node, pair.operator.token).socket()) for node in pair.nodes * 4]
+        for reader in readers:
+            filters = [{"topic": "jobs.>", "payload": {"kind": f"kind{number}"}} for number in range(64)]
+            assert reader.command({"type": "subscribe", "filters": filters})["type"] != "error"
+        assert post("unwanted", 300_000).status_code in (201, *REFUSED)
+        assert post("kind63", 1).status_code == 201
+        for reader in readers:
+            assert reader.wait_for(type="event")["data"]["data"]["kind"] == "kind63"
+    assert_survives(pair)
+
+
+def test_the_events_of_a_task_with_24_megabytes_of_input_come_in_pages(pair):
+    operator = pair.operator
+    operator.ok("POST", "/api/tasks", {"id": "t", "created_by": "ada", "description": "measure"})
+    operator.ok("POST", "/api/tasks/t/input", {"data": "first"})
+    assert "first" in operator.get("/api/tasks/t/events").text
+    body = json.dumps({"data": [1] * 300_000})
+    for _ in range(40):
+        reply = pair[0].request("POST", "/api/tasks/t/input", data=body, headers={"Content-Type": "application/json"})
+        assert reply.ok or reply.status_code in REFUSED, reply.text[:500]
+
+    def read(node):
+        page = node.get("/api/tasks/t/events")
+        assert page.status_code in (200, 413, 422) and len(page.content) <= 16 << 20, (page.status_code, len(page.content))
+
+    assert_survives(pair, read)
+
+
+def test_an_event_for_4300_queue_groups_with_long_names_at_a_peer_ends_no_node(pair):
+    """The frame that forwards a message to a peer names its queue groups, and a frame holds at most 16 MiB."""
+    remote = pair.operator.at(pair[1])
+    hostile, worker = remote.nats(), remote.nats()
+    with hostile.socket, worker.socket:
+        # The node may refuse subscriptions or close the connection.
+        with contextlib.suppress(ConnectionError):
+            for first in range(0, 4_300, 100):
+                hostile.ask("".join(f"SUB jobs.x {n:04}{'q' * 4_000} {n}\r\n" for n in range(first, first + 100)))
+        assert worker.ask("SUB jobs.y workers 1\r\n") == b"PONG\r\n"
+
+        def reaches_worker() -> bool:
+            pair[0].emit(event("jobs.y", "hello"))
+            return b"hello" in worker.ask("")
+
+        # Subscriptions reach the first node in order, so it knows the hostile ones when it knows this one.
+        poll(reaches_worker, 15, "the first node knows the worker", every=0.1)
+        pair[0].emit(event("jobs.x"))
+        assert_serving(pair)
+    assert_survives(pair)
