@@ -2,7 +2,9 @@
 
 import contextlib
 import json
+import signal
 import ssl
+import time
 import uuid
 
 import pytest
@@ -37,14 +39,14 @@ def operator_token(key: str) -> str:
 class Client:
     """One credential at one node. With the token None, it sends no credential."""
 
-    def __init__(self, node, token: str | None, tenant: str | None = None):
-        self.node, self.token, self.tenant = node, token, tenant
+    def __init__(self, node, token: str | None, tenant: str | None = None, name: str = "nats", token_id: str | None = None):
+        self.node, self.token, self.tenant, self.name, self.token_id = node, token, tenant, name, token_id
         self.headers = {"Authorization": token and f"Bearer {token}", "Hypha-Tenant": tenant}
         self.header_lines = tuple(f"{name}: {value}" for name, value in self.headers.items() if value)
 
     def at(self, node) -> "Client":
         """The same credential at another node, as soon as that node accepts it."""
-        client = Client(node, self.token, self.tenant)
+        client = Client(node, self.token, self.tenant, self.name, self.token_id)
         poll(lambda: client.get("/api/access/me").status_code == 200, 10, f"{node.name} accepts the token")
         return client
 
@@ -82,7 +84,7 @@ class Client:
         return Socket(self, path)
 
     def nats(self) -> test_nats.Wire:
-        return test_nats.Wire(self.node.nats, {"auth_token": self.token} if self.token else {})
+        return test_nats.Wire(self.node.nats, {"auth_token": self.token, "name": self.name})
 
 
 class Socket(Wire):
@@ -107,7 +109,10 @@ class Socket(Wire):
 
     def wait_for(self, **fields) -> dict | None:
         """The next message that has these fields."""
-        return next((message for message in iter(self.next_message, None) if fields.items() <= message.items()), None)
+        deadline = time.monotonic() + 20
+        while (message := self.next_message()) and not fields.items() <= message.items():
+            assert time.monotonic() < deadline, f"no message with {fields} came"
+        return message
 
     def command(self, command: dict) -> dict | None:
         """Sends a command and returns the response to it."""
@@ -120,9 +125,10 @@ def text_frame(message: dict) -> bytes:
 
 
 def read_until(wire: Wire, text: str) -> str:
-    """Everything up to `text` or the end of the connection."""
+    """Everything up to `text` or the end of the connection. Fails if neither comes."""
+    deadline = time.monotonic() + 10
     while text.encode() not in wire.buffer and wire.fill():
-        pass
+        assert time.monotonic() < deadline, f"only heartbeats or other data came instead of {text!r}: {wire.buffer[-500:]!r}"
     return wire.buffer.decode(errors="replace")
 
 
@@ -182,9 +188,7 @@ class Secured(Cluster):
         """A client with a new token. The token has the role `agent` unless grants or a role are given."""
         body = {"subject": name, "grants": list(grants), "roles": [role] if role else [], **fields}
         made = Client(self[0], self.operator.token, tenant).ok("POST", "/api/access/tokens", body)
-        client = Client(self[0], made["token"])
-        client.token_id = made["id"]
-        return client
+        return Client(self[0], made["token"], name=name, token_id=made["id"])
 
     def agent(self, name: str, *grants: str, **options) -> Client:
         """Like `client`, for an agent that has a manifest."""
@@ -209,6 +213,16 @@ class Secured(Cluster):
         for node in self:
             node.kill()
         self.start()
+
+
+@contextlib.contextmanager
+def paused(node):
+    """Stops the node's process. It then finds everything that was sent meanwhile in one turn."""
+    node.child.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        node.child.send_signal(signal.SIGCONT)
 
 
 @contextlib.contextmanager

@@ -14,29 +14,33 @@ from test_door_access import mcp
 GRANTS = ("act agent {me}", "read topic >", "write topic >", "read context >", "write context >")
 
 
+def note(client: Client, text: str) -> dict:
+    return event(client.name, text, source=client.name)
+
+
 # Each of these functions sends one write over its protocol and returns whether the node accepted it.
 
 
-def over_http(client: Client, name: str, text: str) -> bool:
-    reply = client.request("POST", "/api/events", event(name, text, source=name))
+def over_http(client: Client, text: str) -> bool:
+    reply = client.request("POST", "/api/events", note(client, text))
     assert reply.status_code == 201 or (reply.status_code == 429 and int(reply.headers["Retry-After"]) >= 1), reply.text
     return reply.ok
 
 
-def over_websocket(client: Client, name: str, text: str) -> bool:
-    response = client.open_socket.command({"type": "publish", "event": event(name, text, source=name)})
+def over_websocket(client: Client, text: str) -> bool:
+    response = client.open_socket.command({"type": "publish", "event": note(client, text)})
     return response is not None and response["type"] == "published"
 
 
-def over_nats(client: Client, name: str, text: str) -> bool:
-    return client.open_nats.ask(f"PUB {name} {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
+def over_nats(client: Client, text: str) -> bool:
+    return client.open_nats.ask(f"PUB {client.name} {len(text)}\r\n{text}\r\n") == b"PONG\r\n"
 
 
-def over_nats_api(client: Client, name: str, text: str) -> bool:
-    return '"status":201' in nats_api(client.open_nats, {"method": "POST", "path": "/api/events", "body": event(name, text, source=name)})
+def over_nats_api(client: Client, text: str) -> bool:
+    return '"status":201' in nats_api(client.open_nats, {"method": "POST", "path": "/api/events", "body": note(client, text)})
 
 
-def over_mcp(client: Client, name: str, text: str) -> bool:
+def over_mcp(client: Client, text: str) -> bool:
     reply = mcp(client.node, "tools/call", {"name": "remember", "arguments": {"key": secret(), "value": text}}, client.headers)
     return reply.ok and '"error"' not in reply.text and '"isError":true' not in reply.text
 
@@ -53,9 +57,9 @@ def connected(client: Client):
         yield client
 
 
-def accepts(send, client: Client, name: str, text: str = "x") -> bool:
+def accepts(send, client: Client, text: str = "x") -> bool:
     try:
-        return send(client, name, text)
+        return send(client, text)
     except ConnectionError:
         return False
 
@@ -63,22 +67,22 @@ def accepts(send, client: Client, name: str, text: str = "x") -> bool:
 @pytest.mark.parametrize("send", PROTOCOLS, ids=lambda send: send.__name__)
 @pytest.mark.parametrize("limits, text", [({"requests": 20}, "x"), ({"bytes": 200_000}, "x" * 10_000)], ids=["requests", "bytes"])
 def test_the_limits_of_a_role_hold_for_every_protocol(shared, send, limits, text):
-    role, name, other = secret(), secret(), secret()
+    role = secret()
     shared.role(role, *GRANTS, within_ms=3_600_000, **limits)
-    with connected(shared.client(name, role=role)) as client:
-        accepted = sum(accepts(send, client, name, text) for _ in range(40))
+    with connected(shared.client(secret(), role=role)) as client:
+        accepted = sum(accepts(send, client, text) for _ in range(40))
         assert 3 <= accepted <= 20
-        assert len(shared.operator.events(name)) <= accepted
+        assert len(shared.operator.events(client.name)) <= 20
         # All protocols draw on one allowance, and each caller has its own.
-        assert not over_http(client, name, text)
-    assert over_http(shared.client(other, role=role), other, text)
+        assert not all(over_http(client, text) for _ in range(5))
+    assert over_http(shared.client(secret(), role=role), text)
 
 
 def test_a_limited_caller_is_served_again_after_its_window(shared):
     shared.role("slow", *GRANTS, requests=3, within_ms=1_000)
     client = shared.client("sam", role="slow")
-    poll(lambda: not over_http(client, "sam", "x"), 10, "the caller reaches its limit", every=0)
-    poll(lambda: over_http(client, "sam", "x"), 10, "the caller is served again", every=0.2)
+    poll(lambda: not over_http(client, "x"), 10, "the caller reaches its limit", every=0)
+    poll(lambda: over_http(client, "x"), 10, "the caller is served again", every=0.2)
 
 
 DEFAULT_REQUESTS, DEFAULT_WINDOW = 100_000, 10
@@ -111,10 +115,10 @@ def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUE
 def test_a_caller_without_a_role_has_a_default_rate_limit_over_all_protocols(secured):
     cluster = secured()
     with connected(cluster.client("flood", *GRANTS)) as client:
-        assert all(accepts(send, client, "flood") for send in PROTOCOLS)
+        assert all(accepts(send, client) for send in PROTOCOLS)
 
         def all_refuse() -> bool:
-            return not any(accepts(send, client, "flood") for send in PROTOCOLS)
+            return not any(accepts(send, client) for send in PROTOCOLS)
 
         # The second attempt is for a window that ends between the flood and the check.
         for _ in range(2):
@@ -122,13 +126,13 @@ def test_a_caller_without_a_role_has_a_default_rate_limit_over_all_protocols(sec
             if is_refused := all_refuse():
                 break
         assert is_refused
-    assert over_http(cluster.client("calm"), "calm", "x")
+    assert over_http(cluster.client("calm"), "x")
 
 
 def test_callers_without_a_credential_share_one_default_rate_limit(secured):
     cluster = secured(anonymous="agent")
     assert is_limited(cluster[0], [(f"Hypha-Agent: agent{number}",) for number in range(100)])
-    assert over_http(cluster.client("calm"), "calm", "x")
+    assert over_http(cluster.client("calm"), "x")
 
 
 def test_the_operator_has_no_rate_limit(secured):

@@ -4,14 +4,13 @@ import base64
 import contextlib
 import hmac
 import json
-import signal
 import subprocess
 import time
 
 import pytest
 
 from callers import (  # noqa: F401
-    Client, drain, event, nats_api, networked, read_until, running, secret, secured, shared, tls_context, tls_wire,
+    Client, drain, event, nats_api, networked, paused, read_until, running, secret, secured, shared, text_frame, tls_context, tls_wire,
 )
 from cluster import poll
 from rawsocket import Wire, request
@@ -41,7 +40,7 @@ def test_a_revocation_ends_every_stream_and_ticket_at_another_node(pair):
         socket = stack.enter_context(remote.socket())
         assert socket.command({"type": "subscribe", "filter": {"topic": ">"}})["type"] != "error"
         pair.revoke(ada)
-        # A connection that stays open makes its read time out.
+        # Each of these reads fails if its connection stays open.
         for stream in streams:
             read_until(stream, LAST_CHUNK)
         assert socket.wait_for(type="no such message") is None
@@ -64,12 +63,9 @@ def test_a_node_that_was_cut_off_learns_of_a_revocation(secured):
     cluster = secured(2)
     client = cluster.client("away")
     remote = client.at(cluster[1])
-    cluster[1].child.send_signal(signal.SIGSTOP)
-    try:
+    with paused(cluster[1]):
         poll(lambda: cluster[0].reachable() == 1, 20, "the first node notices that its peer is silent", every=0.1)
         cluster.revoke(client)
-    finally:
-        cluster[1].child.send_signal(signal.SIGCONT)
     poll(lambda: remote.get("/api/events").status_code == 401, 20, "the peer refuses the token", every=0.1)
 
 
@@ -257,14 +253,15 @@ def test_a_tenants_operator_reads_nothing_of_the_cluster_or_of_another_tenant(se
     boss = cluster.client("boss", role="operator", tenant="acme")
     resource = {"jsonrpc": "2.0", "id": 1, "method": "resources/read", "params": {"uri": "context://c"}}
     ticket = boss.ok("POST", "/api/access/tickets?path=/api/stream")["ticket"]
-    nats = boss.nats()
+    subscribe, nats = {"type": "subscribe", "filter": {"topic": ">"}, "cursor": "earliest"}, boss.nats()
     with cluster.nobody.stream(f"/api/stream?topic=news&cursor=earliest&ticket={ticket}") as stream, boss.socket() as socket, nats.socket:
-        assert socket.command({"type": "authenticate", "token": "hyt_beta.0_0"})["type"] == "error"
-        socket.command({"type": "subscribe", "filter": {"topic": ">"}, "cursor": "earliest"})
+        socket.command(subscribe)
         shown = [boss.get("/api/events/topic/news").text, boss.request("POST", "/mcp", resource).text,
                  boss.get("/api/context/c/k", {"X-Tenant-ID": "beta"}).text, nats_api(nats, {"path": "/api/context/c/k"}),
                  read_until(stream, own), read_until(socket, own)]
     assert [text for text in shown if own not in text] == []
+    with boss.socket() as socket:
+        shown.append(drain(socket.send(text_frame({"type": "authenticate", "token": "hyt_beta.0_0"}) + text_frame(subscribe))))
     shown.append(boss.get("/api/events/topic/news", {"Hypha-Tenant": "beta"}).text)
     for prefix in ("hyt_", "hyt_beta.", "hyt_.", "hyt_x.acme."):
         shown.append(Client(cluster[0], boss.token.replace("hyt_acme.", prefix)).get("/api/events/topic/news").text)
@@ -325,9 +322,13 @@ def test_failed_authentication_is_audited_at_once_and_rate_limited(secured, prot
     assert not audited(cluster, "authentication.failed")
     fail("hyt_0123456789ab_guessed")
     poll(lambda: audited(cluster, "authentication.failed"), 5, "the first failure is in the audit")
-    for number in range(50):
+    for _ in range(30):
+        fail("hyt_0123456789ab_guessed")
+    assert len(audited(cluster, "authentication.failed")) <= 5
+    # A client that varies its token cannot fill the log either.
+    for number in range(200):
         fail(f"hyt_{number:012x}_guessed")
-    assert len(audited(cluster, "authentication.failed")) <= 10
+    assert len(audited(cluster, "authentication.failed")) <= 110
     assert "guessed" not in json.dumps(cluster.operator.events("Audit"))
 
 
@@ -353,4 +354,4 @@ def test_denied_requests_are_audited_at_once_and_rate_limited(secured, protocol)
     assert '"eve"' in json.dumps(poll(lambda: audited(cluster, "access.refused"), 5, "the first refusal is in the audit"))
     for number in range(50):
         trespass(f"pay.{number}")
-    assert len(audited(cluster, "access.refused")) <= 10
+    assert len(audited(cluster, "access.refused")) <= 5

@@ -7,12 +7,11 @@ succeed. Nodes run under an address-space limit, which turns a memory bomb into 
 
 import contextlib
 import json
-import signal
 import uuid
 
 import pytest
 
-from callers import REFUSED, Client, event, read_until, secret, secured, shared  # noqa: F401
+from callers import REFUSED, Client, event, paused, read_until, secret, secured, shared  # noqa: F401
 from cluster import poll
 
 LIMITED = ("prlimit", f"--as={1536 << 20}", "--core=0")
@@ -267,12 +266,8 @@ def test_batches_that_fill_the_disk_backlog_end_no_node(pair):
     pair.operator.ok("PUT", "/api/context/mine/plan", {"value": {"text": "x" * 400_000}})
     pair.operator.ok("POST", "/api/batch", {"writes": patches[:1]})
     with contextlib.ExitStack() as stack:
-        # The node is paused, so that it finds all requests in one turn.
-        pair[0].child.send_signal(signal.SIGSTOP)
-        try:
+        with paused(pair[0]):
             wires = [stack.enter_context(pair.operator.send("POST", "/api/batch", {"writes": patches})) for _ in range(12)]
-        finally:
-            pair[0].child.send_signal(signal.SIGCONT)
         statuses = {wire.answer().status for wire in wires}
     assert statuses <= {200, 201, 413, 422, 503}
     assert_survives(pair)

@@ -11,7 +11,7 @@ import uuid
 
 import pytest
 
-from callers import UPGRADE, Client, drain, event, networked, read_until, secret, secured, text_frame, tls_wire  # noqa: F401
+from callers import UPGRADE, Client, drain, event, networked, paused, read_until, secret, secured, text_frame, tls_wire  # noqa: F401
 from cluster import poll
 from rawsocket import Wire, request
 from test_cli import hypha
@@ -144,9 +144,14 @@ def test_an_upgrade_right_after_the_callers_own_write_publishes_nothing(secured)
     """The node needs no other load: the caller's own write keeps the disk busy."""
     cluster, mark = secured(durable=True), secret()
     writer, node = cluster.client("tom", "act agent tom", "write topic own"), cluster[0]
+    own = request("POST", "/api/events", json.dumps(event("own", source="tom")).encode(), writer.header_lines)
     for _ in range(5):
-        with Wire(node.host, node.http) as second, writer.send("POST", "/api/events", event("own", source="tom")) as first:
-            received(upgrade(cluster.nobody, publish(mark), wire=second))
+        with Wire(node.host, node.http) as first, Wire(node.host, node.http) as second:
+            assert node.alive()
+            with paused(node):
+                first.send(own)
+                upgrade(cluster.nobody, publish(mark), wire=second)
+            received(second)
             assert first.answer().status == 201
     assert_upgrade_publishes(cluster.operator)
     assert stored(cluster.operator, mark) == 0
