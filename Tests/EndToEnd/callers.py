@@ -209,10 +209,12 @@ class Secured(Cluster):
         return client
 
     def restart(self):
-        """Kills all nodes and starts them again."""
+        """Kills all nodes, starts them again, and waits until they accept writes."""
         for node in self:
             node.kill()
         self.start()
+        for node in self:
+            poll(lambda: node.emit(event("restarted")), 10, f"{node.name} accepts writes")
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import time
 
 import pytest
@@ -89,6 +90,11 @@ DEFAULT_REQUESTS, DEFAULT_WINDOW = 100_000, 10
 BURST = 1_000
 
 
+def skip_after(deadline: float):
+    if time.monotonic() > deadline:
+        pytest.skip("this machine or build is too slow to reach the default limit within its window")
+
+
 def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUESTS + BURST) -> bool:
     """Pipelines cheap requests, with each of `heads` in turn, until one gets 429 or `most` were served.
 
@@ -107,8 +113,7 @@ def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUE
                 return True
             assert wire.buffer.count(b"HTTP/1.1 200") == BURST, wire.buffer[:500]
             wire.buffer = b""
-            if time.monotonic() > deadline:
-                pytest.skip("this machine or build is too slow to reach the default rate limit")
+            skip_after(deadline)
     return False
 
 
@@ -126,6 +131,19 @@ def test_a_caller_without_a_role_has_a_default_rate_limit_over_all_protocols(sec
             if is_refused := all_refuse():
                 break
         assert is_refused
+    assert over_http(cluster.client("calm"), "x")
+
+
+def test_a_caller_without_a_role_has_a_default_limit_on_bytes(secured):
+    cluster = secured()
+    client = cluster.client("bulk", *GRANTS)
+    post = request("POST", "/api/events", json.dumps(note(client, "x")).encode().ljust(1 << 20), client.header_lines)
+    statuses, deadline = [], time.monotonic() + DEFAULT_WINDOW
+    with Wire(cluster[0].host, cluster[0].http) as wire:
+        while 429 not in statuses and len(statuses) <= 2 * 1_024:
+            skip_after(deadline)
+            statuses.append(wire.send(post).answer().status)
+    assert set(statuses) == {201, 429}
     assert over_http(cluster.client("calm"), "x")
 
 

@@ -254,13 +254,13 @@ def test_a_tenants_operator_reads_nothing_of_the_cluster_or_of_another_tenant(se
     resource = {"jsonrpc": "2.0", "id": 1, "method": "resources/read", "params": {"uri": "context://c"}}
     ticket = boss.ok("POST", "/api/access/tickets?path=/api/stream")["ticket"]
     subscribe, nats = {"type": "subscribe", "filter": {"topic": ">"}, "cursor": "earliest"}, boss.nats()
-    with cluster.nobody.stream(f"/api/stream?topic=news&cursor=earliest&ticket={ticket}") as stream, boss.socket() as socket, nats.socket:
+    with cluster.nobody.stream(f"/api/stream?topic=news&cursor=earliest&ticket={ticket}") as stream, boss.socket() as socket:
         socket.command(subscribe)
         shown = [boss.get("/api/events/topic/news").text, boss.request("POST", "/mcp", resource).text,
-                 boss.get("/api/context/c/k", {"X-Tenant-ID": "beta"}).text, nats_api(nats, {"path": "/api/context/c/k"}),
-                 read_until(stream, own), read_until(socket, own)]
+                 boss.get("/api/context/c/k", {"X-Tenant-ID": "beta"}).text, read_until(stream, own), read_until(socket, own)]
     assert [text for text in shown if own not in text] == []
-    with boss.socket() as socket:
+    with boss.socket() as socket, nats.socket:
+        shown.append(nats_api(nats, {"path": "/api/context/c/k"}))
         shown.append(drain(socket.send(text_frame({"type": "authenticate", "token": "hyt_beta.0_0"}) + text_frame(subscribe))))
     shown.append(boss.get("/api/events/topic/news", {"Hypha-Tenant": "beta"}).text)
     for prefix in ("hyt_", "hyt_beta.", "hyt_.", "hyt_x.acme."):

@@ -194,7 +194,8 @@ def test_huge_usage_in_results_ends_no_node(pair, tokens):
         operator.ok("POST", "/api/workflows/spend/execute?wait_ms=0", {})
         [task] = operator.ok("POST", "/api/tasks/claim", {"agent_id": "spender", "wait_ms": 5_000})
         usage = [{"model": "m", "prompt_tokens": count, "completion_tokens": count}] * times
-        reply = operator.request("POST", f"/api/tasks/{task['id']}/complete", {"agent_id": "spender", "token": task["token"], "usage": usage})
+        result = {"agent_id": "spender", "token": task["token"], "usage": usage}
+        reply = operator.request("POST", f"/api/tasks/{task['id']}/complete", result)
         assert reply.ok or reply.status_code in REFUSED, reply.text
         return reply.ok
 
@@ -247,7 +248,8 @@ BATCHES = {
     "many-large-values": [write("b", "x" * 500_000)] * 8,
     "expiry-then-patch": [write("t", 1, ttl_ms=1), write("t", {"a": 1}, "PATCH")],
     "set-delete-set": [write("e", {}), write("e", method="DELETE"), write("e", 1)],
-    "expiry-many-writes-patch": [write("u", {}, ttl_ms=1), *(write(f"f{n}", "x" * 3_000) for n in range(900)), write("u", {"a": 1}, "PATCH")],
+    "expiry-many-writes-patch": [
+        write("u", {}, ttl_ms=1), *(write(f"f{n}", "x" * 3_000) for n in range(900)), write("u", {"a": 1}, "PATCH")],
 }
 
 
