@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Deciding
 import Gossip
@@ -26,7 +27,7 @@ struct ExpressionTests {
             ("!(input.n < 3) && !!input.a", true), ("input.text < 'bees'", true), ("input.text < 3", false),
         ])
     func conditions(text: String, isTrue: Bool) throws {
-        #expect(try Expression(text).value { names[$0] }.isTrue == isTrue)
+        #expect(try Expression(text).value(in: Scope(budget: Budget()) { names[$0] }).isTrue == isTrue)
     }
 
     @Test(
@@ -44,7 +45,7 @@ struct ExpressionTests {
     func templates() throws {
         let value = try JSONValue(
             Array(#"{"a":"{{input.list}}","b":"{{input.n}} {{input.text}}!","c":[1,"{{input.no}}"]}"#.utf8))
-        let made = try Template(value).render { names[$0] }
+        let made = try Template(value).render(in: Scope(budget: Budget()) { names[$0] })
         #expect(String(decoding: made.encoded(), as: UTF8.self) == #"{"a":[1,2],"b":"5 ants!","c":[1,null]}"#)
     }
 }
@@ -79,7 +80,7 @@ struct ExecutionTests {
             )
         ])
         let workflow = try Workflow(definition)
-        let terms = ExecutionTerms(workflow: "w", version: workflow.version, input: .null, by: "")
+        let terms = ExecutionTerms(workflow: "w", version: workflow.version, input: .null, by: "", author: Author(nil), definers: [])
         var fields: [String: DocumentMap.Field] = [:]
         var now: UInt64 = 1_000
         func write(_ name: String, _ value: JSONValue, by node: ReplicaID) {
@@ -143,7 +144,7 @@ struct ExecutionTests {
                 if dice.below(4) == 0 {
                     (result.reason, result.retryMs) = ("no", dice.below(50))
                 } else {
-                    let input = execution.input(part).elements?.compactMap(\.double).map { Int($0) } ?? []
+                    let input = try execution.input(part, Meter()).elements?.compactMap(\.double).map { Int($0) } ?? []
                     result.value = .number(input.reduce(part.step, +))
                     if accepted[part.name] == nil { accepted[part.name] = result.value }
                 }
