@@ -99,7 +99,10 @@ let package = Package(
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
         .testTarget(name: "NodeCoreTests", dependencies: node, swiftSettings: strict),
         .testTarget(
-            name: "NodeTests", dependencies: node + ["Node", "Doors", "Tools", "Transport"], swiftSettings: strict),
+            name: "NodeTests", dependencies: node + ["Node", "Doors", "Tools", "Transport", "Fuzz"],
+            swiftSettings: strict),
+        // The targets that .ci/soak links with libFuzzer.
+        .target(name: "Fuzz", dependencies: node + ["Transport"], path: "Tests/Fuzz", swiftSettings: strict),
         .testTarget(name: "SimulationTests", dependencies: node + ["Simulate"], swiftSettings: strict),
         .testTarget(name: "TidyTests", swiftSettings: strict),
         // The service that docs/internals/services.md shows how to write.

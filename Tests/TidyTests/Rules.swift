@@ -150,9 +150,12 @@ enum Rules {
         ("Tests/NodeCoreTests/", test.union(parts).union(["NodeCore"])),
         (
             "Tests/NodeTests/",
-            test.union(parts).union(["NodeCore", "Node", "Doors", "Tools", "Transport", "Glibc", "Synchronization"])
+            test.union(parts).union([
+                "NodeCore", "Node", "Fuzz", "Doors", "Tools", "Transport", "Glibc", "Synchronization",
+            ])
         ),
         ("Tests/SimulationTests/", test.union(parts).union(["NodeCore", "Simulate"])),
+        ("Tests/Fuzz/", parts.union(["NodeCore", "Transport", "Glibc"])),
         ("Tests/Examples/", service),
         ("Tests/ExamplesTests/", test.union(service).union(["PollsExample"])),
         ("Tests/TidyTests/", test),

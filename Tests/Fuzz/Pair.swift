@@ -1,0 +1,111 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import NodeCore
+
+/// Two cores and the link between them. It checks every effect against the invariants that clients rely on.
+struct Pair: ~Copyable {
+    final class Node {
+        var core: NodeCore
+        var wake: Instant?
+        /// The requests that have their response.
+        var answered: Set<RequestID> = []
+
+        init(_ number: Int, now: Instant) {
+            let settings = NodeSettings(
+                name: "n\(number)", replica: ReplicaID(0xa1 + UInt64(number)), advertise: Pair.address(number),
+                profile: .fast)
+            core = NodeCore(
+                settings, wallMilliseconds: 1_800_000_000_000, now: now, dice: Dice(seed: UInt64(number) + 1))
+        }
+    }
+
+    struct Record {
+        /// The frames and datagrams that node 1 has sent to node 0.
+        var traffic: [(isDatagram: Bool, bytes: [UInt8])] = []
+        /// The errors that clients got.
+        var errors: [[UInt8]] = []
+    }
+
+    private(set) var now = Instant(milliseconds: 1_000)
+    private let nodes: [Node]
+    /// The current link; nil in a partition.
+    private(set) var link: LinkID?
+    private var links: UInt64 = 0
+    private(set) var record = Record()
+    /// Node 1 gets no input, so that the fuzzer can speak in its place.
+    var isAlone = false
+
+    static func address(_ number: Int) -> Address { Address(ipv4: 0x7f00_0001 + UInt32(number), port: 7_946) }
+
+    init() { nodes = (0..<2).map { Node($0, now: Instant(milliseconds: 1_000)) } }
+
+    mutating func connect() {
+        guard link == nil else { return }
+        links += 1
+        let id = LinkID(.init(links))
+        link = id
+        run([(0, .linkOpened(id, dialled: Self.address(1)), []), (1, .linkOpened(id, dialled: nil), [])])
+    }
+
+    mutating func disconnect() {
+        guard let id = link.take() else { return }
+        run([(0, .linkClosed(id), []), (1, .linkClosed(id), [])])
+    }
+
+    /// Moves the clock, and wakes the nodes up to eight times on the way.
+    mutating func pass(milliseconds: UInt64) {
+        for _ in 0..<8 {
+            now = now.advanced(milliseconds: milliseconds / 8 + 1)
+            run((0..<2).filter { nodes[$0].wake.map { $0 <= now } ?? true }.map { ($0, .tick, []) })
+        }
+    }
+
+    mutating func give(_ input: NodeCore.Input, _ bytes: [UInt8] = [], to node: Int) { run([(node, input, bytes)]) }
+
+    /// Handles inputs, and those that follow from their effects.
+    private mutating func run(_ first: [(node: Int, input: NodeCore.Input, bytes: [UInt8])]) {
+        var (inputs, next) = (first, 0)
+        while next < inputs.count {
+            precondition(next < 100_000, "the nodes never stop sending to each other")
+            let (number, input, bytes) = inputs[next]
+            next += 1
+            if isAlone, number == 1 { continue }
+            var effects = Effects()
+            let (node, before) = (nodes[number], nodes[number].core.engine.meter.total)
+            node.core.handle(input, bytes.span.bytes, now: now, into: &effects)
+            precondition(node.core.engine.meter.total - before <= Meter.stepsPerInput, "one input took too many steps")
+            precondition(node.core.engine.caller == .nobody, "a caller's rights outlast its input")
+            for effect in effects.list {
+                switch effect {
+                case .reply(let id, let reply, let body):
+                    if reply.status >= 400 { record.errors.append(Array(effects.bytes[body])) }
+                    precondition(node.answered.insert(id).inserted, "a request got two responses")
+                    precondition(
+                        body.isEmpty || reply.content != .json || (try? JSONValue(Array(effects.bytes[body]))) != nil,
+                        "a response is not JSON")
+                case .write(let id, let range) where id == link:
+                    if number == 1 { record.traffic.append((false, Array(effects.bytes[range]))) }
+                    inputs += [
+                        (1 - number, .linkFrame(id), Array(effects.bytes[range])), (number, .linkDrained(id), []),
+                    ]
+                case .datagram(Self.address(1 - number), let range) where link != nil:
+                    if number == 1 { record.traffic.append((true, Array(effects.bytes[range]))) }
+                    inputs.append((1 - number, .datagram(from: Self.address(number)), Array(effects.bytes[range])))
+                case .hangUp(let id, _) where id == link:
+                    link = nil
+                    inputs.append((1 - number, .linkClosed(id), []))
+                case .send(_, let range), .message(_, _, let range), .broadcast(_, let range, _):
+                    precondition(range.upperBound <= effects.bytes.count, "an effect points beyond its bytes")
+                    if effects.bytes[range].starts(with: #"{"type":"error""#.utf8) {
+                        record.errors.append(Array(effects.bytes[range]))
+                    }
+                case .notify(let session): inputs.append((number, .sessionEmptied(session), []))
+                case .wake(let at): node.wake = at
+                default: break
+                }
+            }
+        }
+    }
+}
