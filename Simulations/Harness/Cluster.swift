@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// The virtual world: machines, the network between them, agents around them, and time, which only moves from one
@@ -219,7 +220,12 @@ final class Cluster {
         if case .burst(_, _, let posts) = input { for post in posts { heard(Int(post.id.rawValue) - 1, node) } }
         var effects = Effects()
         swap(&effects, &spare)
+        let work = node.core!.engine.meter.total
         node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
+        let steps = node.core!.engine.meter.total - work
+        if steps > Meter.stepsPerInput {
+            fail("no input keeps a node from serving", "n\(node.index): \(input.summary) took \(steps) steps")
+        }
         if node.core!.engine.hasHoles { holesSince = now }
         let (replica, snapshots) = (node.core!.engine.replica, node.core!.engine.snapshotsRead)
         if replica == node.replica { noticeSnapshots(snapshots, node) }

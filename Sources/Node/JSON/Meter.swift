@@ -16,6 +16,9 @@ package final class Meter: @unchecked Sendable {
     package static let stepsPerUnit = 2_000_000
     /// The steps after which background work yields to the next turn.
     package static let backgroundStepsPerTurn = 250_000
+    /// The most steps of one input: a request, the background work of its turn, and a decision that begins just before
+    /// that is exhausted. The simulator and the fuzzers check it.
+    package static let stepsPerInput = 2 * stepsPerUnit + 4 * backgroundStepsPerTurn
     package static let bytesPerStep = 32
 
     /// All steps charged since the start.

@@ -1,0 +1,178 @@
+import CRDT
+import Gossip
+import Testing
+
+@testable import API
+@testable import Deciding
+@testable import Engine
+@testable import Events
+@testable import JSON
+@testable import NodeCore
+@testable import Quarantine
+@testable import Workflows
+
+extension NodeWorld {
+    fileprivate mutating func run(_ body: String, at i: Int = 0) -> Answer { ask(i, .workflows(.run(waitMs: 0)), body) }
+    fileprivate mutating func execution(_ id: String, at i: Int = 0) -> Answer { ask(i, .workflows(.execution(id))) }
+
+    /// Gives every node a turn a millisecond later. Returns the most steps that one took.
+    @discardableResult fileprivate mutating func turn(afterMs ms: UInt64 = 1) -> Int {
+        now = now.advanced(milliseconds: ms)
+        defer { deliver() }
+        return nodes.indices.map { i in
+            let before = nodes[i].engine.meter.total
+            give(.tick, [], to: i)
+            return nodes[i].engine.meter.total - before
+        }.max() ?? 0
+    }
+}
+
+@Suite("Every turn has a limit")
+struct TurnLimitTests {
+    private func list(_ count: Int) -> String { "[" + (0..<count).map(String.init).joined(separator: ",") + "]" }
+
+    @Test("Background work continues in later turns, and a list waits until it shows what was written before it")
+    func yielding() {
+        var world = NodeWorld(clocksAheadMs: [0])
+        _ = world.ask(0, .workflows(.define("child")), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
+        _ = world.run(
+            #"{"input":\#(list(600)),"steps":[{"id":"each","forEach":"input","workflow":"child","input":1}]}"#)
+        #expect(world.nodes[0].services.workflows.backlog != nil)
+        #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
+        let request = AnyRequest.workflows(.executions(workflow: "other", status: nil, before: nil, limit: 9))
+        #expect(world.give(.request(RequestID(9), request, by: .local), [], to: 0) == nil)
+        for _ in 0..<30 { #expect(world.turn() < 3 * Meter.backgroundStepsPerTurn) }
+        #expect(world.replies[0].filter { $0.request == 9 }.map { $0.answer.list.count } == [1])
+        #expect(world.nodes[0].services.workflows.index.all.count == 602)
+    }
+
+    @Test(
+        "A step beyond a limit fails, and nothing is written afterwards",
+        arguments: [
+            (#""approve":{"question":"\#(String(repeating: "{{input.text}}", count: 100))"}"#, "bytes"),
+            (
+                #""event":"e","input":[\#(Array(repeating: #""{{input.text}}""#, count: 100).joined(separator: ","))]"#,
+                "bytes"
+            ),
+            (
+                #""wait":{"for_ms":1},"when":"[\#(Array(repeating: "-1 in input.list", count: 200).joined(separator: ","))]""#,
+                "steps of work"
+            ),
+            (#""wait":{"topic":"{{input.text}}"}"#, "bytes"), (#""workflow":"missing""#, "no workflow"),
+        ])
+    func limits(step: String, error: String) {
+        var world = NodeWorld(clocksAheadMs: [0])
+        let input = #"{"text":"\#(String(repeating: "x", count: 50_000))","list":\#(list(2_000))}"#
+        _ = world.run(#"{"id":"e","input":\#(input),"steps":[{"id":"a",\#(step)}]}"#)
+        for _ in 0..<3 { world.turn() }
+        let (execution, written) = (world.execution("e").object, world.nodes[0].engine.ownHead)
+        #expect(execution["status"] as? String == "failed")
+        #expect((execution["error"] as? [String: String])?["message"]?.contains(error) == true)
+        world.turn(afterMs: 5_000)
+        #expect(world.nodes[0].engine.ownHead == written && world.lines[0].allSatisfy { !$0.contains("execution") })
+    }
+
+    @Test("A tree of executions is refused where it would exceed its allowance")
+    func tree() {
+        var world = NodeWorld(clocksAheadMs: [0])
+        _ = world.ask(
+            0, .workflows(.define("wide")),
+            #"{"steps":[{"id":"a","forEach":"input","workflow":"wide","max_parallel":1}]}"#)
+        _ = world.ask(0, .workflows(.execute("wide", waitMs: 0)), #"{"id":"e","input":\#(list(100))}"#)
+        for _ in 0..<10 { world.turn() }
+        // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.
+        #expect(world.nodes[0].services.workflows.index.all.count == 3)
+        #expect(world.execution("e").text.contains("a tree of executions has at most 25000"))
+    }
+
+    @Test("The engine refuses to store JSON that it could not read again")
+    func depth() {
+        let world = NodeWorld(clocksAheadMs: [0])
+        var effects = Effects()
+        var reaction = Reaction(now: world.now, taking: &effects)
+        for (levels, isStored) in [(JSONScanner.maximumStoredDepth, true), (JSONScanner.maximumStoredDepth + 1, false)]
+        {
+            let value = Array(
+                (String(repeating: "[", count: levels) + "0" + String(repeating: "]", count: levels)).utf8)
+            let stamp = try? world.nodes[0].core.engine.put("test/a", [.set(field: "f", value: value)], &reaction)
+            #expect((stamp != nil) == isStored && ((try? JSONValue(value)) != nil) == isStored)
+        }
+    }
+}
+
+@Suite("Quarantine")
+struct QuarantineTests {
+    private final class Marker: DecisionMarker, @unchecked Sendable {
+        var current: String?
+        var marked: [String] = []
+        func begin(_ kind: DocumentKind, key: [UInt8]) {
+            current = kind.name(key)
+            marked.append(kind.name(key))
+        }
+        func end() { current = nil }
+    }
+
+    private static let pause = #"{"id":"e","steps":[{"id":"a","wait":{"for_ms":1000}}]}"#
+    private static let document = #"{"document":"execution/e"}"#
+
+    /// Two nodes with an execution that waits, after each has died deciding it as often as `deaths` says.
+    private func world(deaths: [Int]) -> NodeWorld {
+        var world = NodeWorld(clocksAheadMs: [0, 0])
+        world.link(0, 1)
+        _ = world.run(Self.pause)
+        world.deliver()
+        for (i, count) in deaths.enumerated() {
+            world.nodes[i].core.engine.settings.deaths = (0..<count).map {
+                Death(id: UInt64(10 * i + $0), document: "execution/e")
+            }
+            world.nodes[i].core.engine.noteEverything()
+        }
+        world.turn()
+        return world
+    }
+
+    @Test("A decision is marked while it lasts")
+    func marks() {
+        var world = NodeWorld(clocksAheadMs: [0])
+        let marker = Marker()
+        world.nodes[0].core.engine.settings.marker = marker
+        _ = world.run(Self.pause)
+        #expect(marker.marked.contains("execution/e") && marker.current == nil)
+    }
+
+    @Test(
+        "Two deaths set a document aside at all nodes, and one does not",
+        arguments: [[1, 0], [2, 0], [1, 1], [0, 2]])
+    func deaths(counts: [Int]) {
+        var world = world(deaths: counts)
+        world.turn(afterMs: 1_000)
+        let isAside = counts.reduce(0, +) == 2
+        for i in 0..<2 {
+            #expect(
+                world.ask(i, .status(.health(.init()))).object["quarantined"] as? [String]
+                    == (isAside ? ["execution/e"] : []))
+            #expect(world.execution("e", at: i).object["status"] as? String == (isAside ? "running" : "completed"))
+            #expect(
+                world.ask(i, .events(.onTopic("ClusterEvents", .init(limit: 9)))).text.contains("document.quarantined")
+                    == isAside)
+        }
+    }
+
+    @Test("A released document is decided again, and its old deaths count no more")
+    func release() {
+        var world = world(deaths: [2, 0])
+        #expect(world.ask(1, .quarantine(.release), Self.document).status == 204)
+        world.deliver()
+        world.turn(afterMs: 1_000)
+        #expect(world.execution("e").object["status"] as? String == "completed")
+        #expect(world.ask(0, .quarantine(.release), Self.document).status == 404)
+    }
+
+    @Test("A deleted document leaves no record")
+    func delete() {
+        var world = world(deaths: [1, 1])
+        #expect(world.ask(1, .quarantine(.delete), Self.document).status == 204)
+        world.deliver()
+        #expect(world.nodes.allSatisfy { $0.engine.documents.count == 0 && $0.engine.quarantined.isEmpty })
+    }
+}
