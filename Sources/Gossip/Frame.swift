@@ -72,7 +72,7 @@ public enum Frame {
     }
 
     /// The protocol versions of this build, on links and in datagrams.
-    public static let protocols: Versions = 1...1
+    public static let protocols: Versions = 2...2
     /// The most bytes of one frame. A longer one closes the link.
     public static let maximumBytes = 16 << 20
 
