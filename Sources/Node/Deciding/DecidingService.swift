@@ -70,8 +70,9 @@ extension DecidingService {
             call: call, command: command, body: body.withUnsafeBytes { Array($0) }, read: engine.cluster.log.vector)
         commands.counters.forwarded += 1
         let question = commands.questions.add(
-            forwarded, now: reaction.now, deadline: reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs),
-            firstNumber: engine.dice.next())
+            forwarded, bytes: forwarded.heldBytes, now: reaction.now,
+            deadline: reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs), firstNumber: engine.dice.next()
+        )
         ask(question, &engine, &reaction)
     }
 

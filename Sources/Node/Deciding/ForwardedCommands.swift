@@ -14,7 +14,7 @@ package struct ForwardedCommands<Command: ForwardableCommand>: Sendable {
         /// What this node had read when the client asked. The coordinator must have read it, too.
         package let read: VersionVector
 
-        fileprivate var heldBytes: Int { body.count + read.entries.count * 16 }
+        var heldBytes: Int { body.count + read.entries.count * 16 }
     }
 
     /// A decision comes with the last entry of the coordinator's log: this node must have read that before it answers.
@@ -28,7 +28,7 @@ package struct ForwardedCommands<Command: ForwardableCommand>: Sendable {
     package var wake: Instant? { questions.wake }
 
     package func hasRoom(for bytes: Int) -> Bool {
-        questions.hasRoom && questions.all().reduce(bytes) { $0 + $1.content.heldBytes } <= Self.maximumBytes
+        questions.hasRoom && questions.heldBytes + bytes <= Self.maximumBytes
     }
 
     /// What was done since the start, and what waits now.

@@ -14,6 +14,8 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
         package let number: UInt64
         package let content: Content
         package let deadline: Instant
+        /// The memory that the content holds, in bytes.
+        fileprivate let bytes: Int
         /// Whom this node asked last.
         package fileprivate(set) var asked: ReplicaID?
         /// That node's name.
@@ -28,14 +30,19 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
 
     private var questions: [UInt64: Question] = [:]
     private var nextNumber: UInt64?
-    /// When a question has to be asked again, or its time is up.
-    package private(set) var wake: Instant?
-    /// Whether some question has an answer.
-    package private(set) var hasAnswers = false
+    /// The `wake` of each question, in ascending order.
+    private var wakes: [Instant] = []
+    private var answerCount = 0
+    /// The memory that the contents of all questions hold, in bytes.
+    package private(set) var heldBytes = 0
 
     package init() {}
 
     package var count: Int { questions.count }
+    /// When a question has to be asked again, or its time is up.
+    package var wake: Instant? { wakes.first }
+    /// Whether some question has an answer.
+    package var hasAnswers: Bool { answerCount > 0 }
     /// Whether there is anything to do: a question has an answer, has to be asked again, or is too late.
     package func needsWork(_ now: Instant) -> Bool { hasAnswers || wake.map { $0 <= now } ?? false }
     package var hasRoom: Bool { questions.count < Self.maximum }
@@ -44,11 +51,11 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
     /// Adds a question, which has still to be asked. Numbers begin at a random one, as those of an earlier start of
     /// this node must not be used again.
     package mutating func add(
-        _ content: Content, now: Instant, deadline: Instant, firstNumber: @autoclosure () -> UInt64
+        _ content: Content, bytes: Int = 0, now: Instant, deadline: Instant, firstNumber: @autoclosure () -> UInt64
     ) -> Question {
         let number = nextNumber ?? firstNumber() >> 1
         nextNumber = number + 1
-        let question = Question(number: number, content: content, deadline: deadline, nextAsk: now)
+        let question = Question(number: number, content: content, deadline: deadline, bytes: bytes, nextAsk: now)
         update(number, question)
         return question
     }
@@ -72,14 +79,26 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
     }
 
     private mutating func update(_ number: UInt64, _ question: Question?) {
-        let before = questions[number]
-        questions[number] = question
-        guard before == nil, let question else {
-            wake = questions.values.lazy.map(\.wake).min()
-            hasAnswers = questions.values.contains { $0.answer != nil }
-            return
+        if let before = questions[number] {
+            wakes.remove(at: place(of: before.wake))
+            answerCount -= before.answer == nil ? 0 : 1
+            heldBytes -= before.bytes
         }
-        wake = min(wake ?? question.wake, question.wake)
+        questions[number] = question
+        guard let question else { return }
+        wakes.insert(question.wake, at: place(of: question.wake))
+        answerCount += question.answer == nil ? 0 : 1
+        heldBytes += question.bytes
+    }
+
+    /// The index of the first of `wakes` that is not before `wake`.
+    private func place(of wake: Instant) -> Int {
+        var (low, high) = (0, wakes.count)
+        while low < high {
+            let middle = (low + high) / 2
+            if wakes[middle] < wake { low = middle + 1 } else { high = middle }
+        }
+        return low
     }
 
     // MARK: - Finding

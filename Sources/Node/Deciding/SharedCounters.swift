@@ -172,17 +172,20 @@ package struct ShareWaits<Content: Sendable>: Sendable {
         fileprivate var had: [UInt64] = []
         fileprivate var document = ""
 
+        fileprivate var wake: Instant { min(until, askAgain) }
+
         package func isLate(_ now: Instant) -> Bool { until <= now }
     }
 
     private var waiting: [Waiting] = []
     /// The counters' documents as they were when the requests were tried last.
     private var versions: [String: UInt64?] = [:]
+    /// No request has to be tried again before this time.
+    package private(set) var wake: Instant?
 
     package init() {}
 
     package var count: Int { waiting.count }
-    package var wake: Instant? { waiting.map { min($0.until, $0.askAgain) }.min() }
 
     package mutating func add(
         _ id: RequestID, _ content: Content, for wanted: SharesWanted, _ engine: inout Engine,
@@ -197,11 +200,14 @@ package struct ShareWaits<Content: Sendable>: Sendable {
         keep(Waiting(id: id, content: content, until: until, askAgain: reaction.now), for: wanted, &engine, &reaction)
     }
 
-    package mutating func remove(_ id: RequestID) { waiting.removeAll { $0.id == id } }
+    package mutating func remove(_ id: RequestID) {
+        waiting.removeAll { $0.id == id }
+        if waiting.isEmpty { self = Self() }
+    }
 
     /// Takes out all.
     package mutating func takeAll() -> [Waiting] {
-        defer { (waiting, versions) = ([], [:]) }
+        defer { self = Self() }
         return waiting
     }
 
@@ -211,13 +217,12 @@ package struct ShareWaits<Content: Sendable>: Sendable {
         guard !waiting.isEmpty else { return [] }
         let changed = versions.filter { engine.documents.version(of: $0.key) != $0.value }.keys
         guard !changed.isEmpty || wake.map({ $0 <= now }) ?? false else { return [] }
-        func isReady(_ request: Waiting) -> Bool {
-            changed.contains(request.document) || min(request.until, request.askAgain) <= now
-        }
+        func isReady(_ request: Waiting) -> Bool { changed.contains(request.document) || request.wake <= now }
         let ready = waiting.filter(isReady)
         waiting.removeAll(where: isReady)
         for document in changed { versions[document] = nil }
         if waiting.isEmpty { versions = [:] }
+        wake = waiting.reduce(nil) { .earliest($0, $1.wake) }
         return ready
     }
 
@@ -245,5 +250,6 @@ package struct ShareWaits<Content: Sendable>: Sendable {
         request.document = wanted.document
         versions[wanted.document] = .some(engine.documents.version(of: wanted.document))
         waiting.append(request)
+        wake = .earliest(wake, request.wake)
     }
 }

@@ -158,9 +158,12 @@ struct EventMessage {
             return out.append(copying: payload.extracting(value.range))
         }
         let bytes = payload.withUnsafeBytes { Array($0) }
-        if let text = String(validating: bytes, as: UTF8.self) {
+        var json: [UInt8] = []
+        if let text = String(validating: bytes, as: UTF8.self) { json.append(json: text) }
+        // Escapes can make a text six times as long, and Base64 adds a third.
+        if !json.isEmpty, json.count <= max(bytes.count * 4 / 3, 64 << 10) {
             out.append(constant: ",\"datacontenttype\":\"text/plain\",\"data\":")
-            out.append(json: text)
+            out += json
         } else {
             out.append(constant: ",\"data_base64\":")
             out.append(json: Base64URL.padded(bytes))

@@ -169,7 +169,12 @@ final class NATSClients {
                     flush()
                     ask(connection, bytes, subject, reply, headers, payload)
                 } else if let command = command(operation, of: connection, bytes) {
-                    if case .publish(_, _, _, _, let isStored) = command {
+                    if case .publish(_, _, let headers, let payload, let isStored) = command {
+                        if isStored, headers.count + payload.count > Self.maximumEvent {
+                            flush()
+                            refuse(connection, NATSParser.Failure.payloadTooLong.rawValue)
+                            return bytes.byteCount
+                        }
                         // Events are shown once they are kept, which must be before what is said after them.
                         if hasStored, !isStored { flush() }
                         hasStored = hasStored || isStored

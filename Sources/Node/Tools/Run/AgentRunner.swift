@@ -205,7 +205,12 @@ final class AgentRunner: Sendable {
     /// Answers at whichever node takes the answer.
     private func answer(_ id: String, _ task: JSONValue, _ outcome: TaskOutcome) {
         switch outcome {
-        case .result(let value): say(id, "complete", [("token", task["token"] ?? .null), ("result", value)])
+        case .result(let value):
+            let error = say(id, "complete", [("token", task["token"] ?? .null), ("result", value)])
+            // Without a report the task would wait for its timeout.
+            if case .refused(let status, let message)? = error, [400, 413, 422].contains(status) {
+                answer(id, task, .failure("the node refuses the result: \(message)", retry: false))
+            }
         case .failure(let reason, let retry, let afterMs):
             log("\(id): \(reason)")
             var members: [(key: String, value: JSONValue)] = [
@@ -220,16 +225,22 @@ final class AgentRunner: Sendable {
         }
     }
 
-    private func say(_ task: String, _ verb: String, _ members: [(key: String, value: JSONValue)]) {
+    /// Reports on a task. Logs and returns the error if no node accepts the report.
+    @discardableResult
+    private func say(_ task: String, _ verb: String, _ members: [(key: String, value: JSONValue)]) -> ClientError? {
         // The node that is asked may not have read yet that this agent was given the task.
-        for pauseMs: Int32 in [100, 400, 1_500, 0] {
+        var pausesMs: ArraySlice<Int32> = [100, 400, 1_500]
+        while true {
             do throws(ClientError) {
                 try around.cluster.ask(
                     "POST", "/api/tasks/\(part(task))/\(verb)", .object([("agent_id", .string(program.name))] + members)
                 )
-                return
+                return nil
             } catch {
-                guard case .refused(409, _) = error, pauseMs > 0 else { return log("\(task): \(verb): \(error)") }
+                guard case .refused(409, _) = error, let pauseMs = pausesMs.popFirst() else {
+                    log("\(task): \(verb): \(error)")
+                    return error
+                }
                 poll(nil, 0, pauseMs)
             }
         }

@@ -1,0 +1,115 @@
+"""Nodes that die while they decide a document set it aside, and safe mode starts a node without deciders."""
+
+import os
+import signal
+
+import pytest
+
+from cluster import poll
+
+DOCUMENT = "execution/poison"
+# Many short steps, so that the node is often deciding the execution.
+BUSY = {"id": "poison", "input": {"items": list(range(1_000))}, "steps": [
+    {"id": name, "forEach": "{{input.items}}", "max_parallel": 1, "wait": {"for_ms": 5}} for name in "abc"]}
+
+
+def start(node, execution):
+    reply = node.post("/api/executions?wait_ms=0", execution)
+    assert reply.status_code in (201, 202), reply.text
+
+
+def status(node, execution):
+    return node.get(f"/api/executions/{execution}").json()["status"]
+
+
+def is_deciding(node):
+    """Reads the first slot of the node's marker file: an id, a length and a name."""
+    slot = (node.data / "deciding").read_bytes()[:100]
+    return slot[10:10 + int.from_bytes(slot[8:10], "little")] == DOCUMENT.encode()
+
+
+def kill_while_deciding(nodes):
+    """Freezes a node that is deciding the document, kills it if it still is, and returns it."""
+    def attempt():
+        for node in filter(is_deciding, nodes):
+            node.child.send_signal(signal.SIGSTOP)
+            os.waitpid(node.pid, os.WUNTRACED)
+            if is_deciding(node):
+                node.kill()
+                return node
+            node.child.send_signal(signal.SIGCONT)
+
+    return poll(attempt, 60, "a node is caught deciding", every=0)
+
+
+def quarantined(node):
+    return node.get("/health").json().get("quarantined", [])
+
+
+def poisoned(cluster):
+    """Two deaths while deciding the same execution, each followed by a restart."""
+    start(cluster[0], BUSY)
+    for _ in range(2):
+        assert not any(quarantined(node) for node in cluster)
+        kill_while_deciding(cluster.nodes).start()
+        cluster.wait_ready()
+    poll(lambda: all(quarantined(node) == [DOCUMENT] for node in cluster), 20, "every node shows the quarantine")
+    return cluster
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_two_deaths_quarantine_a_document_until_it_is_released(make_cluster, size):
+    node = poisoned(make_cluster(size, durable=True).start())[-1]
+    announced = poll(lambda: [event for event in node.get("/api/events/topic/ClusterEvents").json()
+                              if event["type"] == "document.quarantined"], 20, "the event")
+    assert announced[0]["data"]["document"] == DOCUMENT
+
+    before = node.get("/api/executions/poison").json()["steps"]
+    start(node, {"id": "other", "steps": [{"id": "pause", "wait": {"for_ms": 500}}]})
+    poll(lambda: status(node, "other") == "completed", 20, "other work goes on")
+    assert node.get("/api/executions/poison").json()["steps"] == before
+
+    assert node.post("/api/executions/poison/cancel", {}).status_code < 300
+    assert node.post("/api/quarantine/release", {"document": DOCUMENT}).status_code == 204
+    poll(lambda: status(node, "poison") == "cancelled", 20, "the released execution is decided again")
+    assert quarantined(node) == []
+
+
+def test_a_quarantine_outlasts_a_restart_and_ends_with_the_document(make_cluster):
+    cluster = poisoned(make_cluster(1, durable=True).start())
+    node = cluster[0]
+    node.end()
+    cluster.start()
+    assert quarantined(node) == [DOCUMENT]
+    assert node.post("/api/quarantine/delete", {"document": DOCUMENT}).status_code == 204
+    assert node.get("/api/executions/poison").status_code == 404
+    assert quarantined(node) == []
+
+
+def test_deaths_outside_a_decision_quarantine_nothing(make_cluster):
+    cluster = make_cluster(1, durable=True).start()
+    start(cluster[0], {"id": "poison", "steps": [{"id": "pause", "wait": {"for_ms": 3_600_000}}]})
+    for _ in range(3):
+        assert status(cluster[0], "poison") == "running"
+        cluster[0].kill()
+        cluster.start()
+    assert cluster[0].get("/api/quarantine").json() == []
+
+
+def test_safe_mode_decides_nothing_and_deletes_any_document(make_cluster):
+    cluster = make_cluster(1, durable=True).start()
+    node = cluster[0]
+    start(node, BUSY)
+    assert node.post("/api/quarantine/delete", {"document": DOCUMENT}).status_code == 404
+    node.end()
+    node.command.append("--safe-mode")
+    cluster.start()
+    assert node.get("/health").json()["safe_mode"] is True
+    before = node.get("/api/executions/poison").json()["steps"]
+    assert node.get("/api/executions/poison?wait_ms=500").json()["steps"] == before
+    assert node.post("/api/quarantine/delete", {"document": DOCUMENT}).status_code == 204
+
+    node.end()
+    node.command.remove("--safe-mode")
+    cluster.start()
+    assert node.get("/api/executions/poison").status_code == 404
