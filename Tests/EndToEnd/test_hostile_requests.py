@@ -61,8 +61,13 @@ def start(client: Client, steps: list[dict], **fields) -> str | None:
 
 
 def outcome(client: Client, execution: str | None) -> str:
-    """`refused`, or the status of the execution after waiting for its end."""
-    return client.ok("GET", f"/api/executions/{execution}?wait_ms=15000")["status"] if execution else "refused"
+    """`refused`, or the status with which the execution ends. The largest tree of executions takes a minute in a debug build."""
+    if not execution:
+        return "refused"
+    for _ in range(12):
+        if (status := client.ok("GET", f"/api/executions/{execution}?wait_ms=10000")["status"]) != "running":
+            break
+    return status
 
 
 def run_after_replication(cluster, client: Client, step: dict, **fields) -> str:
