@@ -34,15 +34,16 @@ extension Script {
         1b POST /api/tasks/t/ask {"question":"?"}
         0a POST /api/tasks/t/input {"text":"!"}
         0o cut
-        1b POST /api/tasks/t/complete {"token":4294967297,"result":{"a":1}}
+        0b POST /api/tasks/t/complete {"token":4294967297,"result":{"a":1}}
         0o wait 9000
         0o heal
+        0o wait 1000
         0a POST /api/tasks/t/rate {"rating":1}
         1a POST /api/accounts/ada/transfers {"to":"bob","amount":3}
         """,
         """
         0a POST /api/chats {"id":"c","chat_type":"group","participants":["ada","bob"]}
-        1b ws {"type":"subscribe","filter":{"chat":"c"},"cursor":"earliest"}
+        1b ws {"type":"subscribe","filter":{"topic":"Messages"},"cursor":"earliest"}
         0a POST /api/chats/c/messages {"content":"hi"}
         1b POST /api/chats/c/speaker/request {}
         0a POST /api/votes {"id":"v","chat_id":"c","question":"?","options":["y","n"]}
@@ -54,13 +55,13 @@ extension Script {
         1b DELETE /api/manifests/bob
         """,
         """
-        1b ws {"type":"subscribe","group":"g","filter":{"topic":"jobs.>"},"ack_wait_ms":100,"max_attempts":2}
+        1b ws {"type":"subscribe","group":"g","filter":{"topic":"jobs.>"},"ack_deadline_ms":100,"max_attempts":2}
         1a ws {"type":"subscribe","filters":[{"topic":">","payload":{"n":1}},{"scope":"ui.*"}],"cursor":true}
         1o ws {"type":"subscribe","signals":true}
         1a nats SUB jobs.* q 1~SUB _INBOX.a 2~
         0b nats PUB jobs.a _INBOX.b 2~hi~HPUB jobs.b 24 26~NATS/1.0~ce-type: t~~~{}~
         0a POST /api/events [{"topic":"jobs.a","type":"t","source":"ada","data":{"n":1}},{"type":"reward","scope":"ui.x","trace_id":"t","agent_id":"ada","payload":{"pattern":"p","value":0.5}}]
-        0a ws {"type":"request","event":{"topic":"jobs.c","type":"t","source":"ada"},"timeout_ms":200}
+        0a ws {"type":"request","event":{"topic":"jobs.c","type":"t","source":"ada"},"timeout_ms":9000}
         0o wait 3000
         0a GET /api/stream?topic=>&cursor=earliest
         0n ws {"type":"publish","event":{"topic":"a","type":"t","source":"ada"}}

@@ -34,7 +34,9 @@ extension NodeWorld {
 
     /// What a refused batch must not change.
     fileprivate mutating func traces(_ i: Int) -> [String] {
-        let (end, documents) = (nodes[i].engine.cluster.log.end, nodes[i].engine.documents)
+        // The audit records a denied request.
+        let audited = ask(i, .events(.onTopic("Audit", .init(limit: 9)))).list.count
+        let (end, documents) = (Int(nodes[i].engine.cluster.log.end) - audited, nodes[i].engine.documents)
         return ["\(end)", "\(documents.hash)", "\(documents.byteCount)"]
             + ["context_namespaces", "events_accepted_total"].map { "\(metric(i, $0) ?? -1)" }
     }

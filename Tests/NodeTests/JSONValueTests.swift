@@ -55,11 +55,11 @@ struct JSONValueTests {
         }
     }
 
-    @Test("Nesting to 128 is read, beyond it is refused; invalid UTF-8 is refused")
+    @Test("Nesting to 192 is read, beyond it is refused; invalid UTF-8 is refused")
     func bounds() throws {
         let nested = { (depth: Int) in String(repeating: "[", count: depth) + String(repeating: "]", count: depth) }
-        _ = try parse(nested(128))
-        #expect(throws: JSONValue.Malformed.self) { try parse(nested(130)) }
+        _ = try parse(nested(192))
+        #expect(throws: JSONValue.Malformed.self) { try parse(nested(194)) }
         #expect(throws: JSONValue.Malformed.self) { try parse(String(repeating: "[", count: 1_000_000)) }
         #expect(throws: JSONValue.Malformed.self) { try JSONValue([0x22, 0xc3, 0x28, 0x22]) }
     }

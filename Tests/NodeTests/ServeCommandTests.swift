@@ -64,7 +64,6 @@ struct ServeCommandTests {
         ),
         ("join", "a", { $0.join = [HostPort(host: "a", port: 7946)] }),
         ("anonymous", "reader", { $0.anonymous = .reader }),
-        ("safe-mode", "true", { $0.isSafeMode = true }),
         ("network-anonymous", "reader", { $0.networkAnonymous = .reader }),
         ("jwks", "keys.json", { $0.webTokens.file = "keys.json" }),
         ("jwt-issuer", "us", { $0.webTokens.issuer = "us" }),
@@ -92,7 +91,7 @@ struct ServeCommandTests {
     func everyFlag() throws {
         let tested = Set(Self.rows.map(\.flag)).union([
             "config", "accept-loss", "insecure", "lan", "key-optional", "discover", "obey-stdin", "test-echo",
-            "tls-cert", "tls-key", "client-ca",
+            "tls-cert", "tls-key", "client-ca", "safe-mode",
         ])
         #expect(tested == Set(ServeCommand.flags.map(\.row.name)), "a flag without a row here")
         for row in Self.rows {

@@ -114,11 +114,11 @@ struct ServeCommand: Command, Equatable {
             .value("name", "NAME", \.name, "Name for people", default: "this host's name", Read.name),
             .list("http", "HOST:PORT", \.http, "Where clients connect", default: "127.0.0.1:5000", Read.hostPort),
             .list(
-                "channels", "HOST:PORT", \.channels, "The same, where /ws tells of executions and logs by itself",
+                "channels", "HOST:PORT", \.channels, "The same, where /ws pushes executions and logs",
                 Read.hostPort),
             .list("nats", "HOST:PORT", \.nats, "Where clients of NATS connect, mostly at port 4222", Read.hostPort),
             .list(
-                "nats-pass", "SUBJECT,…", \.natsPassed, "Subjects like log.> on which nothing of theirs is kept",
+                "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
                 subject),
             .value(
                 "gossip", "HOST:PORT", \.gossip, "Where peers connect, UDP and TCP", default: "127.0.0.1:7946",
@@ -171,7 +171,7 @@ struct ServeCommand: Command, Equatable {
                 "mesh-limit", "COUNT", \.meshLimit, "The most nodes that are all linked to each other", default: "128",
                 Read.integer(1...1_024)),
             .value(
-                "decay", "FACTOR", \.decay, "What a signal keeps each minute; the same on all nodes", default: "0.95",
+                "decay", "FACTOR", \.decay, "What a signal keeps each minute, on all nodes", default: "0.95",
                 Read.decimal("a number above 0 and at most 0.995") { $0 > 0 && $0 <= 0.995 }),
             .value(
                 "max-skew", "DURATION", \.maxSkewMs, "How far a peer's clock may be ahead", default: "2s",
@@ -198,14 +198,14 @@ struct ServeCommand: Command, Equatable {
                 "mailbox-history", "COUNT", \.mailboxHistory, "How many direct messages /api/bus/history shows",
                 default: "10000", Read.integer(NodeSettings.mailboxHistories)),
             .value(
-                "clock-wait", "DURATION", \.clockWaitMs, "How long a request waits for what its Hypha-Clock names",
+                "clock-wait", "DURATION", \.clockWaitMs, "How long a request waits for its Hypha-Clock",
                 default: "2s", Read.duration(0...60_000)),
             .value(
                 "ack-timeout", "DURATION", \.ackTimeoutMs,
                 "How long a request waits for answers of other nodes", default: "5s",
                 Read.duration(0...60_000)),
             .value(
-                "io-threads", "N", \.ioThreads, "Threads for the connections of clients; 0: the node's own",
+                "io-threads", "N", \.ioThreads, "Threads for client connections; 0: the node's own",
                 default: "0", Read.integer(0...16)),
             .value("log-file", "FILE", \.logFile, "Add log lines to this file", default: "standard error", Read.text),
             .value(

@@ -30,8 +30,10 @@ extension Workflows {
             var decider = ExecutionDecider(execution, ClusterView(engine, decides: true, dueMs: timerMs, reaction))
             var retryMs: UInt64?
             do throws(NodeError) {
-                // What was written comes back as a change of the document.
-                if execution.end == nil, try decide(&decider, key, &engine, &reaction) { return }
+                // The write comes back as a change of the document, perhaps in a later turn. Lists must not wait for that.
+                if execution.end == nil, try decide(&decider, key, &engine, &reaction) {
+                    return index.note(key, ExecutionIndex.Entry(execution))
+                }
             } catch {
                 reaction.log(.warning, "execution \(id.shown): \(error.message)")
                 retryMs = engine.nowMs(reaction) + 1_000
