@@ -129,7 +129,7 @@ final class RecordingHandler: ClientHandler {
     func request(_ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan) {
         let path = bytes.text(head.path.range)
         requests.append(bytes.text(head.methodName.range) + " " + path)
-        if isOrdered { _ = server.answersInOrder(connection, head, label: 0, isLocal: false) }
+        if isOrdered { _ = server.answersInOrder(connection, head, label: 0, isLocal: true) }
         bodies.append(body.byteCount)
         if path == "/ws" {
             if server.upgrade(connection, head, bytes) { sockets.append(connection) }
