@@ -1,0 +1,125 @@
+"""An independent model of grants, written from docs/operations/access.md. It is the oracle of the test.
+
+The model is an upper limit: a node may refuse more than the model does, for example because of a role in a chat, but it
+must never allow more.
+"""
+
+from dataclasses import dataclass
+
+DATA_KINDS = ("scope", "topic", "context", "chat", "task", "group", "memory", "agent")
+READER = ["read cluster status", "read cluster registry", *(f"read {kind} >" for kind in DATA_KINDS)]
+AGENT = [*READER, "act agent {me}", "write cluster registry", *(f"write {kind} >" for kind in DATA_KINDS)]
+ROLES = {"reader": READER, "agent": AGENT}
+
+# Only nodes publish on topics that start with one of these segments.
+NODE_TOPICS = {"AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "Messages", "TaskEvents", "ContextEvents",
+               "VoteEvents", "AccountEvents", "ClusterEvents", "Audit", "Executions", "Logs", "ModelCalls", "$HYPHA"}
+# These namespaces govern agents. Writing one takes a grant for this part of the cluster, and so does reading `answers`.
+GOVERNING_NAMESPACES = {"budgets": "budgets", "prices": "prices", "answers": "gateway"}
+# The tenant and the user of Soorma requests that name none.
+DEFAULT_TENANT, DEFAULT_USER = "00000000-0000-0000-0000-000000000000", "00000000-0000-0000-0000-000000000001"
+
+
+@dataclass(frozen=True)
+class Place:
+    """The name under which data is stored.
+
+    `kind` is a kind of grant, or one of these, whose rules combine several grants:
+    - `mailbox`: direct messages to the agent `name`. `agents` are the sender and the receiver.
+    - `private`: data that only the agent `name` may read and change, such as its attention queue.
+    - `tenant`: the plans and sessions that the users of a Soorma tenant share.
+    - `operator`: data that no narrow caller may read or change.
+
+    For a chat, `agents` are its members.
+    """
+
+    kind: str
+    name: str = ""
+    agents: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}".strip()
+
+
+def namespace_place(namespace: str) -> Place:
+    part = GOVERNING_NAMESPACES.get(namespace)
+    return Place("cluster", part) if part else Place("context", namespace)
+
+
+def owner(kind: str, name: str) -> str | None:
+    """The subject to which a name is private: `agent.NAME` for namespaces, and `TENANT.NAME` for memory."""
+    first, _, rest = name.partition(".")
+    if kind == "context" and first == "agent" or kind == "memory" and rest != DEFAULT_USER:
+        return rest or None
+    return None
+
+
+def matches(pattern: str, name: str) -> bool:
+    """In a pattern, `*` matches one segment, and a final `>` matches one or more."""
+    wanted, segments = pattern.split("."), name.split(".")
+    if wanted[-1] == ">" and len(segments) >= len(wanted):
+        wanted[-1:] = ["*"] * (len(segments) - len(wanted) + 1)
+    return len(wanted) == len(segments) and all(one in ("*", segment) for one, segment in zip(wanted, segments))
+
+
+class Grants:
+    """The grants of one subject: those of its built-in roles, and its own."""
+
+    def __init__(self, subject: str = "", roles=(), grants=()):
+        def parsed(texts) -> list[list[str]]:
+            return [text.replace("{me}", subject).split() for text in texts]
+
+        self.subject, self.roles, self.own = subject, list(roles), list(grants)
+        self.built_in = parsed(grant for role in roles for grant in ROLES[role])
+        self.allowed = [grant for grant in parsed(self.own) if grant[0] != "not"]
+        self.denied = [grant[1:] for grant in parsed(self.own) if grant[0] == "not"]
+
+    def __str__(self) -> str:
+        return ", ".join([f"role {role}" for role in self.roles] + self.own) or "none"
+
+    def allows(self, verb: str, kind: str, name: str) -> bool:
+        def covers(grants) -> bool:
+            return any(grant[:2] == [verb, kind] and matches(grant[2], name) for grant in grants)
+
+        # The built-in roles do not cover the private data of others.
+        by_role = owner(kind, name) in (None, self.subject) and covers(self.built_in)
+        return (by_role or covers(self.allowed)) and not covers(self.denied)
+
+    def may_act(self, *agents: str) -> bool:
+        """Whether the subject may act as at least one of the agents."""
+        return any(self.allows("act", "agent", agent) for agent in agents)
+
+    def may_read(self, place: Place) -> bool:
+        match place.kind:
+            case "mailbox":
+                return self.may_act(*place.agents) or self.allows("read", "cluster", "audit")
+            case "chat":
+                return self.allows("read", "chat", place.name) and self.may_act(*place.agents)
+            case "agent":
+                return self.allows("read", "agent", place.name) or self.may_act(place.name)
+        return self._allows_at("read", place)
+
+    def may_write(self, place: Place) -> bool:
+        match place.kind:
+            case "mailbox":
+                return self.allows("write", "agent", place.name)
+            case "agent":
+                return self.may_act(place.name)
+            case "topic" if place.name.split(".")[0] in NODE_TOPICS:
+                return False
+        return self._allows_at("write", place)
+
+    def may_remove(self, place: Place) -> bool:
+        """Like `may_write`, except that only the receiver takes messages out of a mailbox."""
+        return self.may_act(place.name) if place.kind == "mailbox" else self.may_write(place)
+
+    def may_use_source(self, source: str, place: Place) -> bool:
+        return self.may_act(source) or self.allows("relay", place.kind, place.name)
+
+    def _allows_at(self, verb: str, place: Place) -> bool:
+        match place.kind:
+            case "private":
+                return self.may_act(place.name)
+            case "tenant":
+                return self.allows(verb, "memory", f"{place.name}.{DEFAULT_USER}")
+        return self.allows(verb, place.kind, place.name)
