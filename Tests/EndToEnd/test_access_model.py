@@ -121,7 +121,8 @@ def test_callers_read_and_write_only_within_their_grants(name, tmp_path, request
             raise AssertionError(f"HYPHA_MODEL_SEED={SEED}: {findings.report()}")
     print(f"{run.rounds} rounds, {run.steps} operations; allowed reads {dict(findings.allowed_reads)}; "
           f"allowed writes {dict(findings.allowed_writes)}")
-    assert not operations - run.exercised, "all requests to these routes were malformed; extend access_model/inputs.py"
+    malformed = sorted(operations - run.exercised)
+    assert not malformed, f"all requests to {malformed} were malformed; extend access_model/inputs.py"
     assert findings.planted_origins == findings.observed_origins, "the operator cannot see these kinds of secret"
     assert PROTOCOLS - {"batch"} <= findings.allowed_reads.keys(), "no allowed read showed a secret"
     assert PROTOCOLS - {"SSE"} <= findings.allowed_writes.keys(), "no allowed write was stored"

@@ -36,8 +36,8 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
     grants = [grant for grant in CLUSTER_GRANTS if rng.random() < 0.3]
     if style == "agent":
         for kind in DATA_KINDS:
-            grants += [f"not {verb} {kind} {rng.choice(names.of_kind(kind)[1:])}"
-                       for verb in ("read", "write") if rng.random() < 0.6]
+            verbs = rng.choice([(), ("read",), ("write",), ("read", "write")])
+            grants += [f"not {verb} {kind} {rng.choice(names.of_kind(kind)[1:])}" for verb in verbs]
         return Grants(names.me, ["agent"], grants)
     grants += ["act agent {me}"] * (rng.random() < 0.9) + some("act", "agent", 0.1)
     for kind in DATA_KINDS:
@@ -193,12 +193,12 @@ class Inputs:
         if kind == "boolean":
             return self.chance(0.5)
         if kind == "object":
-            return {"text": self.text()}
+            return {} if schema.get("additionalProperties") is False else {"text": self.text()}
         return self.text() if in_body else self.name()
 
     def is_set(self, field: str, is_required: bool) -> bool:
         field = normalized(field)
-        if is_required or field in WAITS:
+        if is_required or field in (*WAITS, "token"):
             return True
         # Fields without a generator carry the markers, so they are set more often.
         return field not in OMITTED and self.chance(self.optional * (1 if field in self.fields else 2))
@@ -235,7 +235,11 @@ class Inputs:
                  else value for name, value in query.items()}
         content = operation.get("requestBody", {}).get("content", {}).get("application/json")
         headers = {"X-Tenant-ID": self.names.tenant, "X-User-ID": self.user()} if route.startswith("/v1") else {}
-        return Request(method, "/".join(path), content and self.value(content["schema"]), query, headers)
+        body = content and self.value(content["schema"])
+        if route.endswith("/fork"):
+            # Elsewhere `from` names an agent.
+            body["from"] = self.pick("work", "ask")
+        return Request(method, "/".join(path), body, query, headers)
 
 
 def normalized(field: str) -> str:

@@ -217,10 +217,12 @@ def schedule_a_workflow(client: Client, draw: Inputs):
     client.http(Request("PUT", f"/api/schedules/{draw.workflow()}", schedule))
 
 
-@operation("workflows")
-def fork_an_execution(client: Client, draw: Inputs):
-    body = {"from": draw.pick("work", "ask")} | ({"input": draw.text()} if draw.chance(0.5) else {})
-    client.http(Request("POST", f"/api/executions/{draw.workflow()}/fork", body))
+@operation("workflows", "checkpoint", "log", "output", "ask", "complete")
+def take_a_step_and_send(client: Client, draw: Inputs, verb: str):
+    response = client.http(Request("POST", "/api/tasks/claim", {"agent_id": draw.actor(), "wait_ms": 0}))
+    for task in json.loads(response.body) if response.status == 200 else ():
+        body = {field: value for field, value in WS_COMMANDS[verb](draw).items() if field != "task"}
+        client.http(Request("POST", f"/api/tasks/{task['id']}/{verb}", body | {"token": task["token"]}))
 
 
 # WebSocket
@@ -416,6 +418,8 @@ def call_tool(tool: dict, client: Client, draw: Inputs):
         arguments = draw.value(tool["inputSchema"])
         if tool["name"] == "send_message" and draw.chance(0.5):
             arguments["to"] = f"chat:{draw.name()}"
+        if tool["name"] == "finish_task":
+            arguments["task_id"] = f"{draw.task()}#{FIRST_TOKEN}"
         client.http(mcp("tools/call", {"name": tool["name"], "arguments": arguments}, draw.pick(None, draw.actor())))
 
 

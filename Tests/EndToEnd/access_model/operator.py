@@ -220,7 +220,7 @@ class Planter:
             self.operator.request("POST", f"/api/chats/{name}/messages", {"from": ada, "content": content})
         private, claimed = self.names.shared[0], self.names.shared[1]
         whisper = {"from": ada, "to": bob, "is_private": True,
-                   "content": self.text("private chat message", "chat", private, self.members)}
+                   "content": self.text("chat message", "chat", private, self.members)}
         self.operator.request("POST", f"/api/chats/{private}/messages", whisper)
         output = {"agent_id": ada, "token": FIRST_TOKEN, "text": self.text("task output", "task", claimed)}
         self.operator.request("POST", f"/api/tasks/{claimed}/output", output)

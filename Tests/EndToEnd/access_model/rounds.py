@@ -91,8 +91,8 @@ class Round:
                 Caller("revoked token", revoked["token"], Grants())]
 
     def attempt_operations(self, narrow: Caller, invalid: list[Caller]):
-        # Deletions tend to come last, so that most operations find the planted data.
-        order = sorted(self.operations, key=lambda one: self.rng.random() + 0.8 * one.name.startswith("DELETE"))
+        # Deletions come last, so that the other operations find the planted data.
+        order = sorted(self.operations, key=lambda one: self.rng.random() + one.name.startswith("DELETE"))
         for number, operation in enumerate(order):
             if self.attempt(operation, narrow) is not False:
                 self.run.exercised.add(operation.name)
