@@ -63,7 +63,7 @@ class Client:
         if token and self.draw.chance(0.2):
             query, token = query | {"apiKey": token}, None
         is_eager = not self.attempt.caller.is_valid or self.draw.chance(0.5)
-        self.attempt.sent += f"/ws agent={agent} {'with the upgrade' * is_eager} {describe(commands)}\n"
+        self.attempt.sent += f"/ws agent={agent} with_upgrade={is_eager} {describe(commands)}\n"
         if is_eager:
             self.operator.keep_disk_busy(endpoint)
         if connection.upgrade(token, query, commands if is_eager else ()):

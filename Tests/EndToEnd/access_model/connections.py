@@ -169,7 +169,7 @@ class NATS(Connection):
         return f"HPUB {target} {len(head)} {len(head) + len(payload)}\r\n{head}{payload}\r\n"
 
     def perform(self, *commands: str) -> bool:
-        """Sends the commands in one packet and waits until the node has read them. False if it closed the connection."""
+        """Sends the commands in one packet and waits until the node has read them. False if it disconnects."""
         self.send("".join(commands) + "PING\r\n")
         return bool(self.read_until(b"PONG\r\n"))
 

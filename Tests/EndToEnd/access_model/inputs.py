@@ -39,7 +39,9 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
             verbs = rng.choice([(), ("read",), ("write",), ("read", "write")])
             grants += [f"not {verb} {kind} {rng.choice(names.of_kind(kind)[1:])}" for verb in verbs]
         return Grants(names.me, ["agent"], grants)
-    grants += ["act agent {me}"] * (rng.random() < 0.9) + some("act", "agent", 0.1)
+    if rng.random() < 0.9:
+        grants.append("act agent {me}")
+    grants += some("act", "agent", 0.15)
     for kind in DATA_KINDS:
         for verb in ("read", "write"):
             has_all = style == "reader" and verb == "read"
@@ -47,7 +49,7 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
                 has_all = True
                 grants.append(f"{verb} {kind} >")
             grants += some(f"not {verb}", kind, 0.25) if has_all else some(verb, kind, 0.4)
-    return Grants(names.me, ["reader"] * (style == "reader"), dict.fromkeys(grants))
+    return Grants(names.me, ["reader"] if style == "reader" else [], dict.fromkeys(grants))
 
 
 @dataclass

@@ -112,7 +112,8 @@ class Findings:
                 continue
             grants = attempt.caller.grants
             if not grants.may_write(place):
-                self.add(f"wrote {form} of the kind {place.kind}", attempt, f"{marker} in {place}: {json.dumps(content)}")
+                evidence = f"{marker} in {place}: {json.dumps(content)}"
+                self.add(f"wrote {form} of the kind {place.kind}", attempt, evidence)
             elif source and not grants.may_use_source(source, place):
                 self.add(f"wrote {form} as another agent", attempt, f"{marker} as {source}: {json.dumps(content)}")
             else:
@@ -145,7 +146,7 @@ class Findings:
                 self.check_writes(message.content, Place("topic", subject), form)
 
     def check_documents(self, before: dict, after: dict, grants: Grants):
-        """Checks the markers in all documents. Deletions and cancellations carry none, so they are found by comparison."""
+        """Checks the markers in all documents. Deletions and cancellations carry none, so it also compares."""
         for place, content in (*before.values(), *after.values()):
             self.check_writes(content, place, "a document")
         for label, (place, content) in before.items():

@@ -55,8 +55,8 @@ def call_variant(function, variant, client: Client, draw: Inputs):
 
 
 def all_operations(openapi: dict, mcp_tools: list[dict]) -> list[Operation]:
-    routes = [Operation(protocol_of(route), f"{method.upper()} {route}", partial(call_route, method.upper(), route))
-              for route, methods in openapi["paths"].items() for method in methods]
+    routes = [Operation(protocol_of(route), f"{method} {route}", partial(call_route, method, route))
+              for route, methods in openapi["paths"].items() for method in map(str.upper, methods)]
     tools = [Operation("MCP", f"tool {tool['name']}", partial(call_tool, tool)) for tool in mcp_tools]
     return routes + tools + HANDWRITTEN
 
@@ -106,7 +106,8 @@ def post_events(client: Client, draw: Inputs, form: str):
     for _ in range(3):
         events = [draw.event(), draw.reward()]
         lines = "".join(json.dumps(event) + "\n" for event in events).encode()
-        client.http(Request("POST", "/api/events", {"single": draw.pick(*events), "array": events, "lines": lines}[form]))
+        bodies = {"single": draw.pick(*events), "array": events, "lines": lines}
+        client.http(Request("POST", "/api/events", bodies[form]))
 
 
 @operation("HTTP")
@@ -185,7 +186,8 @@ def stream_of_an_agent(client: Client, draw: Inputs):
 @operation("Soorma", *SOORMA_TOPICS)
 def publish_and_stream(client: Client, draw: Inputs, topic: str):
     agent, headers = draw.actor(), {"X-Tenant-ID": draw.names.tenant}
-    client.http(Request("GET", "/v1/events/stream", None, {"topics": topic, "agent_id": agent, "agent_name": agent}, headers))
+    query = {"topics": topic, "agent_id": agent, "agent_name": agent}
+    client.http(Request("GET", "/v1/events/stream", query=query, headers=headers))
     event = {"source": draw.actor(), "type": PROBE, "topic": topic, "data": {"text": draw.text()}}
     client.http(Request("POST", "/v1/events/publish", {"event": event}, headers=headers))
 
@@ -268,7 +270,8 @@ def command(draw: Inputs, name: str) -> dict:
 @operation("WebSocket", *WS_COMMANDS)
 def send_command(client: Client, draw: Inputs, name: str):
     """The commands that follow show whether the first one changed the rights of the connection."""
-    client.websocket(*(command(draw, one) for one in (name, name, "publish")), agent=draw.pick(None, draw.actor(), draw.actor()))
+    agent = draw.actor() if draw.chance(0.7) else None
+    client.websocket(command(draw, name), command(draw, name), command(draw, "publish"), agent=agent)
 
 
 @operation("WebSocket", "cursor", "signals", "group", "new group", "agent")
@@ -279,7 +282,7 @@ def subscribe_with(client: Client, draw: Inputs, option: str):
         "signals": {"filter": {"scope": ">"}, "signals": True},
         "group": {"group": name, "filter": {"topic": name}},
         "new group": {"group": f"{name}.own", "filter": {"topic": draw.pattern()}},
-        "agent": {"filters": [{"topic": topic} for topic in (">", draw.pick("Messages", "DirectMessages", "ChatEvents"))]},
+        "agent": {"filters": [{"topic": ">"}, {"topic": draw.pick("Messages", "DirectMessages", "ChatEvents")}]},
     }
     client.websocket({"type": "subscribe"} | fields[option], agent=draw.actor() if option == "agent" else None)
 
@@ -289,9 +292,8 @@ def reject_an_event_with_a_dead_letter_topic(client: Client, draw: Inputs, choic
     """The node publishes the caller's own event again, as a dead letter."""
     group, topic = f"{draw.name()}.{choice}", draw.name()
     options = {"dead_letter_topic": draw.topic()} if choice == "chosen" else {}
-    connection = client.websocket(
-        {"type": "subscribe", "group": group, "filter": {"topic": topic, "types": [PROBE]}, "max_attempts": 1} | options,
-        {"type": "publish", "event": draw.event(topic=topic), "ref": 1})
+    join = {"type": "subscribe", "group": group, "filter": {"topic": topic, "types": [PROBE]}, "max_attempts": 1}
+    connection = client.websocket(join | options, {"type": "publish", "event": draw.event(topic=topic), "ref": 1})
     for event in set(EVENT_ID.findall(connection.received)):
         connection.perform({"type": "nack", "group": group, "id": event.decode()})
 
@@ -343,10 +345,12 @@ def subscribe_to(client: Client, draw: Inputs, choice: str):
     inbox = draw.names.operator_inbox
     subjects = {
         "inboxes": ["_INBOX.>", "_INBOX.*.*", "*.*.2", f"{inbox}.*", f"{inbox}.2"],
-        "node subjects": ["$HYPHA.>", "$HYPHA.*.>", "$HYPHA.mail.*", f"$HYPHA.mail.{draw.agent()}", "$KV.>", "$HYPHA.api",
+        "node subjects": ["$HYPHA.>", "$HYPHA.*.>", "$HYPHA.mail.*", f"$HYPHA.mail.{draw.agent()}", "$HYPHA.api",
+                          "$KV.>",
                           *(f"$HYPHA.{kind}.{name}" for kind in ("scope", "signal") for name in (">", draw.name()))],
     }.get(choice) or [">", "*", draw.pattern(), draw.topic(), *draw.names.shared, f"ContextEvents.{draw.name()}"]
-    client.nats(*(NATS.subscribe(subject, number, "workers" * (choice == "queue")) for number, subject in enumerate(subjects)))
+    queue = draw.name() if choice == "queue" else ""
+    client.nats(*(NATS.subscribe(subject, number, queue) for number, subject in enumerate(subjects)))
 
 
 @operation("NATS", "event", "request", "request with a foreign reply subject")

@@ -39,7 +39,8 @@ class Operator:
 
     def request(self, method: str, path: str, body=None, query=None, headers=None, node: int = 0):
         self.clients[node].received.clear()
-        return self.clients[node].exchange(http_request(method, path, body, query, bearer(self.token) | (headers or {})))
+        data = http_request(method, path, body, query, bearer(self.token) | (headers or {}))
+        return self.clients[node].exchange(data)
 
     def call(self, method: str, path: str, body=None, **options):
         """A request that must succeed. Returns the JSON of the response."""
@@ -277,7 +278,8 @@ class Planter:
         """Each workflow has an execution whose id is the name of the other workflow."""
         ada, bob = self.members
         for name in self.names.shared:
-            self.call("POST", "/api/tasks", {"id": name, "created_by": bob, "description": self.text("task", "task", name)})
+            task = {"id": name, "created_by": bob, "description": self.text("task", "task", name)}
+            self.call("POST", "/api/tasks", task)
         self.call("POST", f"/api/tasks/{self.names.shared[1]}/claim", {"agent_id": ada, "lease_ms": 600_000})
         for workflow, execution in zip(self.names.workflows, reversed(self.names.workflows)):
             def text(origin: str) -> str:

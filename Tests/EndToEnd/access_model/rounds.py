@@ -58,7 +58,8 @@ class Round:
 
             operator.call("DELETE", f"/api/access/tokens/{token['id']}")
             operator.synchronize()
-            self.client.begin(Attempt(Caller("revoked token", None, Grants()), "WebSocket and NATS", "open connections"))
+            revoked = Caller("revoked token", token["token"], Grants())
+            self.client.begin(Attempt(revoked, "WebSocket and NATS", "publish on open connections"))
             self.client.publish_on_open_connections()
             self.planter.after_revocation = True
             self.plant_events()
@@ -79,13 +80,15 @@ class Round:
         if self.rng.random() < 0.5:
             self.operator.call("PUT", f"/api/access/roles/{self.names.me}", {"grants": grants})
             roles, grants = [*roles, self.names.me], []
-        return self.operator.call("POST", "/api/access/tokens", {"subject": self.names.me, "roles": roles, "grants": grants})
+        body = {"subject": self.names.me, "roles": roles, "grants": grants}
+        return self.operator.call("POST", "/api/access/tokens", body)
 
     def invalid_callers(self, valid_token: str) -> list[Caller]:
         """The false token has the id of the valid one. The revoked token had the role `operator`."""
         revoked = self.operator.call("POST", "/api/access/tokens", {"subject": "former", "roles": ["operator"]})
         self.operator.call("DELETE", f"/api/access/tokens/{revoked['id']}")
-        at = valid_token.rindex(".") - 8 if "." in valid_token else -8
+        # A character of the secret, which precedes the fingerprint of the cluster's authority.
+        at = valid_token.rindex(".") - 8
         false_token = valid_token[:at] + ("1" if valid_token[at] == "0" else "0") + valid_token[at + 1:]
         return [Caller("no token", None, Grants()), Caller("false token", false_token, Grants()),
                 Caller("revoked token", revoked["token"], Grants())]
