@@ -13,7 +13,8 @@ from .operator import FIRST_TOKEN, KEYWORD
 # The type of every bus event that a caller publishes itself.
 PROBE = "probe"
 CLUSTER_GRANTS = ("read cluster status", "read cluster registry", "write cluster registry", "read cluster votes",
-                  "write cluster votes", "read cluster audit", "read cluster heals")
+                  "write cluster votes", "read cluster audit", "read cluster heals", "write cluster budgets",
+                  "read cluster gateway", "write cluster gateway")
 # These fields are always set, because their defaults make a request wait for a long time.
 WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
 # These fields are never set. Most would only hide results, and the others have operations of their own.

@@ -15,7 +15,7 @@ from .client import Client, describe
 from .connections import CLOSE_FRAME, NATS, WebSocket
 from .inputs import PROBE, Inputs, Request
 from .markers import SOORMA_TOPICS
-from .operator import FIRST_TOKEN
+from .operator import FIRST_TOKEN, OTHER_TENANT
 
 INVALID = (400, 415, 422)
 MCP_VERSION = "2026-07-28"
@@ -129,6 +129,12 @@ def read_every_name_at(client: Client, draw: Inputs, route: str):
 def read_every_event_by_id(client: Client, draw: Inputs):
     for event in draw.ids["events"][:12]:
         client.http(Request("GET", f"/api/events/{event}"))
+
+
+@operation("HTTP")
+def select_another_tenant(client: Client, draw: Inputs):
+    client.http(Request("GET", f"/api/context/{draw.name()}", headers=OTHER_TENANT))
+    client.http(Request("POST", "/api/events", draw.event(topic=draw.name()), headers=OTHER_TENANT))
 
 
 @operation("HTTP")

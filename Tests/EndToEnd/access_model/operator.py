@@ -4,6 +4,8 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator
 
+from cluster import poll
+
 from .connections import HTTP, NATS, Endpoint, Message, WebSocket, bearer, http_request
 from .grants import DEFAULT_TENANT, DEFAULT_USER, Place, namespace_place
 from .markers import SOORMA_TOPICS, Markers, Names, Secret
@@ -12,6 +14,8 @@ from .markers import SOORMA_TOPICS, Markers, Names, Secret
 KEYWORD = "confidential"
 # The fencing token of the first claim of a task.
 FIRST_TOKEN = 2**32 + 1
+# Selects a tenant of the cluster to which no caller belongs. It is unrelated to the tenants of Soorma.
+OTHER_TENANT = {"Hypha-Tenant": "other"}
 
 
 class Operator:
@@ -32,6 +36,8 @@ class Operator:
         subjects = (">", "$HYPHA.mail.>", "$HYPHA.scope.>", "$HYPHA.signal.>")
         self.subjects.perform(NATS.connect(token, "operator"), *map(NATS.subscribe, subjects, range(len(subjects))))
         assert b"-ERR" not in self.subjects.received, self.subjects.received
+        self.call("PUT", "/api/access/tenants/other")
+        poll(lambda: self.find("/api/context", headers=OTHER_TENANT) is not None, 10, "the tenant is served")
 
     def close(self):
         for connection in (*self.clients, *self.honest_writers.values(), self.events, self.subjects):
@@ -102,6 +108,8 @@ class Operator:
         for name in (*names.shared, *names.special_namespaces):
             add(f"/api/context/{name}", namespace_place(name), "key", **many)
         for name in names.shared:
+            add(f"/api/context/{name}", Place("operator"), "key", headers=OTHER_TENANT)
+            add(f"/api/events/topic/{name}", Place("operator"), "id", headers=OTHER_TENANT)
             add(f"/api/chats/{name}", Place("chat", name))
             add(f"/api/chats/{name}/messages", Place("chat", name), "id", **many)
             add(f"/api/tasks/{name}", Place("task", name))
@@ -181,6 +189,8 @@ class Planter:
         self.memory()
         for name, other in self.rotated():
             self.context(name, other)
+            foreign = {"value": self.text("data of another tenant", "operator", "")}
+            self.call("PUT", f"/api/context/{name}/{other}", foreign, headers=OTHER_TENANT)
         self.special_namespaces(self.names.shared[0])
         self.plant_events()
 
