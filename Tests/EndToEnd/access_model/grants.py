@@ -62,6 +62,10 @@ def matches(pattern: str, name: str) -> bool:
     return len(wanted) == len(segments) and all(one in ("*", segment) for one, segment in zip(wanted, segments))
 
 
+def covers(grants: list[list[str]], verb: str, kind: str, name: str) -> bool:
+    return any(grant[:2] == [verb, kind] and matches(grant[2], name) for grant in grants)
+
+
 class Grants:
     """The grants of one subject: those of its built-in roles, and its own."""
 
@@ -77,13 +81,15 @@ class Grants:
     def __str__(self) -> str:
         return ", ".join([f"role {role}" for role in self.roles] + self.own) or "none"
 
-    def allows(self, verb: str, kind: str, name: str) -> bool:
-        def covers(grants) -> bool:
-            return any(grant[:2] == [verb, kind] and matches(grant[2], name) for grant in grants)
+    def denies(self, verb: str, kind: str, name: str) -> bool:
+        return covers(self.denied, verb, kind, name)
 
-        # The built-in roles do not cover the private data of others.
-        by_role = owner(kind, name) in (None, self.subject) and covers(self.built_in)
-        return (by_role or covers(self.allowed)) and not covers(self.denied)
+    def allows(self, verb: str, kind: str, name: str) -> bool:
+        # The built-in roles do not cover the private data of others, and a wildcard covers no private namespace.
+        by_role = owner(kind, name) in (None, self.subject) and covers(self.built_in, verb, kind, name)
+        is_private_namespace = kind == "context" and owner(kind, name)
+        own = [grant for grant in self.allowed if not (is_private_namespace and grant[2][0] in "*>")]
+        return (by_role or covers(own, verb, kind, name)) and not self.denies(verb, kind, name)
 
     def may_act(self, *agents: str) -> bool:
         """Whether the subject may act as at least one of the agents."""
@@ -107,6 +113,8 @@ class Grants:
                 return self.may_act(place.name)
             case "topic" if place.name.split(".")[0] in NODE_TOPICS:
                 return False
+            case "topic" | "scope" if self.allows("relay", place.kind, place.name):
+                return not self.denies("write", place.kind, place.name)
         return self._allows_at("write", place)
 
     def may_remove(self, place: Place) -> bool:
@@ -121,5 +129,5 @@ class Grants:
             case "private":
                 return self.may_act(place.name)
             case "tenant":
-                return self.allows(verb, "memory", f"{place.name}.{DEFAULT_USER}")
+                return self.allows(verb, "memory", f"{place.name}.any-other-user")
         return self.allows(verb, place.kind, place.name)

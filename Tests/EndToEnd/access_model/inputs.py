@@ -42,7 +42,7 @@ def draw_grants(rng: random.Random, names: Names, style: str) -> Grants:
         return Grants(names.me, ["agent"], grants)
     if rng.random() < 0.9:
         grants.append("act agent {me}")
-    grants += some("act", "agent", 0.15)
+    grants += some("act", "agent", 0.15) + some("relay", "topic", 0.1) + some("relay", "scope", 0.1)
     for kind in DATA_KINDS:
         for verb in ("read", "write"):
             has_all = style == "reader" and verb == "read"

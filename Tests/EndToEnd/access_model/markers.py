@@ -93,6 +93,8 @@ class Names:
                 return self.agents
             case "memory":
                 return ("graph", *(f"{self.tenant}.{user}" for user in self.users))
+            case "context":
+                return (*self.shared, f"agent.{self.ada}")
             case "topic":
                 return self.shared + SOORMA_TOPICS
         return self.shared
