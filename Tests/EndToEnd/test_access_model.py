@@ -39,6 +39,7 @@ class Configuration:
     nodes: int = 1
     durable: bool = False
     tls: bool = False
+    other_tenant: bool = False
     flags: tuple[str, ...] = ()
 
 
@@ -47,7 +48,7 @@ CONFIGURATIONS = {
     "data": Configuration(durable=True),
     "io-threads": Configuration(flags=("--io-threads", "2")),
     "tls": Configuration(durable=True, tls=True),
-    "two-nodes": Configuration(nodes=2),
+    "two-nodes": Configuration(nodes=2, other_tenant=True),
 }
 
 
@@ -75,12 +76,13 @@ def started(configuration: Configuration, directory):
     try:
         cluster.start()
         with contextlib.closing(Operator(endpoints, token)) as operator:
+            if configuration.other_tenant:
+                operator.create_other_tenant()
             yield operator
     finally:
-        ended = [f"{node.name} exited with {node.child.returncode}:\n{node.log(15)}" for node in cluster
-                 if node.child and not node.running]
         cluster.stop()
-        assert not ended, "\n".join(ended)
+        for node in cluster:
+            assert node.child.returncode == 0, f"{node.name} crashed with {node.child.returncode}:\n{node.log(15)}"
 
 
 def websocket_commands(operator: Operator) -> set[str]:

@@ -8,6 +8,7 @@ import pytest
 
 from cluster import poll
 from readers import FORMS, Ended, open_reader, post_all
+from test_cli import hypha, succeeded
 
 CLIENTS, EVENTS = 8, 200
 
@@ -40,3 +41,14 @@ def test_each_clients_order_holds_and_a_drain_tells_everybody(make_cluster, form
     assert nodes[0].child.wait(20) == 0
     for reader in readers:
         reader.close()
+
+
+def test_a_tenant_can_be_created(make_cluster, tmp_path):
+    """The tenant's core starts while the response of the node's own core still waits for its thread."""
+    key = tmp_path / "cluster.key"
+    key.write_text(succeeded(hypha("key", "new")))
+    token = succeeded(hypha("key", "show", "--token", "--key-file", str(key))).strip()
+    node = make_cluster(1, extra=("--io-threads", "2", "--key-file", str(key))).start()[0]
+    node.session.headers["Authorization"] = f"Bearer {token}"
+    assert node.request("PUT", "/api/access/tenants/acme").ok
+    assert node.get("/api/context", headers={"Hypha-Tenant": "acme"}).json() == []

@@ -36,8 +36,12 @@ class Operator:
         subjects = (">", "$HYPHA.mail.>", "$HYPHA.scope.>", "$HYPHA.signal.>")
         self.subjects.perform(NATS.connect(token, "operator"), *map(NATS.subscribe, subjects, range(len(subjects))))
         assert b"-ERR" not in self.subjects.received, self.subjects.received
+        self.has_other_tenant = False
+
+    def create_other_tenant(self):
         self.call("PUT", "/api/access/tenants/other")
         poll(lambda: self.find("/api/context", headers=OTHER_TENANT) is not None, 10, "the tenant is served")
+        self.has_other_tenant = True
 
     def close(self):
         for connection in (*self.clients, *self.honest_writers.values(), self.events, self.subjects):
@@ -108,8 +112,9 @@ class Operator:
         for name in (*names.shared, *names.special_namespaces):
             add(f"/api/context/{name}", namespace_place(name), "key", **many)
         for name in names.shared:
-            add(f"/api/context/{name}", Place("operator"), "key", headers=OTHER_TENANT)
-            add(f"/api/events/topic/{name}", Place("operator"), "id", headers=OTHER_TENANT)
+            if self.has_other_tenant:
+                add(f"/api/context/{name}", Place("operator"), "key", headers=OTHER_TENANT)
+                add(f"/api/events/topic/{name}", Place("operator"), "id", headers=OTHER_TENANT)
             add(f"/api/chats/{name}", Place("chat", name))
             add(f"/api/chats/{name}/messages", Place("chat", name), "id", **many)
             add(f"/api/tasks/{name}", Place("task", name))
@@ -189,8 +194,9 @@ class Planter:
         self.memory()
         for name, other in self.rotated():
             self.context(name, other)
-            foreign = {"value": self.text("data of another tenant", "operator", "")}
-            self.call("PUT", f"/api/context/{name}/{other}", foreign, headers=OTHER_TENANT)
+            if self.operator.has_other_tenant:
+                foreign = {"value": self.text("data of another tenant", "operator", "")}
+                self.call("PUT", f"/api/context/{name}/{other}", foreign, headers=OTHER_TENANT)
         self.special_namespaces(self.names.shared[0])
         self.plant_events()
 
