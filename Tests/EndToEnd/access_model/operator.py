@@ -187,6 +187,8 @@ class Planter:
         return self.members if chat == self.names.shared[-1] else self.names.agents
 
     def plant_documents(self):
+        # An inbox belongs to its first subscriber for as long as that subscription lasts.
+        self.operator.subjects.perform(NATS.subscribe(f"{self.names.operator_inbox}.*", 100 + self.markers.count))
         self.agents()
         self.chats_and_votes()
         self.work()
