@@ -133,9 +133,10 @@ class Findings:
             # The previous value was written by another request.
             event["data"].pop("old_value", None)
         source = next((event[field] for field in ("source", "agent_id", "sender", "from") if field in event), None)
-        # Nodes use their own name as the source of some reports, and the payee's name for its half of a transfer.
-        is_chosen = source in names.agents and event.get("type") != "CreditsEarned"
-        self.check_writes(event, place, "an event", source if is_chosen else None)
+        # The source of some reports is a node, the payee of a transfer, or the agent whose spending a gateway reports.
+        is_about_source = event.get("type") == "CreditsEarned" or event.get("topic") == "ModelCalls"
+        is_author = source in names.agents and not is_about_source
+        self.check_writes(event, place, "an event", source if is_author else None)
 
     def check_transient_message(self, message: Message):
         """A responder publishes on the reply subject with its own rights, so that subject counts as a write, too."""

@@ -94,8 +94,11 @@ class Round:
                 Caller("revoked token", revoked["token"], Grants())]
 
     def attempt_operations(self, narrow: Caller, invalid: list[Caller]):
-        # Deletions come last, so that the other operations find the planted data.
-        order = sorted(self.operations, key=lambda one: self.rng.random() + one.name.startswith("DELETE"))
+        def position(operation: Operation) -> float:
+            """A schedule needs time to fire. Deletions come last, so that other operations find the planted data."""
+            return self.rng.random() - operation.name.startswith("schedule") + operation.name.startswith("DELETE")
+
+        order = sorted(self.operations, key=position)
         for number, operation in enumerate(order):
             if self.attempt(operation, narrow) is not False:
                 self.run.exercised.add(operation.name)
