@@ -149,8 +149,7 @@ extension Queues {
                     + "dead-letter.builds, without * and >")
         }
         // The nodes publish there in the group's name.
-        if overrides.deadLetterTopic != nil { try engine.checkMayPublish(on: options.deadLetterTopic) }
-        try engine.checkIsNotDenied(.write, .topic, options.deadLetterTopic)
+        try engine.checkMayPublish(on: options.deadLetterTopic)
         if groups.count >= Self.maximumGroups { deleteIdlestGroup(&engine, &reaction) }
         guard groups.count < Self.maximumGroups else {
             throw .conflict(

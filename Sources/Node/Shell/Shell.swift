@@ -600,6 +600,7 @@ final class Shell {
         // Moved out, since carrying out an effect may feed an input, and moved back to keep the memory.
         var work = Effects()
         swap(&work, &instance.effects)
+        clients.begin(work.bytes)
         if instance === own {
             perform(work.list, work.bytes.span.bytes)
         } else {

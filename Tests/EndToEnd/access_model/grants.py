@@ -28,7 +28,6 @@ class Place:
     - `mailbox`: direct messages to the agent `name`. `agents` are the sender and the receiver.
     - `private`: data that only the agent `name` may read and change, such as its attention queue.
     - `tenant`: the plans and sessions that the users of a Soorma tenant share.
-    - `dead letters`: the default dead-letter topic of the group `name` (docs/guides/queue-groups.md).
     - `operator`: data that no narrow caller may read or change.
 
     For a chat, `agents` are its members.
@@ -112,9 +111,6 @@ class Grants:
                 return self.allows("write", "agent", place.name)
             case "agent":
                 return self.may_act(place.name)
-            case "dead letters":
-                is_denied = self.denies("write", "topic", f"dead-letter.{place.name}")
-                return self.allows("write", "group", place.name) and not is_denied
             case "topic" if place.name.split(".")[0] in NODE_TOPICS:
                 return False
             case "topic" | "scope" if self.allows("relay", place.kind, place.name):

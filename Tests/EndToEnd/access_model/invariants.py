@@ -26,8 +26,6 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
     if "topic" not in event:
         return Place("chat", event["chat_id"])
     first, _, rest = event["topic"].partition(".")
-    if event["type"] == "dead_letter" and event["topic"] == f"dead-letter.{event['data']['group']}":
-        return Place("dead letters", rest)
     is_report = first in NODE_TOPICS or first == "tasks"
     if not is_report or event["type"] in (PROBE, "message", "dead_letter"):
         return Place("topic", event["topic"])

@@ -403,6 +403,8 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     func heardOverrun(of session: SessionID) { server.resumeSending(ConnectionID(session.rawValue)) }
 
+    func begin(_ bytes: [UInt8]) {}
+
     /// What is sent leaves at the end of the turn.
     func finish(_ bytes: inout [UInt8]) {}
 

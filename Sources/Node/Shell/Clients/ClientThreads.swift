@@ -40,6 +40,8 @@ final class ClientThreads: Clients, LoopPart {
     private let threads: [ClientThread]
     /// The effects of the current bytes, by thread.
     private var current: [[Effect]]
+    /// The bytes of each `begin` that is not finished. The last ones are current.
+    private var begun: [[UInt8]] = []
     private var outgoing: [[Task]]
     private let onDrained: () -> Void
     private unowned let loop: EventLoop
@@ -97,15 +99,25 @@ final class ClientThreads: Clients, LoopPart {
         current[ConnectionID(connection).server].append(effect)
     }
 
+    func begin(_ bytes: [UInt8]) {
+        if let outer = begun.last { queueCurrent(with: outer) }
+        begun.append(bytes)
+    }
+
     func finish(_ bytes: inout [UInt8]) {
+        // The threads have them now, and free them.
+        if queueCurrent(with: begun.removeLast()) { bytes = Array(likelySize: bytes.count) }
+    }
+
+    /// Returns whether there was an effect.
+    @discardableResult private func queueCurrent(with bytes: [UInt8]) -> Bool {
         var isUsed = false
         for index in current.indices where !current[index].isEmpty {
             outgoing[index].append(.effects(current[index], bytes))
             current[index] = Array(likelySize: current[index].count)
             isUsed = true
         }
-        // The threads have them now, and free them.
-        if isUsed { bytes = Array(likelySize: bytes.count) }
+        return isUsed
     }
 
     func heardOverrun(of session: SessionID) {
