@@ -33,16 +33,19 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 """
 
 
-@pytest.fixture(scope="module")
-def library(tmp_path_factory) -> Path:
+def compile_library(folder: Path) -> Path:
     swift = shutil.which("swift")
     compiler = shutil.which("cc") or swift and shutil.which("clang", path=str(Path(swift).resolve().parent))
     if not compiler:
         pytest.skip("this takes a C compiler")
-    folder = tmp_path_factory.mktemp("clock")
     (folder / "clock.c").write_text(SOURCE)
     subprocess.run([compiler, "-O1", "-shared", "-fPIC", "-o", folder / "clock.so", folder / "clock.c", "-ldl"], check=True)
     return folder / "clock.so"
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory) -> Path:
+    return compile_library(tmp_path_factory.mktemp("clock"))
 
 
 @pytest.fixture
