@@ -134,9 +134,10 @@ extension ClientServer {
         switch connection.phase {
         case .webSocket, .closing: processFrames(connection, bytes, &used)
         case .lines:
-            used =
-                connection.isHeld || mustYield(connection)
-                ? 0 : handler.received(connection.id, UnsafeRawBufferPointer(bytes).bytes)
+            guard !connection.isHeld, !mustYield(connection) else { break }
+            used = handler.received(connection.id, UnsafeRawBufferPointer(bytes).bytes)
+            // The handler stops early when the turn is overdue.
+            if used > 0, used < bytes.count { _ = mustYield(connection) }
         case .http, .eventStream, .finishing, .lingering: used = bytes.count
         }
         return (used, used..<used)

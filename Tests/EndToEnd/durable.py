@@ -292,7 +292,7 @@ class Directory:
         """Flips a bit of some file, mostly where something is written; returns where."""
         name = dice.choice(sorted(self.kept))
         path, size = self.path / name, len(self.kept[name])
-        if name != "lock" and dice.random() < 0.8:
+        if name.startswith(("log-", "state-")) and dice.random() < 0.8:
             size = max(1, written(path))
         offset, bit = dice.randrange(size), dice.randrange(8)
         flip(path, offset, bit)

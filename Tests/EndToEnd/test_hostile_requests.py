@@ -202,6 +202,8 @@ def test_huge_usage_in_results_ends_no_node(pair, tokens):
         result = {"agent_id": "spender", "token": task["token"], "usage": usage}
         reply = operator.request("POST", f"/api/tasks/{task['id']}/complete", result)
         assert reply.ok or reply.status_code in REFUSED, reply.text
+        if not reply.ok:
+            operator.ok("POST", f"/api/tasks/{task['id']}/complete", result | {"usage": []})
         return reply.ok
 
     def read_sums(node):

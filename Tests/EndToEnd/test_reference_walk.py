@@ -11,6 +11,7 @@ import schemathesis
 from websockets.sync.client import connect
 
 from cluster import hypha_binary, poll
+from test_quarantine import poisoned
 
 ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/api/context/{namespace}/watch"),
            ("GET", "/v1/events/stream"), ("GET", "/api/logs/stream")}
@@ -76,11 +77,19 @@ def test_every_operation_answers_as_the_reference_says(three, make_cluster, tmp_
     identity(walk)
     members(walk, three)
     keys(walk, make_cluster, tmp_path / "key")
+    quarantine(walk, make_cluster)
     described = {(method.upper(), path) for path, methods in walk.document["paths"].items() for method in methods}
     # A gateway to models answers these; `test_llm.py` asks one.
     sent_on = {(method.upper(), path) for path, methods in walk.document["paths"].items()
                for method, operation in methods.items() if "307" in operation["responses"]}
     assert described - walk.walked == ENDLESS | sent_on
+
+
+def quarantine(walk, make_cluster):
+    for action in ("release", "delete"):
+        node = poisoned(make_cluster(1, durable=True).start())[0]
+        [entry] = walk("GET", "/api/quarantine", at=node)
+        walk("POST", f"/api/quarantine/{action}", body={"document": entry["document"]}, at=node)
 
 
 def keys(walk, make_cluster, path):

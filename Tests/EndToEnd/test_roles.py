@@ -42,7 +42,7 @@ def test_an_agent_cannot_write_governing_namespaces(cluster, namespace, part):
     assert node.request("PUT", path, json={"value": {"tokens": 1}}).ok
     for method in ("PUT", "PATCH", "DELETE"):
         for headers in ({}, {"If-Match": "*"}):
-            assert status(node, method, path, eve | headers, {"value": {"tokens": 9}}) == 403, method
+            assert status(node, method, path, eve | headers, None if method == "DELETE" else {"value": {"tokens": 9}}) == 403, method
     write = {"context": {"namespace": namespace, "key": "k", "value": 9}}
     assert status(node, "POST", "/api/batch", eve, {"writes": [write]}) == 403
     assert node.get(path).json()["value"] == {"tokens": 1}

@@ -152,7 +152,7 @@ def test_a_new_certificate_ends_no_connection(machines, tmp_path):
     shutil.copy(old[0], key)
     shutil.copy(old[1], made)
     node = machines(0, "--lan", "--http", f"127.0.0.1:5000,198.18.0.1:{PORT}", "--tls-cert", str(made), "--tls-key",
-                    str(key), "--anonymous", "reader")
+                    str(key), "--network-anonymous", "reader")
     poll(lambda: node.members(), 10, "the node serves")
     context = ssl.create_default_context(cafile=old[1])
     with connect(f"wss://198.18.0.1:{PORT}/ws", ssl=context, proxy=None) as client:

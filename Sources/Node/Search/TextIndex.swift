@@ -22,7 +22,7 @@ package struct TextIndex: Sendable {
     /// Terms of a query beyond these are left out.
     package static let maximumTerms = 64
     /// The bytes of text that `set` indexes in one step of the work meter.
-    package static let bytesPerStep = 3
+    package static let bytesPerStep = 1
     private static let k1 = 1.2
     private static let b = 0.75
 

@@ -520,7 +520,7 @@ final class Shell {
 
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) {
         // Many long answers need not be in memory together.
-        if instance.effects.bytes.count > 1 << 20 { carryOut(instance) }
+        if instance.effects.bytes.count > 1 << 20 || instance.effects.list.count > 1 << 16 { carryOut(instance) }
         switch input {
         case .request(_, .status, _, _, _), .request(_, .access(.createToken), _, _, _),
             .request(_, .soormaIdentity, _, _, _):

@@ -106,12 +106,12 @@ def chats(t):
     t.read(f"/api/chats?{ALL}", f"/api/agents/{name(0)}/unread")
 
 
-@probe("chats of one agent", slow=True)
+@probe("chats of one agent", "chats that one request to retire an agent leaves", slow=True)
 def chats_of_one_agent(t):
     introduce_all(t, 0)
     t.fill(10_000, lambda number: chat(name(number)), 409)
     t.read(f"/api/chats?{ALL}", "/api/agents/ada/unread", "/api/manifests/ada", by="ada")
-    t.send(DELETE("/api/manifests/ada"))
+    assert [t.exchange(DELETE("/api/manifests/ada")).status for _ in range(3)] == [503, 503, 204]
 
 
 @probe("members of a chat", slow=True)
@@ -141,14 +141,6 @@ def chat_participants(t):
     t.boundary(1_000, lambda count: chat(by=name(0, 256), participants=names(count, 256)), 400)
     introduce_all(t, 257, 1_024)
     t.boundary(256, lambda count: chat("long", by=name(0, 1_024), participants=names(count, 1_024)), 413)
-    t.read("/api/chats")
-
-
-@probe("unknown members of a chat")
-def unknown_chat_fields(t):
-    introduce_all(t, 0)
-    t.boundary(64, lambda count: chat("many", **fields(count)), 400)
-    t.boundary(64 * KIB, lambda size: chat("large", x=numbers(size - 1)), 400)
     t.read("/api/chats")
 
 

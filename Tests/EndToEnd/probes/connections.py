@@ -316,9 +316,11 @@ def nats_headers(t):
     assert client.until(b'"end"', PATIENCE_S).count(header.encode()) == 512
 
 
-@probe("deliveries of unstored messages, for one read from a connection", slow=True)
+@probe("deliveries of 64 unstored messages that a client sends at once", slow=True)
 def nats_deliveries(t):
-    t.nats().ask("".join(f"SUB noise {number}\r\n" for number in range(10_000)))
+    subscriptions = "".join(f"SUB noise {number}\r\n" for number in range(10_000))
+    for _ in range(2):
+        t.nats().ask(subscriptions)
     assert b"-ERR 'Too Many Deliveries" in t.nats().ask(nats_publish("noise", reply="r") * 500)
 
 

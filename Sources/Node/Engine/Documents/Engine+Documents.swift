@@ -29,6 +29,7 @@ extension Engine {
             guard let field = change.field, field.utf8.count > DocumentMap.maximumNameBytes else { continue }
             throw .invalid("\(field.shown)… is longer than \(DocumentMap.maximumNameBytes) bytes; use a shorter name")
         }
+        meter.charge(steps: 12 * changes.count)
         scratch.removeAll(keepingCapacity: true)
         DocumentMap.encode(document, changes, by: owner(of: document), into: &scratch)
         if changes.contains(where: { if case .set = $0 { true } else { false } }) {

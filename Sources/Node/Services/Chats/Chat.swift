@@ -14,13 +14,12 @@ extension DocumentKind {
 /// One chat: what its documents say, and its messages.
 ///
 /// Besides the fields of `Participant`, the document `chat/<id>` holds `chat_type`, `created_by`, `created`
-/// (milliseconds), `topic`, `join` and `extra/<key>`, each JSON, and `born/<node>` (8 bytes): the packed time at which
+/// (milliseconds), `topic` and `join`, each JSON, and `born/<node>` (8 bytes): the packed time at which
 /// that node created the chat. The earliest counts. Older messages belong to a deleted chat of the same id.
 struct Chat: Sendable {
     static let memberPrefix = "member/"
     static let rolePrefix = "role/"
     static let createdPrefix = "born/"
-    static let extraPrefix = "extra/"
 
     /// The most agents that are noted in one chat.
     static let maximumParticipants = 65_536
@@ -33,8 +32,6 @@ struct Chat: Sendable {
     private(set) var topic: String?
     /// Who looks at messages before they are stored.
     private(set) var processor: ChatProcessor?
-    /// Members that clients added, by name.
-    private(set) var extras: [(key: String, value: JSONValue)] = []
     /// The packed time at which it was created.
     private(set) var createdAt: UInt64 = 0
     private(set) var createdMs: UInt64 = 0
@@ -167,7 +164,7 @@ struct Chat: Sendable {
     mutating func read(_ id: String, _ engine: borrowing Engine, isAnew: Bool = false) -> [Int] {
         var changed: [Int] = []
         var isListed = Array(repeating: false, count: participants.count)
-        (type, join, creator, topic, extras, createdAt, createdMs) = (.group, .invite, "", nil, [], .max, 0)
+        (type, join, creator, topic, createdAt, createdMs) = (.group, .invite, "", nil, .max, 0)
         processor = nil
         for number in participants.values.indices { participants.values[number].role = nil }
         let name = Array(DocumentKind.chat.name(id).utf8)
@@ -199,7 +196,6 @@ struct Chat: Sendable {
         }
         if createdAt == .max { createdAt = 0 }
         if createdMs == 0 { createdMs = createdAt >> 16 }
-        extras.sort { $0.key.utf8.lexicographicallyPrecedes($1.key.utf8) }
         findLeaders()
         return changed
     }
@@ -220,9 +216,7 @@ struct Chat: Sendable {
         case "created": createdMs = json.whole ?? 0
         case "topic": topic = json.string
         case "processor": processor = ChatProcessor(json)
-        default:
-            guard field.utf8.starts(with: Self.extraPrefix.utf8) else { return }
-            extras.append((field.dropping(bytes: Self.extraPrefix.utf8.count), json))
+        default: break
         }
     }
 

@@ -10,14 +10,6 @@ extension Chats {
     private static let maximumParticipants = 1_000
     /// The most bytes of their names together: one event tells everybody of them.
     private static let maximumParticipantBytes = 256 << 10
-    /// The most members that clients add to a chat, and their bytes.
-    private static let maximumExtras = 64
-    private static let maximumExtraBytes = 64 << 10
-
-    private static let known = [
-        "id", "chat_type", "created_by", "participants", "topic", "join", "processor", "access_rights", "created_at",
-        "last_activity", "acting_admin",
-    ]
 
     // MARK: - Showing
 
@@ -66,7 +58,7 @@ extension Chats {
         ]
         if let admin = chat.actingAdmin { fields.append(("acting_admin", .string(chat.name(of: admin)))) }
         if let processor = chat.processor { fields.append(("processor", processor.json)) }
-        return .object(fields + chat.extras)
+        return .object(fields)
     }
 
     // MARK: - Creating
@@ -191,19 +183,7 @@ extension Chats {
             changes.append(.set(field: Chat.memberPrefix + agent, value: membership.encoded()))
             changes.append(json(Chat.rolePrefix + agent, .string(role.rawValue)))
         }
-        let extras = body.others(Self.known).filter { $0.value != .null }
-        try Self.check(extras)
-        return changes + extras.map { json(Chat.extraPrefix + $0.key, $0.value) }
-    }
-
-    private static func check(_ extras: [(key: String, value: JSONValue)]) throws(NodeError) {
-        let bytes = extras.reduce(0) { $0 + $1.key.utf8.count + $1.value.encoded().count }
-        guard extras.count <= maximumExtras, bytes <= maximumExtraBytes,
-            extras.allSatisfy({ $0.key.utf8.count <= RequestBody.maximumTextBytes })
-        else {
-            throw .invalid(
-                "a chat keeps at most \(maximumExtras) members of your own of \(maximumExtraBytes) bytes together")
-        }
+        return changes
     }
 
     /// Refuses to put an agent into one chat too many.
@@ -251,10 +231,6 @@ extension Chats {
         let chat = try chat(id)
         let body = try RequestBody(bytes)
         try check(.edit, chat, call.caller.participant, engine)
-        for (key, _) in body.members where Self.known.contains(key) && !["topic", "join", "processor"].contains(key) {
-            throw .invalid(
-                "\(key): cannot be changed here; members come and go with PUT and DELETE .../members/{agent_id}")
-        }
         var changes: [DocumentMap.Change] = []
         var news: [(key: String, value: JSONValue)] = []
         func set(_ field: String, _ value: JSONValue) {
@@ -272,10 +248,6 @@ extension Chats {
         if processor != nil || body.isNull("processor"), processor != index[chat].processor {
             set("processor", processor?.json ?? .null)
         }
-        let extras = body.others(Self.known)
-        let kept = index[chat].extras.filter { old in !extras.contains { $0.key.isSame(as: old.key) } }
-        try Self.check(kept + extras.filter { $0.value != .null })
-        for (key, value) in extras { set(Chat.extraPrefix + key, value) }
         guard !changes.isEmpty else { return reaction.reply(call.id, json(chat, engine)) }
         let stamp = try put(id, changes, &engine, &reaction)
         if hasNewTopic { news.insert(("topic", publicTopic(of: chat)), at: 0) }

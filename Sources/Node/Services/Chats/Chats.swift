@@ -189,11 +189,18 @@ package struct Chats: Service {
     }
 
     /// Takes an agent that retires out of its chats, and tells everybody.
+    ///
+    /// - Throws: 503 if the meter interrupts the work. The agent stays out of the chats that it has left.
     package mutating func retire(
         _ agent: String, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         refresh(engine)
-        for id in index.ids(of: index.chats(of: agent)) {
+        for id in index.ids(of: index.chats(of: agent).filter { index[$0].role(of: agent) != nil }) {
+            guard !engine.meter.isExhausted else {
+                throw NodeError(status: 503, message: "\(agent.shown) is still leaving its chats; repeat the request")
+            }
+            // Each write makes the node read the chat again.
+            engine.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
             try take(agent, outOf: id, .retired, by: nil, &engine, &reaction)
         }
     }

@@ -20,8 +20,8 @@ package struct Subjects: Service {
     private static let maximumQueueNameBytes = 256
     /// Each segment of a pattern is a node in the trees of this node and of every peer.
     private static let maximumSegments = 64
-    /// The most deliveries of messages that are not stored, for all commands of one read from a connection.
-    private static let maximumDeliveriesPerInput = 2 * Meter.stepsPerUnit
+    /// The most deliveries of messages that are not stored, for all commands of one input.
+    private static let maximumDeliveriesPerInput = 700_000
 
     struct Client: Sendable {
         let settings: SubjectClient

@@ -37,6 +37,8 @@ final class NATSClients {
     private static let maximumEvent = 700 << 10
     /// What a link between nodes takes at once is more, in bytes.
     private static let maximumAnswer = 8 << 20
+    /// The most commands in one input of the core. A turn can end between two inputs.
+    private static let commandsPerInput = 64
     /// It owns this object. Counting that for each message would take longer than to send one.
     private unowned(unsafe) let side: ClientSide
     var settings = Settings()
@@ -180,6 +182,9 @@ final class NATSClients {
                         hasStored = hasStored || isStored
                     }
                     commands.append(command)
+                    guard commands.count == Self.commandsPerInput else { continue }
+                    flush()
+                    if side.loop.isOverdue { break reading }
                 }
             }
         }

@@ -163,6 +163,15 @@ struct SearchableMemory: Sendable {
             throw .conflict(
                 "the id of this \(draft.kind.rawValue) belongs to another user; change its content or externalId")
         }
+        // The limits are read from the index, so it must be current whenever what waits for it could reach them.
+        let behind = knowledge.behind + procedures.behind
+        if knowledge.count + procedures.count + behind >= maximumDocuments
+            || knowledge.vectorBytes + procedures.vectorBytes + (behind + 1) * VectorIndex.bytes(draft.vector?.count ?? 0)
+                > maximumVectorBytes
+        {
+            knowledge.refresh(engine.documents, bytes: queryBytes)
+            procedures.refresh(engine.documents, bytes: queryBytes)
+        }
         let count = knowledge.count + procedures.count
         guard !isNew || count < maximumDocuments else {
             throw .noRoom(
