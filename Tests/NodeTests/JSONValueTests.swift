@@ -63,4 +63,16 @@ struct JSONValueTests {
         #expect(throws: JSONValue.Malformed.self) { try parse(String(repeating: "[", count: 1_000_000)) }
         #expect(throws: JSONValue.Malformed.self) { try JSONValue([0x22, 0xc3, 0x28, 0x22]) }
     }
+
+    @Test("A run of more than 64 combining marks is refused, and never written", arguments: ["\u{301}", "\u{f73}", "\u{1d165}"])
+    func combiningMarks(mark: String) throws {
+        let escaped = mark.utf16.map { "\\u" + ("000" + String($0, radix: 16)).suffix(4) }.joined()
+        for form in [mark, escaped] {
+            let run = String(repeating: form, count: 64)
+            _ = try parse("\"a" + run + "é" + run + "b" + run + "\\n" + run + "\"")
+            #expect(throws: JSONValue.Malformed.self) { try parse("\"a" + run + mark + "\"") }
+        }
+        let written = JSONValue.string(String(repeating: mark, count: 200)).encoded()
+        #expect(try JSONValue(written).string?.unicodeScalars.count == 203)
+    }
 }

@@ -24,7 +24,8 @@ public struct JSONError: Error, Equatable {
 /// Validates JSON in place (RFC 8259) and reports where values lie; nothing is copied or built.
 ///
 /// The span is passed with every call and the scanner only counts. Strict: no comments, no trailing commas, valid
-/// UTF-8, no lone surrogates, numbers that a double can hold, and at most 128 levels of arrays and objects.
+/// UTF-8, no lone surrogates, numbers that a double can hold, at most 128 levels of arrays and objects, and short runs
+/// of `CombiningMarks`.
 public struct JSONScanner {
     /// The most levels of arrays and objects inside each other in a client's JSON.
     public static let maximumDepth = 128
@@ -362,25 +363,30 @@ public struct JSONScanner {
     public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
         let start = at
         at &+= 1
-        var hasEscapes = false
+        var (hasEscapes, marks) = (false, CombiningMarks())
         while true {
-            at = plainEnd(from: at, bytes)
+            let plain = plainEnd(from: at, bytes)
+            if plain > at { (at, marks) = (plain, CombiningMarks()) }
             guard at < end else { throw JSONError(offset: at, reason: "the text ends inside a string") }
-            let next = byte(bytes)
-            switch next {
+            let scalar: UInt32
+            switch byte(bytes) {
             case UInt8(ascii: "\""):
                 at &+= 1
                 return Value(kind: .string, range: start..<at, isLoose: hasEscapes)
             case UInt8(ascii: "\\"):
                 hasEscapes = true
-                try escape(bytes)
+                scalar = try escape(bytes)
             case 0..<0x20: throw JSONError(offset: at, reason: "a control character in a string; write it as \\u00XX")
-            default: at += try Self.sequence(bytes, at: at, end: end)
+            default: scalar = try sequence(bytes)
+            }
+            guard marks.admit(scalar) else {
+                throw JSONError(offset: plain, reason: "more than 64 combining marks in a row")
             }
         }
     }
 
-    private mutating func escape(_ bytes: RawSpan) throws(JSONError) {
+    /// Passes an escape. Returns the scalar of a `\u`, and 0 for the others.
+    private mutating func escape(_ bytes: RawSpan) throws(JSONError) -> UInt32 {
         let start = at
         guard at + 1 < end else { throw JSONError(offset: at, reason: "the text ends inside a string") }
         at &+= 1
@@ -388,17 +394,18 @@ public struct JSONScanner {
         case UInt8(ascii: "\""), UInt8(ascii: "\\"), UInt8(ascii: "/"), UInt8(ascii: "b"), UInt8(ascii: "f"),
             UInt8(ascii: "n"), UInt8(ascii: "r"), UInt8(ascii: "t"):
             at &+= 1
+            return 0
         case UInt8(ascii: "u"):
             let unit = try hexadecimal(bytes)
             if unit & 0xfc00 == 0xdc00 { throw JSONError(offset: start, reason: "a lone low surrogate") }
-            guard unit & 0xfc00 == 0xd800 else { return }
+            guard unit & 0xfc00 == 0xd800 else { return unit }
             guard at + 1 < end, byte(bytes) == UInt8(ascii: "\\"),
                 bytes.unsafeLoad(fromUncheckedByteOffset: at + 1, as: UInt8.self) == UInt8(ascii: "u")
             else { throw JSONError(offset: start, reason: "a lone high surrogate") }
             at &+= 1
-            guard try hexadecimal(bytes) & 0xfc00 == 0xdc00 else {
-                throw JSONError(offset: start, reason: "a lone high surrogate")
-            }
+            let low = try hexadecimal(bytes)
+            guard low & 0xfc00 == 0xdc00 else { throw JSONError(offset: start, reason: "a lone high surrogate") }
+            return 0x10000 + (unit & 0x3ff) << 10 + low & 0x3ff
         default: throw JSONError(offset: start, reason: "an unknown escape in a string")
         }
     }
@@ -427,8 +434,8 @@ public struct JSONScanner {
         }
     }
 
-    /// The length of the UTF-8 sequence at an offset (Unicode 15, table 3-7).
-    private static func sequence(_ bytes: RawSpan, at: Int, end: Int) throws(JSONError) -> Int {
+    /// Passes a UTF-8 sequence (Unicode 15, table 3-7) and returns its scalar.
+    private mutating func sequence(_ bytes: RawSpan) throws(JSONError) -> UInt32 {
         func byte(_ i: Int) -> UInt8 { i < end ? bytes.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self) : 0 }
         let lead = byte(at)
         let second = byte(at + 1)
@@ -447,7 +454,10 @@ public struct JSONScanner {
         guard isValid, length < 3 || byte(at + 2) & 0xc0 == 0x80, length < 4 || byte(at + 3) & 0xc0 == 0x80 else {
             throw JSONError(offset: at, reason: "invalid UTF-8")
         }
-        return length
+        var scalar = UInt32(lead) & 0x7f >> UInt32(length)
+        for offset in 1..<length { scalar = scalar << 6 | UInt32(byte(at + offset) & 0x3f) }
+        at += length
+        return scalar
     }
 
     // MARK: - Numbers and words

@@ -93,6 +93,13 @@ public enum JSONText {
 
     /// Appends a text with the fewest escapes that JSON needs, without quotes.
     package static func escape(_ text: RawSpan, into out: inout [UInt8]) {
+        // The node joins texts, and must be able to read the result.
+        if text.byteCount > 2 * CombiningMarks.maximum, text.withUnsafeBytes({ $0.contains { $0 >= 0xcc } }),
+            let safe = CombiningMarks.streamSafe(text.withUnsafeBytes { String(decoding: $0, as: UTF8.self) })
+        {
+            let bytes = Array(safe.utf8)
+            return escape(bytes.span.bytes, into: &out)
+        }
         for i in 0..<text.byteCount {
             let byte = text.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self)
             switch byte {

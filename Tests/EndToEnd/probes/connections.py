@@ -59,6 +59,17 @@ def websocket_message(t):
     assert socket.text(encode(sized(MIB + 1, message))).closed_with() == 1009
 
 
+@probe("combining marks in a row in a JSON string")
+def combining_marks(t):
+    """Normalisation has to move each mark of the second half past the whole first half."""
+    def run(count: int) -> str:
+        return "a" + "\u0301" * (count // 2) + "\u0316" * (count - count // 2)
+
+    t.boundary(64, lambda count: publish(bus({run(count) * 2_000: 1})), 400)
+    t.read("/api/events/topic/probe")
+    t.exchange(POST("/mcp", {"jsonrpc": "2.0", "id": 1, "method": run(64) * 2_000}))
+
+
 @probe("nesting of JSON")
 def nesting(t):
     t.boundary(128, lambda levels: publish(bus(nested(levels - 1))), 400)

@@ -159,7 +159,9 @@ struct EventMessage {
         }
         let bytes = payload.withUnsafeBytes { Array($0) }
         var json: [UInt8] = []
-        if let text = String(validating: bytes, as: UTF8.self) { json.append(json: text) }
+        if let text = String(validating: bytes, as: UTF8.self), CombiningMarks.streamSafe(text) == nil {
+            json.append(json: text)
+        }
         // Escapes can make a text six times as long, and Base64 adds a third.
         if !json.isEmpty, json.count <= max(bytes.count * 4 / 3, 64 << 10) {
             out.append(constant: ",\"datacontenttype\":\"text/plain\",\"data\":")

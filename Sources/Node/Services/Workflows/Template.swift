@@ -85,7 +85,8 @@ indirect enum Template: Sendable {
             left -=
                 try scope.budget.measure(.array(values), limit: max(0, left) + 2 * values.count + 2) - 2 * values.count
                 - 2
-            return .string(values.map(\.plain).joined())
+            let text = values.map(\.plain).joined()
+            return .string(CombiningMarks.streamSafe(text) ?? text)
         case .array(let elements):
             var values: [JSONValue] = []
             for element in elements { values.append(try element.render(scope, textBytes: &left)) }

@@ -1,0 +1,42 @@
+/// Counts consecutive combining marks, which Unicode calls non-starters.
+///
+/// Swift normalises a `String` to compare or hash it, and that takes quadratic time in the length of such a run. So JSON
+/// is limited to short runs, like the Stream-Safe Text Format (Unicode Standard Annex #15, section 13).
+package struct CombiningMarks {
+    /// The longest run. No language needs more than a few.
+    package static let maximum = 64
+
+    private var count = 0
+
+    /// Counts the next scalar of a text. Returns false if it makes the run too long.
+    mutating func admit(_ scalar: UInt32) -> Bool {
+        count = Self.isNonStarter(scalar) ? count + 1 : 0
+        return count <= Self.maximum
+    }
+
+    private static func isNonStarter(_ scalar: UInt32) -> Bool {
+        switch scalar {
+        // Large blocks without marks are not looked up: Latin, Greek, Cyrillic, CJK, Hangul and emoji.
+        case ..<0x300, 0x370..<0x483, 0x309b..<0xa66f, 0xac00..<0xfb1e, 0x1f000...: false
+        // These decompose into non-starters.
+        case 0xf73, 0xf75, 0xf81: true
+        default: Unicode.Scalar(scalar).map { $0.properties.canonicalCombiningClass != .notReordered } ?? false
+        }
+    }
+
+    /// The text with a combining grapheme joiner (U+034F) wherever a run would be too long; nil if it needs none.
+    package static func streamSafe(_ text: String) -> String? {
+        var marks = CombiningMarks()
+        guard !text.unicodeScalars.allSatisfy({ marks.admit($0.value) }) else { return nil }
+        var safe = String.UnicodeScalarView()
+        marks = CombiningMarks()
+        for scalar in text.unicodeScalars {
+            if !marks.admit(scalar.value) {
+                safe.append("\u{34f}")
+                marks.count = 1
+            }
+            safe.append(scalar)
+        }
+        return String(safe)
+    }
+}
