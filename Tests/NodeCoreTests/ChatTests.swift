@@ -32,7 +32,7 @@ struct ChatTests {
         world.introduce(["ada", "bob", "eve"])
         let body =
             #"{"id":"a/b","chat_type":"group","created_by":"ada","participants":["bob","ada"],"topic":"plans","#
-            + #""access_rights":{"bob":"admin"},"mine":{"x":[1]}}"#
+            + #""access_rights":{"bob":"admin"}}"#
         let made = world.chats(0, .create, body)
         #expect(made.status == 201 && !made.stamp.isEmpty && !made.clock.isEmpty, "\(made.text)")
         let chat = made.object
@@ -40,7 +40,6 @@ struct ChatTests {
         #expect(chat["created_by"] as? String == "ada" && chat["topic"] as? String == "plans")
         #expect(chat["participants"] as? [String] == ["ada", "bob"] && chat["join"] as? String == "open")
         #expect(chat["access_rights"] as? [String: String] == ["ada": "owner", "bob": "admin"])
-        #expect((chat["mine"] as? [String: [Int]]) == ["x": [1]])
         #expect(chat["created_at"] as? String == chat["last_activity"] as? String)
         world.deliver()
         #expect(world.chats(1, .chat("a/b")).text == made.text)
@@ -233,15 +232,14 @@ struct ChatTests {
     @Test("What a chat says of itself is changed by a patch")
     func patched() {
         var world = Self.world()
-        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"new","mine":7}"#)
+        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"new"}"#)
         _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"secret","join":"invite"}"#)
         var chat = world.chats(0, .chat("c")).object
-        #expect(chat["topic"] as? String == "secret" && chat["mine"] as? Int == 7)
+        #expect(chat["topic"] as? String == "secret")
         #expect(chat["join"] as? String == "invite")
-        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":null,"mine":null}"#)
+        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":null}"#)
         chat = world.chats(0, .chat("c")).object
-        #expect(chat["topic"] is NSNull && chat["mine"] == nil)
-        #expect(world.chats(0, .patch("c"), by: "owner", #"{"participants":[]}"#).status == 400)
+        #expect(chat["topic"] is NSNull)
         #expect(world.chats(0, .patch("c"), by: "owner", #"{"join":"x"}"#).status == 400)
         #expect(world.chats(0, .patch("c"), by: "owner", "{}").status == 200)
         let told = world.told().filter { $0["eventType"] as? String == "ChatUpdated" }

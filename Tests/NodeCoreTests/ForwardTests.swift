@@ -258,8 +258,8 @@ struct ForwardTests {
         func add(_ body: [UInt8] = []) -> UInt64 {
             let call = Call(id: RequestID(0), caller: .node)
             return commands.questions.add(
-                .init(call: call, command: TaskCommand(.claim, "t"), body: body, read: VersionVector()), now: now,
-                deadline: now, firstNumber: 0
+                .init(call: call, command: TaskCommand(.claim, "t"), body: body, read: VersionVector()),
+                bytes: body.count, now: now, deadline: now, firstNumber: 0
             ).number
         }
         let large = add([UInt8](repeating: 0, count: ForwardedCommands<TaskCommand>.maximumBytes - 10))

@@ -328,6 +328,7 @@ package struct NodeCore: ~Copyable, Sendable {
             } catch {
                 throw services.denied(error, engine, reaction)
             }
+            if let error = engine.partialDenial.take() { _ = services.denied(error, engine, reaction) }
         } catch {
             if traits.kind == .stream, error.status == 503, !traits.isSoorma {
                 if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {

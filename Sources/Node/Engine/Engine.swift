@@ -71,6 +71,8 @@ package struct Engine: ~Copyable, Sendable {
     /// The caller whose grants the engine checks now: a client during its request, and otherwise nobody.
     package var caller = Caller.nobody
     package let meter = Meter()
+    /// A part of the current request that was denied although the request succeeds. The audit records it.
+    package var partialDenial: NodeError?
     var signalGrowth = SignalGrowth()
     /// The names of the documents that no service may decide. The service `Quarantine` keeps it.
     package var quarantined: Set<[UInt8]> = []

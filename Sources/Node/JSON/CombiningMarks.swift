@@ -24,12 +24,16 @@ package struct CombiningMarks {
         }
     }
 
+    /// Whether no run in a text is too long.
+    package static func areFew(in text: String) -> Bool {
+        var marks = CombiningMarks()
+        return text.unicodeScalars.allSatisfy { marks.admit($0.value) }
+    }
+
     /// The text with a combining grapheme joiner (U+034F) wherever a run would be too long; nil if it needs none.
     package static func streamSafe(_ text: String) -> String? {
-        var marks = CombiningMarks()
-        guard !text.unicodeScalars.allSatisfy({ marks.admit($0.value) }) else { return nil }
-        var safe = String.UnicodeScalarView()
-        marks = CombiningMarks()
+        guard !areFew(in: text) else { return nil }
+        var (safe, marks) = (String.UnicodeScalarView(), CombiningMarks())
         for scalar in text.unicodeScalars {
             if !marks.admit(scalar.value) {
                 safe.append("\u{34f}")

@@ -147,7 +147,9 @@ final class Shell {
             || !options.gossip.isLoopback && found.secrets?.isOptional ?? true
         settings.anonymous = options.anonymous ?? .operator
         settings.networkAnonymous = options.networkRole
-        settings.signers = [.certificates: certificates.clientAuthorities]
+        settings.signers = [
+            .certificates: certificates.clientAuthorities, .webTokens: try WebTokens(options.webTokens).signers,
+        ]
         settings.isSafeMode = options.isSafeMode
         settings.documentsBytes = options.documentsBytes
         settings.limits.forgetAfterMs = options.forgetAfterMs

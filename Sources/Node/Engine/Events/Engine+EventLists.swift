@@ -72,6 +72,7 @@ extension Engine {
                 if drafts.order.last?.isBus == false { try checkRoom() }
                 try accept(drafts.order.count - 1, of: drafts, bytes, into: &out, &reaction)
             } catch {
+                if error.status == 401 || error.status == 403 { partialDenial = error }
                 out.append(atMost: 32) { Self.beginResult(error.status, &$0) }
                 out.append(constant: ",\"message\":")
                 out.append(json: error.message)

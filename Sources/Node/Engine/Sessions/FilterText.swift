@@ -3,6 +3,8 @@ import JSON
 
 /// Reading what clients say they want.
 extension Filter {
+    private static let maximumWildcardSegments = 16
+
     private static let expectedPattern =
         "expected segments between dots, * for one of them, > at the end for the rest: ui.*.done or ui.>"
 
@@ -101,6 +103,12 @@ extension Filter {
             address = text.count <= RequestBody.maximumTextBytes ? AddressPattern(text) : nil
             guard address != nil else {
                 throw .invalid(field: topic == nil ? "filter.scope" : "filter.topic", Self.expectedPattern)
+            }
+            // Each `*` doubles the paths that an event can take through the index of all filters.
+            if let segments = address?.segments, segments.count > Self.maximumWildcardSegments, segments.contains(.any) {
+                throw .invalid(
+                    field: topic == nil ? "filter.scope" : "filter.topic",
+                    "a pattern with * may have \(Self.maximumWildcardSegments) segments; end it with >")
             }
         }
         if topic != nil { kind = .bus }

@@ -7,6 +7,8 @@ import Gossip
 package struct Sessions: Sendable {
     /// The most filters of one session.
     package static let maximumFilters = 64
+    /// The most segments in all patterns of one connection. Each is a node of the index.
+    private static let maximumSegments = 1_024
 
     /// How events reach a client.
     package enum Form: UInt8, Sendable {
@@ -157,6 +159,9 @@ package struct Sessions: Sendable {
             throw NodeError(
                 status: 400,
                 message: "more than \(Self.maximumFilters) subscriptions on one connection; use wider patterns")
+        }
+        guard filters.reduce(0, { $0 + ($1.address?.segments.count ?? 0) }) <= Self.maximumSegments else {
+            throw .invalid("the filters of one connection may have \(Self.maximumSegments) segments; use wider patterns")
         }
         sessions[id]?.filters = filters
         if wantsCursors { sessions[id]?.wantsCursors = true }

@@ -33,8 +33,7 @@ package struct Access: Service {
     private var isStale = false
     /// When the connections have to be checked, for example because a credential expires.
     private var due: Instant?
-    /// Signers that lost their trust, until this node has written that down.
-    private var distrusted: Set<String> = []
+    private var signers = SignerRecord()
     private var counters = (unknown: 0, ended: 0)
 
     package init() {}
@@ -51,6 +50,7 @@ package struct Access: Service {
             return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
         }
         let rights = try rights(of: claim, engine, atMs: engine.nowMs(reaction))
+        signers.noteUse(of: claim.credential, engine)
         var caller = Caller(claim.agent, credential: claim.credential, rights: rights)
         guard let grants = rights.grants, !grants.all.isEmpty else { return caller }
         guard let agent = claim.agent else {
@@ -120,7 +120,7 @@ package struct Access: Service {
         let name = agent ?? "anonymous"
         if let found = anonymous[role]?[name], found.subject.isSame(as: name) { return found }
         if role == .agent, let agent {
-            let holders = tokenHolders ?? Set(Self.tokens(documents).filter { $0.revokedMs == nil }.map(\.subject))
+            let holders = tokenHolders ?? Set(Self.tokens(documents).map(\.subject))
             tokenHolders = holders
             guard !holders.contains(agent) else {
                 throw NodeError(status: 401, message: "\(agent.shown) has a token; send it as Authorization: Bearer")
@@ -178,7 +178,7 @@ package struct Access: Service {
     ) {
         let old = engine.settings.signers.updateValue(signers, forKey: source) ?? []
         guard old != signers else { return }
-        distrusted.formUnion(old.subtracting(signers))
+        self.signers.noteChange(removing: old.subtracting(signers))
         forgetRights()
         due = reaction.now
     }
@@ -194,16 +194,8 @@ package struct Access: Service {
         for (type, fields) in refusals.takeDue(reaction.now) {
             audit(type, by: engine.settings.name, fields, &engine, &reaction)
         }
-        guard !distrusted.isEmpty, (try? engine.checkWritable()) != nil else { return }
-        let now = JSONValue.number(Int(engine.nowMs(reaction))).encoded()
-        let changes = exchange(&distrusted, with: []).sorted().map { DocumentMap.Change.set(field: $0, value: now) }
-        do throws(NodeError) { try engine.putOrCreate(Self.distrustedSigners, changes, &reaction) } catch {
-            reaction.log(.warning, "work that was signed with a removed key continues: \(error.message)")
-        }
+        signers.write(&engine, &reaction)
     }
-
-    /// A document with one field for each signer that a node has stopped trusting: the time of that, in milliseconds.
-    static let distrustedSigners = DocumentKind.access.name("signers")
 
     /// Verifies all sessions and waiting requests again, if a credential may have ended or changed. Returns whether it
     /// did; then services with connections of their own have to do the same.
@@ -364,6 +356,9 @@ package struct Access: Service {
         let roles = given.isEmpty && grants.isEmpty ? ["agent"] : given
         let until = try body.moment("expires_at")
         if let until, until <= engine.nowMs(reaction) { throw .conflict("expires_at has passed") }
+        guard principals(of: subject, engine, reaction).allSatisfy({ $0 == nil }) else {
+            throw .conflict("a Soorma tenant has issued a token for \(subject.shown); revoke it, or choose another name")
+        }
         let text = try issue(
             new, subject: subject, roles: roles, grants: grants, untilMs: until, call, &engine, &reaction)
         let stamp = engine.documents.created(Token.document(new?.id ?? ""))
@@ -433,7 +428,7 @@ package struct Access: Service {
     }
 
     /// The principal for whom the caller's token was issued, if any.
-    package func principal(of caller: Caller, _ engine: borrowing Engine) -> String? {
+    package static func principal(of caller: Caller, _ engine: borrowing Engine) -> String? {
         guard case .token(let id, _)? = caller.credential else { return nil }
         return Token(id, engine.documents)?.principal
     }

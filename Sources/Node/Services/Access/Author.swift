@@ -10,10 +10,10 @@ import JSON
 package struct Author: Hashable, Sendable {
     /// The way in which the author's access can end.
     fileprivate enum Origin: Hashable, Sendable {
-        /// An operator without a token, or a client without a credential. Nothing revokes it.
+        /// An operator without a token. Nothing revokes it.
         case none
         case token(id: String, untilMs: UInt64)
-        /// A JSON Web Token or a certificate. It ends when a node stops trusting one of these keys.
+        /// A JSON Web Token, a certificate or an anonymous agent. It ends with one of these signers (`SignerRecord`).
         case signed(by: [String])
     }
 
@@ -37,6 +37,9 @@ package struct Author: Hashable, Sendable {
             (origin, roles, grants) = (.token(id: id, untilMs: token.untilMs), token.roles, token.grants)
         case .statement(let statement): (origin, roles) = (.signed(by: statement.signers), statement.roles)
         case .tenant, nil: break
+        }
+        if let signer = caller.credential.flatMap({ SignerRecord.signer(ofAnonymous: $0, engine.settings) }) {
+            origin = .signed(by: [signer])
         }
     }
 
@@ -113,11 +116,7 @@ package struct Authors: Sendable {
     private static func isRevoked(_ author: Author, _ engine: borrowing Engine, nowMs: UInt64) -> Bool {
         switch author.origin {
         case .none: return false
-        case .signed(let signers):
-            let trusted = Set(engine.settings.signers.values.joined())
-            return signers.contains { signer in
-                !trusted.contains(signer) && engine.documents.value(of: signer, in: Access.distrustedSigners) != nil
-            }
+        case .signed(let signers): return signers.contains { SignerRecord.isRemoved($0, engine) }
         case .token(let id, let untilMs):
             // A token's document is deleted a week after its end. If it is gone before its expiry, it was revoked.
             if Token(id, engine.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }

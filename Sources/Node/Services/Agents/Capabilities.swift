@@ -88,6 +88,7 @@ extension Agents {
                 "a capability's name has at most \(Self.maximumNameBytes) bytes, and this one has \(name.utf8.count)")
         }
         let wanted = names.filter { !$0.isSame(as: name) }
+        if wanted.contains(Engine.gatewaySkill) { try engine.checkMayBeGateway() }
         let field = CapabilityField.within(name)
         let known = Set(engine.keys(of: .capability).map { String(decoding: $0, as: UTF8.self) })
         let before = Set(

@@ -1,3 +1,4 @@
+import API
 import CRDT
 import Deciding
 import Engine
@@ -49,12 +50,14 @@ package struct Spending: Service {
     ) throws(NodeError) {
         switch request {
         case .summary: reaction.reply(call.id, Self.summary(engine))
-        case .budgets:
-            let nowMs = engine.nowMs(reaction)
-            reaction.reply(call.id, list: Budget.all(engine.documents)) { budget, out in
-                out += Self.view(of: budget, nowMs, engine).encoded()
-                return true
+        case .budgets(let page):
+            let (nowMs, fields) = (engine.nowMs(reaction), engine.documents.fields(of: "context/budgets", prefix: "key/"))
+            let list = try page.json(of: fields.map { Array($0.name.utf8.dropFirst(4)) }, within: engine.meter) {
+                let stored = engine.documents.value(of: "key/\($0)", in: "context/budgets") ?? []
+                engine.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
+                return Budget($0, engine.documents).map { Self.view(of: $0, nowMs, engine) }
             }
+            reaction.reply(call.id) { $0 += list }
         case .reserve(let agent): try reserve(agent, call, body, &engine, &reaction)
         }
     }

@@ -7,7 +7,7 @@ package enum SpendingRequest: ServiceRequest {
     /// `GET /api/costs/summary`.
     case summary
     /// `GET /api/budgets`.
-    case budgets
+    case budgets(NamePage)
     /// `POST /api/budgets/{agent}/reserve`; the body is `{model, promptTokens, completionTokens}`.
     case reserve(String)
 
@@ -39,6 +39,7 @@ extension Spending {
         Endpoint(
             method: .get, path: "/api/budgets", tag: tag, summary: "What agents may still spend",
             about: "Of those with a budget: the context `budgets` has `{usd, tokens, per}` for each.",
+            parameters: NamePage.parameters,
             answers: [
                 .ok(
                     "The budgets.",
@@ -49,7 +50,7 @@ extension Spending {
                             .maybe("usd", .number()), .maybe("usdLeft", .number()), .maybe("tokens", .integer()),
                             .maybe("tokensLeft", .integer()),
                         ])))
-            ], make: { _, _, _ in .budgets }),
+            ], make: { _, query, _ in .budgets(try NamePage(query)) }),
         Endpoint(
             method: .post, path: "/api/budgets/{agent}/reserve", tag: tag,
             summary: "Put aside what a question may cost",

@@ -159,7 +159,7 @@ struct EventMessage {
         }
         let bytes = payload.withUnsafeBytes { Array($0) }
         var json: [UInt8] = []
-        if let text = String(validating: bytes, as: UTF8.self), CombiningMarks.streamSafe(text) == nil {
+        if let text = String(validating: bytes, as: UTF8.self), CombiningMarks.areFew(in: text) {
             json.append(json: text)
         }
         // Escapes can make a text six times as long, and Base64 adds a third.

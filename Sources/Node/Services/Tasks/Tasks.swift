@@ -109,6 +109,10 @@ package struct Tasks: DecidingService {
             throw .invalid(field: "created_by", "required, the agent that needs the task done")
         }
         let given = try body.text("id")
+        // Agents report on tasks and on steps through the same routes.
+        guard given?.utf8.contains(UInt8(ascii: ":")) != true else {
+            throw .invalid(field: "id", "ids with a colon name the steps of executions; choose one without")
+        }
         let terms = try TaskTerms(body, id: given ?? engine.newID().text, createdBy: creator)
         try engine.check(.write, .task, terms.id)
         for agent in terms.reservedFor {

@@ -1,3 +1,4 @@
+import API
 import Engine
 
 /// What a client can ask about workflows, their executions, and work.
@@ -25,7 +26,7 @@ package enum WorkflowRequest: ServiceRequest {
     /// `POST /api/workflows`, `PUT /api/workflows/{name}`; the body is a definition.
     case define(String?)
     /// `GET /api/workflows`.
-    case workflows
+    case workflows(NamePage)
     /// `GET /api/workflows/{name}`.
     case workflow(String)
     /// `DELETE /api/workflows/{name}`.

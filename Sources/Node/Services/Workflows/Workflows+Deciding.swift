@@ -30,9 +30,9 @@ extension Workflows {
             var decider = ExecutionDecider(execution, ClusterView(engine, decides: true, dueMs: timerMs, reaction))
             var retryMs: UInt64?
             do throws(NodeError) {
-                // The write comes back as a change of the document, perhaps in a later turn. Lists must not wait for that.
+                // The write comes back as a change of the document. Lists and agents must not wait for the last of many.
                 if execution.end == nil, try decide(&decider, key, &engine, &reaction) {
-                    return index.note(key, ExecutionIndex.Entry(execution))
+                    return follow(key, execution, &engine, &reaction)
                 }
             } catch {
                 reaction.log(.warning, "execution \(id.shown): \(error.message)")

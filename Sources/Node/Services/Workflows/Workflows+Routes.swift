@@ -42,12 +42,12 @@ extension Workflows {
 
     private static let workflowRoutes: [Endpoint<WorkflowRequest>] = [
         Endpoint(
-            method: .get, path: "/api/workflows", tag: tag, summary: "The workflows",
+            method: .get, path: "/api/workflows", tag: tag, summary: "The workflows", parameters: NamePage.parameters,
             answers: [
                 .ok(
                     "Each with its newest definition.",
                     .array(.object([.required("name", .text()), .required("definition", .named("Workflow"))])))
-            ], make: { _, _, _ in .workflows }),
+            ], make: { _, query, _ in .workflows(try NamePage(query)) }),
         Endpoint(
             method: .post, path: "/api/workflows", tag: tag, summary: "Make a workflow, or a new version of it",
             about: "Executions under way go on with the version that they began with.", body: definition,

@@ -9,7 +9,7 @@ import JSON
 /// What a client can ask about schedules.
 package enum ScheduleRequest: ServiceRequest {
     /// `GET /api/schedules`.
-    case schedules
+    case schedules(NamePage)
     /// `GET /api/schedules/{name}`.
     case schedule(String)
     /// `PUT /api/schedules/{name}`; the body is `{workflow, input, cron, every_ms, overlap, missed}`.
@@ -41,18 +41,13 @@ extension Workflows {
         _ request: ScheduleRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         switch request {
-        case .schedules:
-            var views: [JSONValue] = []
-            for name in engine.keys(of: .schedule).map({ String(decoding: $0, as: UTF8.self) }) {
-                try engine.meter.require(steps: 50, for: "listing all schedules")
+        case .schedules(let page):
+            let list = try page.json(of: engine.keys(of: .schedule), within: engine.meter) { name in
                 guard let schedule = try? Self.schedule(name, engine), engine.may(.read, .task, schedule.workflow)
-                else { continue }
-                views.append(Self.view(of: schedule, name))
+                else { return nil }
+                return Self.view(of: schedule, name)
             }
-            reaction.reply(call.id, list: views) { view, out in
-                out += view.encoded()
-                return true
-            }
+            reaction.reply(call.id) { $0 += list }
         case .schedule(let name):
             let schedule = try Self.schedule(name, engine)
             try engine.check(.read, .task, schedule.workflow)
@@ -192,7 +187,8 @@ extension Workflows {
     static let scheduleRoutes: [Endpoint<WorkflowRequest>] = [
         Endpoint(
             method: .get, path: "/api/schedules", tag: scheduleTag, summary: "Workflows that run by themselves",
-            answers: [.ok("The schedules.", .array(.named("Schedule")))], make: { _, _, _ in .schedule(.schedules) }),
+            parameters: NamePage.parameters, answers: [.ok("The schedules.", .array(.named("Schedule")))],
+            make: { _, query, _ in .schedule(.schedules(try NamePage(query))) }),
         Endpoint(
             method: .put, path: "/api/schedules/{name}", tag: scheduleTag, summary: "Run a workflow at certain times",
             about: "Once for each time, also after a partition: the execution's id follows from the name and the time.",

@@ -68,8 +68,9 @@ extension Workflows {
                 && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
         }
         var page: [JSONValue] = []
-        for position in found.dropFirst(wanted.offset).prefix(wanted.limit) {
-            try engine.meter.require(steps: 20, for: "showing so many log lines")
+        let slice = engine.meter.slice(steps: Meter.stepsPerPage)
+        for position in found.dropFirst(wanted.offset).prefix(wanted.limit) where !engine.meter.isOver(slice) {
+            engine.meter.charge(steps: 20)
             if let event = engine.readEvent(at: position, for: engine.caller, engine.meter.parse) {
                 page.append(Self.line(event))
             }

@@ -128,10 +128,10 @@ package struct Workflows: Service {
                 status: 507, message: "there are \(Self.maximumWorkflows) workflows, which is the most; delete some")
         }
         let isNew = !known.contains { $0.name == "v/\(version)" }
-        var changes: [DocumentMap.Change] = [
-            .set(field: "current", value: JSONValue.string(version).encoded()),
-            .set(field: "author", value: Author(call.caller, engine).json.encoded()),
-        ]
+        var changes = [DocumentMap.Change.set(field: "current", value: JSONValue.string(version).encoded())]
+        if !keepsDefiner(name, version: version, putBy: call.caller, engine, reaction) {
+            changes.append(.set(field: "author", value: Author(call.caller, engine).json.encoded()))
+        }
         if isNew { changes.append(.set(field: "v/\(version)", value: workflow.definition.encoded())) }
         // Executions stay with the version that they began with.
         let used = index.versions
@@ -144,6 +144,18 @@ package struct Workflows: Service {
                 ("name", .string(name)), ("version", .string(version)),
                 ("message", .string("Workflow \(isNew ? "created" : "unchanged")")),
             ]))
+    }
+
+    /// Whether another agent only repeats the current version, while its definer still has access. The definer answers
+    /// approvals, so a request that changes nothing must not replace it.
+    private mutating func keepsDefiner(
+        _ name: String, version: String, putBy caller: Caller, _ engine: borrowing Engine,
+        _ reaction: borrowing Reaction
+    ) -> Bool {
+        let definer = Self.definer(of: name, engine)
+        return engine.documents.value(of: "current", in: Self.name(name)) == JSONValue.string(version).encoded()
+            && !caller.isOperator && !definer.subject.isSame(as: caller.rights.subject)
+            && (try? check(definer, mayRun: name, engine, reaction)) != nil
     }
 
     /// Names are segments of topics.
@@ -161,18 +173,14 @@ package struct Workflows: Service {
     ) throws(NodeError) {
         switch request {
         case .define(let name): try define(name, call, body, &engine, &reaction)
-        case .workflows:
-            let names = engine.keys(of: .workflow).map { String(decoding: $0, as: UTF8.self) }
-            var list: [JSONValue] = []
-            for name in names where engine.may(.read, .task, name) {
-                guard let (_, workflow) = try? self.workflow(name, engine) else { continue }
-                try engine.meter.require(steps: workflow.definition.valueCount, for: "listing all workflows")
-                list.append(.object([("name", .string(name)), ("definition", Self.shown(name, workflow))]))
+        case .workflows(let page):
+            let list = try page.json(of: engine.keys(of: .workflow), within: engine.meter) { name in
+                guard engine.may(.read, .task, name), let (_, workflow) = try? self.workflow(name, engine) else {
+                    return nil
+                }
+                return ["name": .string(name), "definition": Self.shown(name, workflow)]
             }
-            reaction.reply(call.id, list: list) { item, out in
-                out += item.encoded()
-                return true
-            }
+            reaction.reply(call.id) { $0 += list }
         case .workflow(let name):
             reaction.reply(call.id, Self.shown(name, try workflow(name, engine).1))
         case .remove(let name):
@@ -375,6 +383,11 @@ package struct Workflows: Service {
         }
         let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") ?? call.caller.subject ?? ""
         // A caller who may act as no agent is not the agent of its name.
+        // A Soorma tenant chooses the names of its principals, and could choose an approver's.
+        guard Access.principal(of: call.caller, engine) == nil else {
+            throw NodeError(
+                status: 403, message: "a token of Soorma's identity service cannot approve; use one from an operator")
+        }
         try Self.check(
             call.caller, as: call.caller.may(.act, .agent, agent) ? agent : "", mayApprove: approvers, known.terms)
         guard let isApproved = try body.bool("approved") else {

@@ -1,6 +1,7 @@
 import API
 import CRDT
 import Engine
+import JSON
 import Transport
 
 /// What the headers of a request say to a node.
@@ -59,7 +60,7 @@ extension RequestHead {
             if let header = head.header("hypha-agent", in: bytes) {
                 agent = PercentEncoding.decode(bytes, header)
                 let isPlain = header.allSatisfy { bytes.unsafeLoad(fromByteOffset: $0, as: UInt8.self) >= 0x20 }
-                guard isPlain, let agent, (1...1_024).contains(agent.utf8.count) else {
+                guard isPlain, let agent, (1...1_024).contains(agent.utf8.count), CombiningMarks.areFew(in: agent) else {
                     throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes, percent-encoded")
                 }
             }

@@ -30,11 +30,11 @@ extension Router {
         func shownPath() -> Substring { (PercentEncoding.decode(bytes, path) ?? "").prefix(128) }
         // Most paths have no escapes and need not be decoded.
         let isEncoded = path.contains { bytes.unsafeLoad(fromByteOffset: $0, as: UInt8.self) == UInt8(ascii: "%") }
-        if isEncoded, PercentEncoding.decode(bytes, path) == nil {
-            throw Refusal(message: "the path is not valid percent-encoded UTF-8")
+        if isEncoded, PercentEncoding.decode(bytes, path).map(CombiningMarks.areFew) != true {
+            throw Refusal(message: "the path is not valid percent-encoded UTF-8, or has too many combining marks")
         }
         guard let query = Query(bytes, head.query.range) else {
-            throw Refusal(message: "the query is not valid percent-encoded UTF-8")
+            throw Refusal(message: "the query is not valid percent-encoded UTF-8, or has too many combining marks")
         }
         guard let match = find(bytes, path) else {
             throw Refusal(status: 404, message: "no route \(shownPath()); see /docs for the API")
@@ -130,7 +130,9 @@ extension Query {
         PercentEncoding.forEachParameter(bytes, query) { name, value in
             let name = PercentEncoding.decode(bytes, name, plusIsSpace: true)
             let value = PercentEncoding.decode(bytes, value, plusIsSpace: true)
-            guard let name, let value else { return isValid = false }
+            guard let name, let value, CombiningMarks.areFew(in: name), CombiningMarks.areFew(in: value) else {
+                return isValid = false
+            }
             if let earlier = values.updateValue(value, forKey: name) {
                 repeated.insert(name)
                 values[name] = "\(earlier),\(value)"

@@ -62,6 +62,8 @@ struct HTTPClient {
     var token: String?
     /// The tenant for whom an operator asks; empty for none.
     var tenant = ""
+    /// The agent that the caller acts as; empty for its own.
+    var agent = ""
     var trust = Login.trust
     /// The longest answer that is read.
     static let maximumBytes = 64 << 20
@@ -77,6 +79,7 @@ struct HTTPClient {
             "\(method) \(path) HTTP/1.1\r\nHost: \(node.target)\r\nAccept: application/json\r\nConnection: close\r\n"
         if let token, !token.isEmpty { head += "Authorization: Bearer \(token)\r\n" }
         if !tenant.isEmpty { head += "Hypha-Tenant: \(tenant)\r\n" }
+        if !agent.isEmpty { head += "Hypha-Agent: \(part(agent))\r\n" }
         if let clock, !clock.isEmpty { head += "Hypha-Clock: \(clock)\r\n" }
         if let body { head += "Content-Type: application/json\r\nContent-Length: \(body.count)\r\n" }
         try socket.send(Array("\(head)\r\n".utf8) + (body ?? []), milliseconds: answerMs)

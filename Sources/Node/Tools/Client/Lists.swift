@@ -14,12 +14,18 @@ extension Access {
     /// - Parameters:
     ///   - noun: what one of them is, for the line below the table: `task`.
     ///   - limit: how many were asked for; if as many came, there may be more.
+    ///   - key: the field whose last value is `after` for the next page, if all pages are wanted.
     func list(
-        _ path: String, _ noun: String, limit: Int? = nil, in member: String? = nil, _ headings: [String],
-        row: (JSONValue) -> [JSONValue?]
+        _ path: String, _ noun: String, limit: Int? = nil, in member: String? = nil, pagedBy key: String? = nil,
+        _ headings: [String], row: (JSONValue) -> [JSONValue?]
     ) throws(ClientError) -> Int32 {
         let (answer, _) = try HTTPClient(node).json("GET", path)
-        let things = (member.map { answer[$0] ?? .null } ?? answer).elements ?? []
+        var things = (member.map { answer[$0] ?? .null } ?? answer).elements ?? []
+        while let key, let last = things.last?[key]?.string,
+            let page = try HTTPClient(node).json("GET", "\(path)?after=\(part(last))").0.elements, !page.isEmpty
+        {
+            things += page
+        }
         if json {
             say(things.map(line).joined())
         } else if things.isEmpty {

@@ -33,7 +33,7 @@ struct WorkflowCommand: Command {
 
     func run() throws -> Int32 {
         guard !name.isEmpty else {
-            return try access.list("/api/workflows", "workflow", ["WORKFLOW", "STEPS"]) { one in
+            return try access.list("/api/workflows", "workflow", pagedBy: "name", ["WORKFLOW", "STEPS"]) { one in
                 [one["name"], .array((one["definition"]?["steps"]?.elements ?? []).compactMap { $0["id"] })]
             }
         }

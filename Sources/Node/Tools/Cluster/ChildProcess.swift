@@ -34,8 +34,8 @@ struct ChildProcess {
     private var lines = LineSplitter()
 
     /// Starts `executable` with these arguments, and without the `HYPHA_…` variables of this process: all settings of a
-    /// child are on its command line. `keeping` names one that it gets all the same.
-    init(name: String, executable: String, arguments: [String], keeping kept: String? = nil) throws(Problem) {
+    /// child are on its command line. Only secrets go into `variables`.
+    init(name: String, executable: String, arguments: [String], variables given: [String: String] = [:]) throws(Problem) {
         self.name = name
         let (inputRead, inputWrite) = try Self.makePair { socketpair(AF_UNIX, Int32(SOCK_STREAM.rawValue), 0, $0) }
         let (outputRead, outputWrite) = try Self.makePair { pipe($0) }
@@ -54,15 +54,15 @@ struct ChildProcess {
         var attributes = SpawnAttributes()
 
         var words: [UnsafeMutablePointer<CChar>?] = (["hypha"] + arguments).map { strdup($0) } + [nil]
-        var variables: [UnsafeMutablePointer<CChar>?] = []
+        let added: [UnsafeMutablePointer<CChar>?] = given.map { strdup("\($0)=\($1)") }
+        var variables = added
         var entry = environ
         while let text = entry.pointee {
-            let isKept = kept.map { strncmp(text, "\($0)=", $0.utf8.count + 1) == 0 } ?? false
-            if isKept || strncmp(text, "HYPHA_", 6) != 0 { variables.append(text) }
+            if strncmp(text, "HYPHA_", 6) != 0 { variables.append(text) }
             entry += 1
         }
         variables.append(nil)
-        defer { for word in words { free(word) } }
+        defer { for word in words + added { free(word) } }
         var started: pid_t = 0
         let code = posix_spawn(&started, executable, &actions, &attributes.value, &words, &variables)
         guard code == 0 else {

@@ -117,9 +117,10 @@ final class GatewayServer: ClientHandler {
         tickets[connection] = ticket
         let (gateway, tokens, outbox, api) = (gateway, tokens, outbox, String(path.dropFirst(3)))
         BackgroundThread.start {
-            guard var asker = tokens.asker(credential, named: named, isLocal: isLocal) else {
-                let text = "a token of the cluster is needed: Authorization: Bearer hyt_…"
-                return outbox.put(.answer(connection, 401, ModelCall.error(text, type: "invalid_request_error")))
+            var asker: ModelCall.Asker
+            do throws(NodeError) { asker = try tokens.asker(credential, named: named, isLocal: isLocal) } catch {
+                let body = ModelCall.error(error.message, type: "invalid_request_error")
+                return outbox.put(.answer(connection, Int(error.status), body))
             }
             asker.cacheSeconds = min(max(0, cache), 86_400)
             let sink = AnswerSink(
@@ -163,37 +164,4 @@ final class GatewayServer: ClientHandler {
     func drained() {}
     func crowded() {}
     func mistaken(_ remote: SocketAddress) {}
-}
-
-/// Who asks. On this machine an agent says so in the key that `hypha run` gives it; elsewhere, tokens of the cluster prove it.
-final class GatewayTokens: Sendable {
-    private let cluster: AnyNode
-    private let known = Mutex<[String: (asker: String, untilMs: UInt64)]>([:])
-    private static let knownMs: UInt64 = 30_000
-
-    init(_ nodes: [NodeURL]) { cluster = AnyNode(nodes: nodes, patienceMs: 3_000) }
-
-    func asker(_ credential: String, named: String?, isLocal: Bool) -> ModelCall.Asker? {
-        let key = credential.hasPrefix("Bearer ") ? String(credential.dropFirst(7)) : credential
-        if isLocal, !key.hasPrefix("hyt_") {
-            let parts = key.split(separator: ":", maxSplits: 2).map { String($0) }
-            guard parts.first == "hypha", parts.count > 1 else { return ModelCall.Asker(agent: named ?? "") }
-            // `hypha:AGENT:TASK@ATTEMPT`
-            let task = parts.count > 2 ? parts[2].split(separator: "@", maxSplits: 1).map { String($0) } : []
-            return ModelCall.Asker(agent: parts[1], task: task.first, attempt: task.count > 1 ? task[1] : "")
-        }
-        guard !key.isEmpty else { return nil }
-        let now = WallClock.milliseconds()
-        if let found = known.withLock({ $0[key] }), found.untilMs > now { return ModelCall.Asker(agent: found.asker) }
-        for node in cluster.nodes {
-            guard let me = try? HTTPClient(node, token: key).json("GET", "/api/access/me").0 else { continue }
-            guard let subject = me["subject"]?.string else { return nil }
-            known.withLock { known in
-                if known.count > 10_000 { known = [:] }
-                known[key] = (subject, now + Self.knownMs)
-            }
-            return ModelCall.Asker(agent: subject)
-        }
-        return nil
-    }
 }

@@ -89,7 +89,11 @@ final class GatewayWorker: Sendable {
 
     /// Does the task of an agent that is a model and a prompt.
     private func perform(_ task: JSONValue) {
-        guard let id = task["id"]?.string, let prompt = task["prompt"] else { return }
+        guard let id = task["id"]?.string else { return }
+        guard let prompt = task["prompt"] else {
+            let reason = "\(name) is a model gateway and does no tasks itself; give the task to an agent with a model"
+            return report("fail", task, [("reason", .string(reason)), ("retry", .bool(false))])
+        }
         let input = task["input"] ?? .null
         var messages: [JSONValue] = []
         if let system = prompt["systemPrompt"], system != .null {
@@ -105,20 +109,18 @@ final class GatewayWorker: Sendable {
         let (status, answer) = ask(
             "/chat/completions", .object(body),
             ModelCall.Asker(agent: agent, task: id, attempt: task["attempt"]?.plain ?? ""))
-        var members: [(key: String, value: JSONValue)] = [
-            ("agent_id", .string(name)), ("token", task["token"] ?? .null),
-        ]
-        let verb: String
         if status == 200, let text = answer["choices"]?.elements?.first?["message"]?["content"] {
-            verb = "complete"
-            members.append(("result", text))
-        } else {
-            verb = "fail"
-            members.append(("reason", .string(answer["error"]?["message"]?.plain ?? "HTTP \(status)")))
-            members.append(("retry", .bool(status == 429 || status >= 500)))
+            return report("complete", task, [("result", text)])
         }
+        let reason = answer["error"]?["message"]?.plain ?? "HTTP \(status)"
+        report("fail", task, [("reason", .string(reason)), ("retry", .bool(status == 429 || status >= 500))])
+    }
+
+    private func report(_ verb: String, _ task: JSONValue, _ fields: [(key: String, value: JSONValue)]) {
+        let id = task["id"]?.plain ?? ""
+        let body = JSONValue.object([("agent_id", .string(name)), ("token", task["token"] ?? .null)] + fields)
         do throws(ClientError) {
-            try AnyNode(nodes: nodes).ask("POST", "/api/tasks/\(part(id))/\(verb)", .object(members))
+            try AnyNode(nodes: nodes).ask("POST", "/api/tasks/\(part(id))/\(verb)", body)
         } catch {
             complain("\(id): \(error)")
         }

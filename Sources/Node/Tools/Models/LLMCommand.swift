@@ -44,7 +44,8 @@ struct LLMCommand: Command {
             throw Problem("\(file): \(error)")
         }
         let gateway = Gateway(configuration, nodes)
-        let server = try GatewayServer(gateway, GatewayTokens(nodes))
+        let secret = getenv(GatewayTokens.secretVariable).map { String(cString: $0) } ?? ""
+        let server = try GatewayServer(gateway, GatewayTokens(nodes, secret: secret))
         try server.run(at: try address.resolve()[0]) { bound in
             let url = "http://\(HostPort(host: address.host, port: bound.port))"
             complain("models are asked at \(url)/v1")

@@ -13,6 +13,8 @@ final class AgentRunner: Sendable {
         let library: String
         /// The gateway to models, if there is one.
         let gateway: String?
+        /// The secret of that gateway, if `hypha run` has started it.
+        let gatewaySecret: String?
         let log: @Sendable (_ agent: String, _ text: String) -> Void
     }
 
@@ -103,7 +105,7 @@ final class AgentRunner: Sendable {
                 ("status", .string(problem == nil ? "active" : "failed")),
                 ("capabilities", .array(capabilities.map { .string($0) })), ("description", .string(description)),
                 ("problem", .optional(problem)),
-            ]))
+            ]), as: program.name)
     }
 
     /// How much it takes now: nothing while its program is gone.
@@ -233,8 +235,8 @@ final class AgentRunner: Sendable {
         while true {
             do throws(ClientError) {
                 try around.cluster.ask(
-                    "POST", "/api/tasks/\(part(task))/\(verb)", .object([("agent_id", .string(program.name))] + members)
-                )
+                    "POST", "/api/tasks/\(part(task))/\(verb)", .object([("agent_id", .string(program.name))] + members),
+                    as: program.name)
                 return nil
             } catch {
                 guard case .refused(409, _) = error, let pauseMs = pausesMs.popFirst() else {
@@ -267,7 +269,8 @@ final class AgentRunner: Sendable {
         if let token = token() { variables["HYPHA_TOKEN"] = token }
         if let gateway = around.gateway {
             variables["OPENAI_BASE_URL"] = "\(gateway)/v1"
-            variables["OPENAI_API_KEY"] = "hypha:\(program.name)" + (task.map { ":\($0)@\(attempt)" } ?? "")
+            let proof = (around.gatewaySecret ?? variables["HYPHA_TOKEN"]).map { "\($0)+" } ?? ""
+            variables["OPENAI_API_KEY"] = "\(proof)hypha:\(program.name)" + (task.map { ":\($0)@\(attempt)" } ?? "")
         }
         if case .mcp(_, let more) = program.kind { variables.merge(more) { $1 } }
         return variables

@@ -18,14 +18,18 @@ final class AnyNode: Sendable {
     }
 
     /// Sends a request to one node after the other until one answers it. Whatever it asks for has to be the same when it is done
-    /// twice.
+    /// twice. `agent` is the agent that the caller acts as.
     @discardableResult
-    func ask(_ method: String, _ path: String, _ body: JSONValue? = nil) throws(ClientError) -> JSONValue {
+    func ask(
+        _ method: String, _ path: String, _ body: JSONValue? = nil, as agent: String = ""
+    ) throws(ClientError) -> JSONValue {
         let end = Deadline(milliseconds: patienceMs)
         while true {
             let at = current.load(ordering: .relaxed)
             do throws(ClientError) {
-                return try HTTPClient(nodes[at], token: token).json(method, path, body: body?.encoded()).0
+                var client = HTTPClient(nodes[at], token: token)
+                client.agent = agent
+                return try client.json(method, path, body: body?.encoded()).0
             } catch {
                 if case .refused(let status, _) = error, status < 500 || status == 507 { throw error }
                 guard end.remainingMs > 0 else { throw error }

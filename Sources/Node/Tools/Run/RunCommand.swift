@@ -1,4 +1,5 @@
 import CEpoll
+import CRDT
 import Glibc
 import JSON
 import Transport
@@ -57,20 +58,22 @@ private struct RunningFolder {
         defer { free(absolute) }
         folder = AgentFolder(String(cString: absolute))
         library = try Self.unpackLibrary()
-        var url = options.gateway
+        var (url, secret) = (options.gateway, nil as String?)
         if url.isEmpty, access("\(folder.path)/llm.json", R_OK) == 0 {
-            let address = "127.0.0.1:4000"
+            let (address, drawn) = ("127.0.0.1:4000", UUID(random: Entropy.next(), Entropy.next()).text)
+            var variables = [GatewayTokens.secretVariable: drawn]
+            variables["HYPHA_TOKEN"] = getenv("HYPHA_TOKEN").map { String(cString: $0) }
             gateway = try ChildProcess(
                 name: "llm", executable: "/proc/self/exe",
                 arguments: [
                     "llm", "--config", "\(folder.path)/llm.json", "--http", address, "--node",
                     options.nodes.map(\.description).joined(separator: ","),
-                ], keeping: "HYPHA_TOKEN")
-            url = "http://\(address)"
+                ], variables: variables)
+            (url, secret) = ("http://\(address)", drawn)
         }
         around = AgentRunner.Surroundings(
             cluster: AnyNode(nodes: options.nodes), directory: folder.path, library: library,
-            gateway: url.isEmpty ? nil : url,
+            gateway: url.isEmpty ? nil : url, gatewaySecret: secret,
             log: { agent, text in writeAll(Array("\(agent)  \(printable(text))\n".utf8), to: STDERR_FILENO) })
     }
 

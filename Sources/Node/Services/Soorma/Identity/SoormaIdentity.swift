@@ -102,7 +102,7 @@ package struct SoormaIdentity: Service {
         case .rotateAdminKey:
             // The old key ends with this answer.
             let owner =
-                access.principal(of: call.caller, engine) ?? administrator(of: request.tenant, engine)
+                Access.principal(of: call.caller, engine) ?? administrator(of: request.tenant, engine)
                 ?? "\(request.tenant) admin"
             let name = call.caller.isOperator ? owner : call.caller.rights.subject
             let grants = try Self.delegate(Self.administration(request.tenant), from: call.caller, to: name)

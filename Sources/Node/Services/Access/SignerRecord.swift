@@ -1,0 +1,73 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+
+/// Tells the cluster which signers a node has stopped trusting, so that the work of their authors stops (`Authors`).
+///
+/// A signer is a key of `--jwks`, a certificate authority, or a flag that gives clients without a credential the role
+/// `agent`. Nodes may trust different signers, so a node cannot tell a removed signer from one that it never knew. Each node
+/// therefore records its own, and compares them after every change and every start.
+///
+/// | field of the document | value |
+/// |---|---|
+/// | a signer | the time at which a node stopped trusting it, in milliseconds |
+/// | `node/<name>` | the signers that this node trusts |
+struct SignerRecord: Sendable {
+    private static let document = DocumentKind.access.name("signers")
+
+    private var removed: Set<String> = []
+    /// A signer has vouched for a client. Until then there is no work to stop, and nothing is recorded.
+    private var isNeeded = false
+    private var isStale = true
+
+    /// The signer of a client without a credential; nil unless its role is `agent`.
+    static func signer(ofAnonymous credential: Credential, _ settings: NodeSettings) -> String? {
+        switch credential {
+        case .loopback where settings.anonymous == .agent: "--anonymous"
+        case .network where settings.networkAnonymous == .agent: "--network-anonymous"
+        default: nil
+        }
+    }
+
+    private static func trusted(_ settings: NodeSettings) -> Set<String> {
+        Set(settings.signers.values.joined()).union([.loopback, .network].compactMap { signer(ofAnonymous: $0, settings) })
+    }
+
+    /// Whether some node has stopped trusting a signer that this node does not trust either.
+    static func isRemoved(_ signer: String, _ engine: borrowing Engine) -> Bool {
+        !trusted(engine.settings).contains(signer) && engine.documents.value(of: signer, in: document) != nil
+    }
+
+    mutating func noteUse(of credential: Credential, _ engine: borrowing Engine) {
+        guard !isNeeded else { return }
+        if case .statement = credential { isNeeded = true }
+        isNeeded = isNeeded || Self.signer(ofAnonymous: credential, engine.settings) != nil
+        isStale = isStale || isNeeded
+    }
+
+    mutating func noteChange(removing signers: Set<String>) {
+        removed.formUnion(signers)
+        isStale = true
+    }
+
+    mutating func write(_ engine: inout Engine, _ reaction: inout Reaction) {
+        guard isStale, !engine.isCatchingUp, (try? engine.checkWritable()) != nil else { return }
+        let (field, trusted) = ("node/\(engine.settings.name)", Self.trusted(engine.settings))
+        let stored = engine.documents.value(of: field, in: Self.document).flatMap { try? JSONValue($0) }
+        let recorded = Set(stored?.elements?.compactMap(\.string) ?? [])
+        let now = JSONValue.number(Int(engine.nowMs(reaction))).encoded()
+        var changes = removed.union(recorded).subtracting(trusted).sorted().map {
+            DocumentMap.Change.set(field: $0, value: now)
+        }
+        if recorded != trusted, isNeeded || stored != nil {
+            changes.append(.set(field: field, value: JSONValue.texts(trusted.sorted()).encoded()))
+            changes += trusted.subtracting(recorded).sorted().map { .unset(field: $0) }
+        }
+        (removed, isStale) = ([], false)
+        guard !changes.isEmpty else { return }
+        do throws(NodeError) { try engine.putOrCreate(Self.document, changes, &reaction) } catch {
+            reaction.log(.warning, "work that was signed with a removed key continues: \(error.message)")
+        }
+    }
+}
