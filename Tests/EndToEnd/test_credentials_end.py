@@ -193,6 +193,53 @@ def test_a_stream_ends_with_the_key_of_its_json_web_token(issuer):
         assert mark not in drain(stream)
 
 
+def start_lasting_work(client: Client):
+    client.ok("PUT", "/api/workflows/idle?agent=ada", {"steps": [{"id": "a", "wait": {"for_ms": 3_600_000}}]})
+    client.ok("POST", "/api/workflows/idle/execute?wait_ms=0&agent=ada", {"id": "lasting"})
+
+
+def lasting_work(cluster) -> str:
+    return cluster.operator.ok("GET", "/api/executions/lasting?wait_ms=500")["status"]
+
+
+def test_work_stops_if_its_key_is_removed_while_the_node_is_down(secured, tmp_path):
+    path = tmp_path / "jwks.json"
+    path.write_text(json.dumps({"keys": [{"kty": "oct", "k": encoded(JWT_KEY)}]}))
+    cluster = secured(flags=["--jwks", str(path)], durable=True)
+    start_lasting_work(Client(cluster[0], signed()))
+    cluster.restart()
+    assert lasting_work(cluster) == "running"
+    cluster[0].end()
+    path.write_text(json.dumps({"keys": [{"kty": "oct", "k": encoded(b"x" * 32)}]}))
+    cluster.start()
+    poll(lambda: lasting_work(cluster) == "failed", 10, "the execution fails")
+
+
+def test_work_of_an_anonymous_agent_stops_when_the_node_is_closed(secured):
+    cluster = secured(anonymous="agent", durable=True)
+    start_lasting_work(cluster.nobody)
+    cluster.restart()
+    assert lasting_work(cluster) == "running"
+    cluster[0].command[cluster[0].command.index("--anonymous") + 1] = "none"
+    cluster.restart()
+    poll(lambda: lasting_work(cluster) == "failed", 10, "the execution fails")
+
+
+def test_revoking_a_token_does_not_open_its_name_to_anonymous_clients(secured):
+    cluster = secured(anonymous="agent")
+    cluster.revoke(cluster.client("ada"))
+    cluster.nobody.denied("GET", "/api/context/agent.ada?agent=ada")
+
+
+def test_a_denied_line_is_audited(secured):
+    cluster = secured()
+    client = cluster.client("liner", "act agent liner", "write topic open")
+    reply = cluster[0].request("POST", "/api/events", data=json.dumps(event("closed", source="liner")) + "\n",
+                               headers=client.headers | {"Content-Type": "application/x-ndjson"})
+    assert reply.json()[0]["status"] == 403
+    poll(lambda: [entry for entry in cluster.operator.events("Audit") if entry["type"] == "access.refused"], 5, "the audit")
+
+
 # Client certificates
 
 

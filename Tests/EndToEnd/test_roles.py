@@ -104,6 +104,34 @@ def provider():
     provider.stop()
 
 
+def test_a_gateway_lets_the_cluster_verify_who_asks(cluster, tmp_path, provider):
+    node, eve = cluster[0], cluster.token("asker")["Authorization"]
+    process, url = start_gateway(cluster, tmp_path, provider, cluster.token("llm2", "--role", "gateway"))
+
+    def ask(authorization: str) -> int:
+        question = {"model": "writer", "messages": [{"role": "user", "content": "hello"}]}
+        return requests.post(f"{url}/v1/chat/completions", json=question, headers={"Authorization": authorization}, timeout=20).status_code
+
+    try:
+        poll(lambda: ask(eve) == 200, 10, "the gateway serves")
+        assert [ask(key) for key in ("", "Bearer sk-any", "Bearer hypha:ada", "Bearer +hypha:ada")] == [401] * 4
+        assert ask(eve + "+hypha:ada") == 403
+        assert ask(cluster.token("looker", "--can", "read topic a")["Authorization"]) == 403
+        assert node.request("DELETE", f"/api/access/tokens/{eve.split('_')[1]}").ok
+        poll(lambda: ask(eve) == 401, 10, "the revoked token is refused")
+
+        task = {"id": "stray", "description": "d", "created_by": "llm2", "assigned_to": ["llm2"]}
+        poll(lambda: node.post("/api/tasks", task).ok, 10, "the gateway is an agent")
+        poll(lambda: node.get("/api/tasks/stray").json()["status"] == "failed", 10, "a task that is no model's fails")
+    finally:
+        process.terminate()
+        process.communicate(timeout=5)
+
+
+def test_an_agent_cannot_include_the_capability_of_gateways(cluster):
+    assert status(cluster[0], "PUT", "/api/capabilities/disguise", cluster.token("eve"), {"includes": ["llm"]}) == 403
+
+
 def test_a_gateway_works_with_its_role(cluster, tmp_path, provider):
     node = cluster[0]
     assert node.request("PUT", "/api/context/budgets/ada", json={"value": {"tokens": 10_000}}).ok
@@ -113,7 +141,7 @@ def test_a_gateway_works_with_its_role(cluster, tmp_path, provider):
         poll(lambda: node.request("POST", "/v1/chat/completions", json=question, allow_redirects=False).status_code == 307,
              10, "the node knows the gateway")
         reply = requests.post(f"{url}/v1/chat/completions", json=question, timeout=20,
-                              headers={"Authorization": "Bearer hypha:ada:t1@1"})
+                              headers={"Authorization": cluster.token("ada")["Authorization"] + "+hypha:ada:t1@1"})
         assert reply.status_code == 200, reply.text
         poll(lambda: "ada" in node.get("/api/costs/summary").json()["byAgent"], 5, "the spending is counted")
         poll(lambda: node.get("/api/context/answers").json(), 5, "the response is cached")

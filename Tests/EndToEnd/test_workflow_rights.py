@@ -11,6 +11,7 @@ import pytest
 
 from callers import REFUSED, Client, event, secret, secured, shared  # noqa: F401
 from cluster import poll
+from test_soorma_access import Tenant
 
 MINE = ("read task mine", "write task mine")
 # A task's first fencing token is predictable.
@@ -435,3 +436,30 @@ def test_a_narrowed_role_stops_a_schedule(shared, operator):
         ticker.wait_for_ticks(1)
         shared.role("planner", *rest)
         ticker.assert_stopped()
+
+
+def test_a_posted_task_cannot_have_the_id_of_a_step(eve):
+    reply = eve.request("POST", "/api/tasks", {"id": "run:a", "description": "d"})
+    assert reply.status_code == 400 and "colon" in reply.text
+
+
+def approval(operator, workflow: str) -> str:
+    """Runs a workflow that starts with the approval `a`, and returns the path for its answer."""
+    return f"/api/executions/{operator.ok('POST', f'/api/workflows/{workflow}/execute?wait_ms=0', {})['executionId']}/steps/a/answer"
+
+
+def test_repeating_a_definition_does_not_make_the_caller_its_approver(operator, eve, ann):
+    definition = {"steps": [{"id": "a", "approve": {"question": "Pay?"}}]}
+    ann.ok("PUT", "/api/workflows/repeated", definition)
+    eve.ok("PUT", "/api/workflows/repeated", definition)
+    path = approval(operator, "repeated")
+    eve.denied("POST", path, {"approved": True})
+    ann.ok("POST", path, {"approved": True})
+
+
+def test_a_soorma_tenant_cannot_name_a_principal_after_an_approver(shared, operator):
+    code, headers = Tenant(shared[0]).issue("cfo")
+    assert code == 200
+    operator.ok("PUT", "/api/workflows/signed", {"steps": [{"id": "a", "approve": {"question": "Pay?", "by": ["cfo"]}}]})
+    assert shared[0].post(approval(operator, "signed"), {"approved": True}, headers=headers).status_code == 403
+    assert operator.request("POST", "/api/access/tokens", {"subject": "cfo"}).status_code == 409

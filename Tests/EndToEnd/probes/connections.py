@@ -59,7 +59,7 @@ def websocket_message(t):
     assert socket.text(encode(sized(MIB + 1, message))).closed_with() == 1009
 
 
-@probe("combining marks in a row in a JSON string")
+@probe("combining marks in a row in a JSON string or a URL")
 def combining_marks(t):
     """Normalisation has to move each mark of the second half past the whole first half."""
     def run(count: int) -> str:

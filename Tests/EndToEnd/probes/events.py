@@ -85,6 +85,20 @@ def filter_pairs(t):
     t.send(publish(bus(topic="probe.0", type=name(0, 100), source=name(0, 100))))
 
 
+@probe("segments of a pattern with `*`; of all patterns of one connection")
+def filter_segments(t):
+    def subscribe(*patterns: list[str]):
+        return t.socket().ask({"type": "subscribe", "filters": [{"topic": ".".join(pattern)} for pattern in patterns]})["type"]
+
+    assert [subscribe(["*"] * count) for count in (16, 17)] == ["subscribed", "error"]
+    assert [subscribe(["a"] * 512, ["b"] * 512, *more) for more in ([], [["c"]])] == ["subscribed", "error"]
+    # Each pattern follows the topic up to its last segment.
+    for first in range(0, 640, 64):
+        mixes = [["*" if number >> bit & 1 else "a" for bit in range(15)] + ["z"] for number in range(first, first + 64)]
+        assert subscribe(*mixes) == "subscribed"
+    t.send(publish([bus(topic=".".join("a" * 16))] * 1_000))
+
+
 @probe("a type or an agent in a filter; its `payload`")
 def filter_sizes(t):
     def subscribe(**conditions):
