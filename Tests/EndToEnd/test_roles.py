@@ -66,7 +66,7 @@ def test_an_agent_cannot_act_as_a_gateway(cluster):
     # Neither a resource nor an including capability makes a gateway.
     manifest = {"capabilities": ["all"], "available_resources": ["llm"], "url": "http://127.0.0.1:1"}
     assert status(node, "PUT", "/api/manifests/eve", eve, manifest) < 300
-    assert status(node, "PUT", "/api/capabilities/all", eve, {"includes": ["llm"]}) < 300
+    assert node.request("PUT", "/api/capabilities/all", json={"includes": ["llm"]}).ok
     with connect(node.ws_url + "?agent=eve", additional_headers=eve, proxy=None) as socket:
         assert send(socket, {"type": "work", "max": 100})["type"] == "working"
         reply = node.request("POST", "/v1/chat/completions", json={"model": "m"}, allow_redirects=False)

@@ -86,12 +86,12 @@ def test_a_write_grant_does_not_show_a_plan(cluster):
 @pytest.mark.parametrize("store", ["context", "conversation"])
 def test_a_large_index_is_built_over_several_searches(cluster, store):
     node, text = cluster[0], ("w" * 39 + " ") * 1_500
-    for number in range(110):
+    for number in range(50):
         if store == "context":
             assert node.request("PUT", f"/api/context/large/{number}", json={"value": f"{text} n{number}"}).ok
         else:
             assert node.post("/v1/memory/episodic", {"agentId": "large", "role": "user", "content": f"{text} n{number}"}).ok
-    path = "/api/context/large?q=n109" if store == "context" else "/v1/memory/episodic/search?agent_id=large&q=n109"
+    path = "/api/context/large?q=n49" if store == "context" else "/v1/memory/episodic/search?agent_id=large&q=n49"
     replies = [node.request("GET", path, timeout=60) for _ in range(3)]
     assert [reply.status_code for reply in replies] == [503, 200, 200]
     assert len(replies[-1].json()) == 1

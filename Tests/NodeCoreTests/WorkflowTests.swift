@@ -80,7 +80,8 @@ struct ExecutionTests {
             )
         ])
         let workflow = try Workflow(definition)
-        let terms = ExecutionTerms(workflow: "w", version: workflow.version, input: .null, by: "", author: Author(nil), definers: [])
+        let terms = ExecutionTerms(
+            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(nil), definers: [])
         var fields: [String: DocumentMap.Field] = [:]
         var now: UInt64 = 1_000
         func write(_ name: String, _ value: JSONValue, by node: ReplicaID) {

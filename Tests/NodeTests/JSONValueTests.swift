@@ -64,7 +64,9 @@ struct JSONValueTests {
         #expect(throws: JSONValue.Malformed.self) { try JSONValue([0x22, 0xc3, 0x28, 0x22]) }
     }
 
-    @Test("A run of more than 64 combining marks is refused, and never written", arguments: ["\u{301}", "\u{f73}", "\u{1d165}"])
+    @Test(
+        "A run of more than 64 combining marks is refused, and never written",
+        arguments: ["\u{301}", "\u{f73}", "\u{1d165}"])
     func combiningMarks(mark: String) throws {
         let escaped = mark.utf16.map { "\\u" + ("000" + String($0, radix: 16)).suffix(4) }.joined()
         for form in [mark, escaped] {

@@ -6,7 +6,8 @@ package struct NamePage: Sendable {
     private let limit: Int
 
     package static let parameters: [Operation.Parameter] = [
-        .query("after", .text(), "Only names that follow this one: the next page."), .limit(default: Query.maximumLimit),
+        .query("after", .text(), "Only names that follow this one: the next page."),
+        .limit(default: Query.maximumLimit),
     ]
 
     package init(_ query: Query) throws(BadQuery) {
@@ -16,7 +17,9 @@ package struct NamePage: Sendable {
     /// The page as a JSON array. `item` returns nil for a name that the caller does not see.
     ///
     /// - Throws: 422 if hidden names take all work of the request before the first item is found.
-    package func json(of names: [[UInt8]], within meter: Meter, item: (String) -> JSONValue?) throws(NodeError) -> [UInt8] {
+    package func json(of names: [[UInt8]], within meter: Meter, item: (String) -> JSONValue?) throws(NodeError)
+        -> [UInt8]
+    {
         let wanted = names.filter { after.lexicographicallyPrecedes($0) }.sorted { $0.lexicographicallyPrecedes($1) }
         let slice = meter.slice(steps: Meter.stepsPerPage)
         var (out, count) = ([UInt8(ascii: "[")], 0)

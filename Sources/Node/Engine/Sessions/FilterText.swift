@@ -105,7 +105,8 @@ extension Filter {
                 throw .invalid(field: topic == nil ? "filter.scope" : "filter.topic", Self.expectedPattern)
             }
             // Each `*` doubles the paths that an event can take through the index of all filters.
-            if let segments = address?.segments, segments.count > Self.maximumWildcardSegments, segments.contains(.any) {
+            if let segments = address?.segments, segments.count > Self.maximumWildcardSegments, segments.contains(.any)
+            {
                 throw .invalid(
                     field: topic == nil ? "filter.scope" : "filter.topic",
                     "a pattern with * may have \(Self.maximumWildcardSegments) segments; end it with >")

@@ -161,7 +161,8 @@ package struct Sessions: Sendable {
                 message: "more than \(Self.maximumFilters) subscriptions on one connection; use wider patterns")
         }
         guard filters.reduce(0, { $0 + ($1.address?.segments.count ?? 0) }) <= Self.maximumSegments else {
-            throw .invalid("the filters of one connection may have \(Self.maximumSegments) segments; use wider patterns")
+            throw .invalid(
+                "the filters of one connection may have \(Self.maximumSegments) segments; use wider patterns")
         }
         sessions[id]?.filters = filters
         if wantsCursors { sessions[id]?.wantsCursors = true }

@@ -357,7 +357,8 @@ package struct Access: Service {
         let until = try body.moment("expires_at")
         if let until, until <= engine.nowMs(reaction) { throw .conflict("expires_at has passed") }
         guard principals(of: subject, engine, reaction).allSatisfy({ $0 == nil }) else {
-            throw .conflict("a Soorma tenant has issued a token for \(subject.shown); revoke it, or choose another name")
+            throw .conflict(
+                "a Soorma tenant has issued a token for \(subject.shown); revoke it, or choose another name")
         }
         let text = try issue(
             new, subject: subject, roles: roles, grants: grants, untilMs: until, call, &engine, &reaction)

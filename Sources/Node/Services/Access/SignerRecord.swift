@@ -31,7 +31,8 @@ struct SignerRecord: Sendable {
     }
 
     private static func trusted(_ settings: NodeSettings) -> Set<String> {
-        Set(settings.signers.values.joined()).union([.loopback, .network].compactMap { signer(ofAnonymous: $0, settings) })
+        Set(settings.signers.values.joined()).union(
+            [.loopback, .network].compactMap { signer(ofAnonymous: $0, settings) })
     }
 
     /// Whether some node has stopped trusting a signer that this node does not trust either.

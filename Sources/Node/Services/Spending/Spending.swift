@@ -51,7 +51,9 @@ package struct Spending: Service {
         switch request {
         case .summary: reaction.reply(call.id, Self.summary(engine))
         case .budgets(let page):
-            let (nowMs, fields) = (engine.nowMs(reaction), engine.documents.fields(of: "context/budgets", prefix: "key/"))
+            let (nowMs, fields) = (
+                engine.nowMs(reaction), engine.documents.fields(of: "context/budgets", prefix: "key/")
+            )
             let list = try page.json(of: fields.map { Array($0.name.utf8.dropFirst(4)) }, within: engine.meter) {
                 let stored = engine.documents.value(of: "key/\($0)", in: "context/budgets") ?? []
                 engine.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))

@@ -60,7 +60,8 @@ extension RequestHead {
             if let header = head.header("hypha-agent", in: bytes) {
                 agent = PercentEncoding.decode(bytes, header)
                 let isPlain = header.allSatisfy { bytes.unsafeLoad(fromByteOffset: $0, as: UInt8.self) >= 0x20 }
-                guard isPlain, let agent, (1...1_024).contains(agent.utf8.count), CombiningMarks.areFew(in: agent) else {
+                guard isPlain, let agent, (1...1_024).contains(agent.utf8.count), CombiningMarks.areFew(in: agent)
+                else {
                     throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes, percent-encoded")
                 }
             }

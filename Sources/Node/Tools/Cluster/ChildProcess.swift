@@ -35,7 +35,8 @@ struct ChildProcess {
 
     /// Starts `executable` with these arguments, and without the `HYPHA_…` variables of this process: all settings of a
     /// child are on its command line. Only secrets go into `variables`.
-    init(name: String, executable: String, arguments: [String], variables given: [String: String] = [:]) throws(Problem) {
+    init(name: String, executable: String, arguments: [String], variables given: [String: String] = [:]) throws(Problem)
+    {
         self.name = name
         let (inputRead, inputWrite) = try Self.makePair { socketpair(AF_UNIX, Int32(SOCK_STREAM.rawValue), 0, $0) }
         let (outputRead, outputWrite) = try Self.makePair { pipe($0) }

@@ -37,7 +37,8 @@ final class GatewayTokens: Sendable {
 
     /// Takes the same time wherever the first difference is.
     private func isSecret(_ proof: String) -> Bool {
-        !secret.isEmpty && proof.utf8.count == secret.count && zip(proof.utf8, secret).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
+        !secret.isEmpty && proof.utf8.count == secret.count
+            && zip(proof.utf8, secret).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
     }
 
     private func verify(_ token: String, as claimed: String) throws(NodeError) -> String {

@@ -235,7 +235,8 @@ final class AgentRunner: Sendable {
         while true {
             do throws(ClientError) {
                 try around.cluster.ask(
-                    "POST", "/api/tasks/\(part(task))/\(verb)", .object([("agent_id", .string(program.name))] + members),
+                    "POST", "/api/tasks/\(part(task))/\(verb)",
+                    .object([("agent_id", .string(program.name))] + members),
                     as: program.name)
                 return nil
             } catch {

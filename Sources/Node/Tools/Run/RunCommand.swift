@@ -1,5 +1,4 @@
 import CEpoll
-import CRDT
 import Glibc
 import JSON
 import Transport

@@ -166,7 +166,8 @@ struct SearchableMemory: Sendable {
         // The limits are read from the index, so it must be current whenever what waits for it could reach them.
         let behind = knowledge.behind + procedures.behind
         if knowledge.count + procedures.count + behind >= maximumDocuments
-            || knowledge.vectorBytes + procedures.vectorBytes + (behind + 1) * VectorIndex.bytes(draft.vector?.count ?? 0)
+            || knowledge.vectorBytes + procedures.vectorBytes + (behind + 1)
+                * VectorIndex.bytes(draft.vector?.count ?? 0)
                 > maximumVectorBytes
         {
             knowledge.refresh(engine.documents, bytes: queryBytes)
