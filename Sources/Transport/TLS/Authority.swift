@@ -117,7 +117,8 @@ public struct Authority {
                 library, subject: names[0], serial: Self.serial(random()), from: time(nil) - 86_400,
                 seconds: Self.lifetimeSeconds, key: own, signer: key, issuer: certificate,
                 [
-                    (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"), (126, "serverAuth"),  // NID_ext_key_usage
+                    (87, "critical,CA:FALSE"), (83, "critical,digitalSignature"),
+                    (126, "serverAuth"),  // NID_ext_key_usage
                     (85, list),  // NID_subject_alt_name
                     (82, "hash"), (90, "keyid:always"),  // NID_authority_key_identifier
                 ])
