@@ -360,7 +360,13 @@ public struct JSONScanner {
     }
 
     /// Scans a string.
-    public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
+    @inlinable @inline(__always) public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
+        guard let plain = plainString(at: at, bytes) else { return try anyString(bytes) }
+        at = plain.range.upperBound
+        return plain
+    }
+
+    @usableFromInline @inline(never) mutating func anyString(_ bytes: RawSpan) throws(JSONError) -> Value {
         let start = at
         at &+= 1
         var (hasEscapes, marks) = (false, CombiningMarks())
