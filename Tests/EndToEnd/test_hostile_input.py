@@ -94,7 +94,8 @@ def test_a_long_header_name_with_many_values_is_not_multiplied(make_cluster):
 
 
 def test_nats_queue_groups_are_limited_in_name_and_number(make_cluster):
-    a, b = with_nats(make_cluster(2)).start()
+    # A queue gets a message at most once, so a busy machine must not make the nodes suspect each other.
+    a, b = with_nats(make_cluster(2, profile="lan")).start()
     client = Wire(b.nats)
     assert b"-ERR 'Invalid Queue Name" in client.ask(f"SUB jobs.x {'q' * 257} 1\r\n")
     assert b"-ERR 'Invalid Subject" in client.ask(f"SUB {'.'.join('s' * 65)} 1\r\n")

@@ -71,7 +71,8 @@ def test_the_death_of_the_node_that_decides_repeats_nothing(cluster):
     ada.close()
 
 
-def test_failures_are_tried_again_and_then_told(cluster):
+@pytest.mark.parametrize("at", [0, 1], ids=["at the coordinator", "at another node"])
+def test_failures_are_tried_again_and_then_told(cluster, at):
     steps = [{"id": "try", "agent": "bob", "retry": {"attempts": 3, "delays_ms": [50]}}]
     cluster[0].post("/api/workflows", {"name": "hard", "steps": steps})
     tries = []
@@ -82,7 +83,7 @@ def test_failures_are_tried_again_and_then_told(cluster):
             raise ValueError("HTTP 429")
         return "at last"
 
-    bob = Agent(cluster[0], "bob", work)
+    bob = Agent(cluster[at], "bob", work)
     assert cluster[0].post("/api/workflows/hard/execute", {}).json()["output"] == "at last"
     assert tries == [1, 2, 3]
     bob.work = lambda task: 1 / 0

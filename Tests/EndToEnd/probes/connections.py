@@ -106,7 +106,7 @@ def searchable_texts(t):
     def segments(size):
         return "a." * 511 + "a" * (size - 1_022)
 
-    t.socket().subscribe(filters=[{"topic": "*." * n + "a." * (511 - n) + ">"} for n in range(64)])
+    t.socket().subscribe(filters=[{"topic": "a." * 511 + ">"}, {"scope": "a." * 511 + ">"}])
     t.boundary(1_024, lambda size: publish(bus(topic=segments(size))), 400)
     for field in ("scope", "trace_id", "agent_id"):
         t.boundary(1_024, lambda size: publish(semp(**{field: segments(size)})), 400)

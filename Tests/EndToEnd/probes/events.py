@@ -250,7 +250,8 @@ def context_batch(count: int, value, first: int = 0, **more) -> bytes:
 def batch_writes(t):
     t.boundary(1_000, lambda count: context_batch(count, fields(100)), 413)
     t.send(context_batch(1_000, {"more": 1}, method="PATCH"))
-    t.send(POST("/api/batch", {"writes": [{"node": {"type": "t", "data": fields(200)}}] * 1_000}))
+    for count, status in ((800, None), (1_000, 422)):
+        t.send(POST("/api/batch", {"writes": [{"node": {"type": "t", "data": fields(200)}}] * count}), status)
 
 
 @probe("events in one request, as an array or as lines")

@@ -209,6 +209,8 @@ extension Workflows {
             else { continue }
             let task = "\(execution.id):\(part.name)"
             current.insert(task)
+            // The claim stays until the coordinator has seen the failure.
+            guard execution.failure(part.name) == nil else { continue }
             guard !engine.meter.isOver(slice) else {
                 documents.note(Array(execution.id.utf8))
                 continue
@@ -217,9 +219,7 @@ extension Workflows {
                 engine in
                 Self.task(task, part, claim, execution, Self.prompt(of: part, claim, execution, engine), engine.meter)
             }
-            if !isWanted, execution.failure(part.name) == nil {
-                release(part.name, claim, execution, &engine, &reaction)
-            }
+            if !isWanted { release(part.name, claim, execution, &engine, &reaction) }
         }
         let prefix = "\(execution.id):"
         for (session, tasks) in sent {
