@@ -191,7 +191,10 @@ extension Tasks {
         NamedSchema(
             name: "NewTask",
             schema: .object(
-                [.orNull("id", .name), .orNull("created_by", .name, "An agent; else whoever asks.")] + newTerms)),
+                [
+                    .orNull("id", .text(length: 1...1_024, pattern: "^[^:]+$")),
+                    .orNull("created_by", .name, "An agent; else whoever asks."),
+                ] + newTerms)),
         NamedSchema(
             name: "Task",
             schema: .object(

@@ -33,7 +33,7 @@ package struct Tasks: DecidingService {
     /// Tasks that have changed since `takeChanged`.
     private var changed: Set<[UInt8]> = []
     var waits = LongPolls<Awaited>()
-    /// Tasks with new events for which somebody waits, and how far each of those requests has read.
+    /// Tasks with new events and waiting requests, and the position of each request.
     var news: Set<String> = []
     var cursors: [RequestID: VersionVector] = [:]
     /// How many events of each type this node has published.

@@ -182,7 +182,7 @@ struct Conversations: Sendable {
         return (hits ?? []).map { (stamps[Int($0.number)], $0.score) }
     }
 
-    /// Opens a conversation, or reads again what has changed of it.
+    /// Opens a conversation, or indexes its changes.
     private mutating func refresh(_ key: [UInt8], _ engine: borrowing Engine) {
         uses += 1
         let (name, use) = (DocumentKind.episodes.name(key), uses)

@@ -163,7 +163,7 @@ struct SearchableMemory: Sendable {
             throw .conflict(
                 "the id of this \(draft.kind.rawValue) belongs to another user; change its content or externalId")
         }
-        // The limits are read from the index, so it must be current whenever what waits for it could reach them.
+        // The limits are read from the index. Near a limit, the index has to catch up first.
         let behind = knowledge.behind + procedures.behind
         if knowledge.count + procedures.count + behind >= maximumDocuments
             || knowledge.vectorBytes + procedures.vectorBytes + (behind + 1)
