@@ -60,20 +60,33 @@ struct MessagesInProcess: Sendable {
     }
 
     private var messages: [UUID: Message] = [:]
+    private var events: [RequestID: UUID] = [:]
     private var hasAnswers = false
+    private(set) var byteCount = 0
+    /// No message is due before this time.
+    private(set) var wake: Instant?
     /// Messages for which no answer came in time.
     private(set) var silent = 0
 
     var isEmpty: Bool { messages.isEmpty }
     var count: Int { messages.count }
-    var byteCount: Int { messages.values.reduce(0) { $0 + $1.body.count } }
-    var wake: Instant? { messages.values.map(\.due).min() }
 
     static func topic(of event: UUID) -> String { "reply.\(event.text)" }
 
-    mutating func add(_ event: UUID, _ message: Message) { messages[event] = message }
+    mutating func add(_ event: UUID, _ message: Message) {
+        (messages[event], events[message.call.id]) = (message, event)
+        byteCount += message.body.count
+        wake = .earliest(wake, message.due)
+    }
 
-    mutating func remove(_ request: RequestID) { messages = messages.filter { $0.value.call.id != request } }
+    mutating func remove(_ request: RequestID) { if let event = events[request] { remove(event: event) } }
+
+    private mutating func remove(event: UUID) {
+        guard let message = messages.removeValue(forKey: event) else { return }
+        if events[message.call.id] == event { events[message.call.id] = nil }
+        byteCount -= message.body.count
+        if messages.isEmpty { wake = nil }
+    }
 
     /// Notes an event that may be an answer.
     mutating func note(_ event: AppliedEvent, _ engine: borrowing Engine) {
@@ -95,14 +108,15 @@ struct MessagesInProcess: Sendable {
             $0.key.text < $1.key.text
         }
         for (event, message) in ready {
-            messages[event] = nil
+            remove(event: event)
             if message.answer == nil { silent += 1 }
         }
+        wake = messages.values.map(\.due).min()
         return ready.map(\.value)
     }
 
     mutating func takeAll() -> [Message] {
-        defer { messages = [:] }
+        defer { (messages, events, byteCount, wake) = ([:], [:], 0, nil) }
         return messages.sorted { $0.key.text < $1.key.text }.map(\.value)
     }
 }
