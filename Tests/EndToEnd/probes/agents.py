@@ -2,7 +2,7 @@
 
 from cluster import poll
 from probes.inputs import (
-    ALL, DAY, DELETE, HOUR, KIB, PATCH, POST, PUT, WEEK, fields, introduce, name, names, numbers,
+    ALL, DAY, DELETE, GET, HOUR, KIB, PATCH, POST, PUT, WEEK, fields, introduce, name, names, numbers,
 )
 from probes.table import Section
 from probes.target import PATIENCE_S
@@ -16,7 +16,8 @@ AGENT_LISTS = (f"/api/manifests?{ALL}", f"/api/registry/agents?{ALL}", f"/api/ca
 @probe("agents", flags=("--documents-bytes", "8GiB"), slow=True)
 def agents(t):
     t.fill(1_000_000, lambda number: introduce(name(number), capabilities=["c"]), 507)
-    t.read(*AGENT_LISTS, "/api/registry/least-busy?capability=c", "/api/manifests?status=none", f"/api/accounts?{ALL}")
+    t.send(GET("/api/agents"), 422)
+    t.read(*set(AGENT_LISTS) - {"/api/agents"}, "/api/registry/least-busy?capability=c", "/api/manifests?status=none", f"/api/accounts?{ALL}")
 
 
 @probe("elements of one set (capabilities, resources, …)")

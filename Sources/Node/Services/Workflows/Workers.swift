@@ -75,13 +75,15 @@ struct Workers: Sendable {
     mutating func refresh(_ engine: borrowing Engine, _ now: Instant) -> [[UInt8]] {
         guard isStale, now >= mayRefresh else { return [] }
         isStale = false
-        // It takes a microsecond for each of them. Where there are many, changes are collected, so that this takes a tenth of the time.
-        mayRefresh = Instant(
-            microseconds: now.microseconds + (workers.count < 64 ? 0 : UInt64(workers.count) * 10))
+        let sessions = engine.presence.sessions(now: now)
+        // Each worker takes a microsecond. Collecting changes keeps that to a tenth of the time, and with many sessions to
+        // once in a turn.
+        let pause = workers.count >= 64 ? workers.count * 10 : sessions.count >= 64 ? 1 : 0
+        mayRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
         let before = workers
         workers = [:]
         byAgent = [:]
-        for (seat, session, isGone) in engine.presence.sessions(now: now) where !isGone {
+        for (seat, session, isGone) in sessions where !isGone {
             guard let limit = session.groups[Self.group], let agent = session.agent else { continue }
             workers[seat] = Worker(agent: agent, limit: limit, parts: before[seat]?.parts ?? [])
             byAgent[agent, default: []].insert(seat)
