@@ -32,7 +32,7 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
     private var nextNumber: UInt64?
     /// The `wake` of each question, in ascending order.
     private var wakes: [Instant] = []
-    private var answerCount = 0
+    private var answeredNumbers: Set<UInt64> = []
     /// The memory that the contents of all questions hold, in bytes.
     package private(set) var heldBytes = 0
 
@@ -42,9 +42,10 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
     /// When a question has to be asked again, or its time is up.
     package var wake: Instant? { wakes.first }
     /// Whether some question has an answer.
-    package var hasAnswers: Bool { answerCount > 0 }
+    package var hasAnswers: Bool { !answeredNumbers.isEmpty }
     /// Whether there is anything to do: a question has an answer, has to be asked again, or is too late.
-    package func needsWork(_ now: Instant) -> Bool { hasAnswers || wake.map { $0 <= now } ?? false }
+    package func needsWork(_ now: Instant) -> Bool { hasAnswers || isDue(now) }
+    private func isDue(_ now: Instant) -> Bool { wake.map { $0 <= now } ?? false }
     package var hasRoom: Bool { questions.count < Self.maximum }
     package subscript(number: UInt64) -> Question? { questions[number] }
 
@@ -81,13 +82,13 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
     private mutating func update(_ number: UInt64, _ question: Question?) {
         if let before = questions[number] {
             wakes.remove(at: place(of: before.wake))
-            answerCount -= before.answer == nil ? 0 : 1
+            answeredNumbers.remove(number)
             heldBytes -= before.bytes
         }
         questions[number] = question
         guard let question else { return }
         wakes.insert(question.wake, at: place(of: question.wake))
-        answerCount += question.answer == nil ? 0 : 1
+        if question.answer != nil { answeredNumbers.insert(number) }
         heldBytes += question.bytes
     }
 
@@ -110,9 +111,9 @@ package struct PendingQuestions<Content: Sendable, Answer: Sendable>: Sendable {
 
     /// Those that have to be asked again.
     package func due(_ now: Instant) -> [Question] {
-        all { $0.answer == nil && $0.nextAsk <= now && $0.deadline > now }
+        isDue(now) ? all { $0.answer == nil && $0.nextAsk <= now && $0.deadline > now } : []
     }
-    package var answered: [Question] { all { $0.answer != nil } }
+    package var answered: [Question] { answeredNumbers.sorted().compactMap { questions[$0] } }
     /// Those whose time is up.
-    package func late(_ now: Instant) -> [Question] { all { $0.deadline <= now } }
+    package func late(_ now: Instant) -> [Question] { isDue(now) ? all { $0.deadline <= now } : [] }
 }
