@@ -13,7 +13,7 @@ import requests
 import yaml
 
 from cluster import LOOPBACK, ROOT, clean_environment, free_ports, hypha_binary, poll
-from test_readme import PACKAGED, commands
+from test_readme import commands
 
 MONITORING = ROOT / "Packaging" / "monitoring"
 
@@ -63,10 +63,10 @@ def test_the_program_needs_nothing_that_the_package_does_not_name(packages, inst
     assert newest <= (2, 35)
 
 
-def test_the_archive_runs_as_the_readme_says(packages):
+def test_the_archive_runs_as_the_guide_says(packages):
     with tarfile.open(next(packages.glob("*.tar.xz"))) as archive:
         assert all(member.uid == member.gid == 0 for member in archive)
-    unpack, start = (command for command in commands() if PACKAGED.fullmatch(command))
+    unpack, start = (command for command in commands(ROOT / "docs/guides/install.md") if "-linux-x86_64" in command)
     subprocess.run(unpack.split(), cwd=packages, check=True)
     http, gossip = free_ports(3), free_ports(3)
     with subprocess.Popen([*start.split(), "--http-port", str(http), "--gossip-port", str(gossip)], cwd=packages,

@@ -28,15 +28,13 @@ IN_CI = re.compile(r"swift (test|build|format|run -c release simulate)\b.*")
 AGAINST_CLUSTER = re.compile(rf"(hypha|\S*/hypha|\S*/simulate|{BUILD_AND_RUN}|curl|pkill)\s.*")
 # Commands that go on until Ctrl-C: started, and ended once they have run for a moment or printed something.
 ENDLESS = re.compile(r".*\bhypha (watch|serve)\b.*|curl -N\b.*")
-# Lines that test_packages.py runs, with the archive that it has made.
-PACKAGED = re.compile(r".*hypha-[\d.]+-linux-x86_64.*")
 # Lines that prepare a checkout; a test that runs has done them.
 BEFOREHAND = re.compile(r"(git clone|cd)\s.*")
 
 
-def commands() -> list[str]:
+def commands(page=README) -> list[str]:
     """The commands of all `sh` blocks in order, continued lines joined, prompts and comments removed."""
-    text = README.read_text()
+    text = page.read_text()
     found = []
     for block in re.findall(r"^```(?:sh|bash|console|shell)\n(.*?)^```", text, flags=re.M | re.S):
         for line in block.replace("\\\n", " ").splitlines():
@@ -49,7 +47,7 @@ def commands() -> list[str]:
 def who_runs(command: str) -> str | None:
     if command == QUICK_START:
         return "quick start"
-    for pattern, who in ((IN_CI, "ci"), (PACKAGED, "packages"), (ENDLESS, "endless"), (AGAINST_CLUSTER, "cluster"), (BEFOREHAND, "before")):
+    for pattern, who in ((IN_CI, "ci"), (ENDLESS, "endless"), (AGAINST_CLUSTER, "cluster"), (BEFOREHAND, "before")):
         if pattern.fullmatch(command):
             return who
     return None

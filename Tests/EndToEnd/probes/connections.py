@@ -251,7 +251,8 @@ def list_of_100_000(t):
     assert len(t.get("/api/nodes?limit=200000")) == 100_000
     t.publish_all(100_001, lambda number: semp(payload={"pattern": name(number)}))
     assert "hypha-more" in t.exchange(GET(f"/api/events?{ALL}")).headers
-    t.read("/api/signals", f"/api/events/trace/t?{ALL}", "/api/traces/t", "/api/traces")
+    t.send(GET("/api/signals"), 422)
+    t.read(f"/api/events/trace/t?{ALL}", "/api/traces/t", "/api/traces")
 
 
 @probe("work for one page of a list")

@@ -78,8 +78,8 @@ def task_response_cache(t):
 def unreported_spending(t):
     wire = t.connect(start_gateway(t, start_provider(t).url, t.cluster[1]))
     t.cluster[1].end()
-    # Without an agent in the key there is no budget, so the gateway needs no node to respond.
-    t.fill(100_100, lambda _: POST("/v1/chat/completions", prompt()), wire=wire)
+    # With the gateway's secret and without an agent, there is no token to verify and no budget to look up.
+    t.fill(100_100, lambda _: POST("/v1/chat/completions", prompt(), headers=("Authorization: Bearer shared",)), wire=wire)
     t.connection = t.connect()
     t.cluster[1].start()
 

@@ -212,7 +212,9 @@ def vector_size(t):
 
 @probe("vectors of all indexes", flags=("--documents-bytes", "8GiB"), slow=True)
 def vector_bytes(t):
-    t.fill(32_768, lambda number: knowledge(name(number), embedding=vector(number)), 507)
+    # 32,768 vectors of 16 KiB would fill the limit, but each has an overhead.
+    t.fill(31_000, lambda number: knowledge(name(number), embedding=vector(number)))
+    assert any(t.exchange(knowledge(name(number), embedding=vector(number))).status == 507 for number in range(31_000, 32_768))
     t.search(POST("/v1/memory/semantic/query?limit=100", {"embedding": vector(0)}))
 
 

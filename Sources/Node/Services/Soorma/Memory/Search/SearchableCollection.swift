@@ -113,7 +113,7 @@ struct SearchableCollection: Sendable {
 
     mutating func follow(_ change: Change) { stale.follow(change, of: kind) }
 
-    /// Indexes documents that have changed, until about so many bytes of text have been read.
+    /// Indexes documents that have changed, until about so many bytes of text or numbers of vectors have been read.
     mutating func refresh(_ documents: borrowing DocumentMap, bytes: Int) {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
@@ -128,6 +128,7 @@ struct SearchableCollection: Sendable {
         while left > 0, let key = waiting.popLast() {
             let entry = read(key, documents)
             left -= Self.documentCost + (entry?.parts.reduce(0) { $0 + $1.utf8.count } ?? 0)
+            left -= entry?.vector?.count ?? 0
             replace(key, entry)
         }
     }
