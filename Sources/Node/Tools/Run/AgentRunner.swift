@@ -21,6 +21,8 @@ final class AgentRunner: Sendable {
     private struct State {
         /// Tasks under way, with the processes that do them.
         var tasks: [String: pid_t] = [:]
+        /// Those of them that the cluster has withdrawn, each with the task if it was given again meanwhile.
+        var cancelled: [String: JSONValue?] = [:]
         /// No more tasks are taken.
         var isRetired = false
         var process: ServingProcess?
@@ -142,16 +144,30 @@ final class AgentRunner: Sendable {
     private func begin(_ task: JSONValue) {
         guard let id = task["id"]?.string else { return }
         // After a lost connection the same task comes again.
-        let isNew = state.withLock { $0.tasks.updateValue($0.tasks[id] ?? 0, forKey: id) == nil }
+        let isNew = state.withLock { state in
+            if state.cancelled[id] != nil { state.cancelled[id] = .some(task) }
+            return state.tasks.updateValue(state.tasks[id] ?? 0, forKey: id) == nil
+        }
         guard isNew else { return }
         BackgroundThread.start {
-            self.answer(id, task, self.perform(id, task))
-            self.state.withLock { $0.tasks[id] = nil }
+            let outcome = self.perform(id, task)
+            // The end of a cancelled program is no failed attempt.
+            var isWanted = self.state.withLock { $0.cancelled[id] == nil }
+            if case .result = outcome { isWanted = true }
+            if isWanted { self.answer(id, task, outcome) }
+            let again = self.state.withLock { state -> JSONValue? in
+                state.tasks[id] = nil
+                return state.cancelled.removeValue(forKey: id).flatMap { $0 }
+            }
+            if let again { self.begin(again) }
         }
     }
 
     private func cancel(_ id: String) {
-        let (pid, process) = state.withLock { ($0.tasks[id] ?? 0, $0.process) }
+        let (pid, process) = state.withLock { state in
+            if state.tasks[id] != nil { state.cancelled[id] = .some(nil) }
+            return (state.tasks[id] ?? 0, state.process)
+        }
         if pid > 0 { kill(-pid, SIGTERM) }
         process?.tell("cancel", .object([("task", .string(id))]))
     }
