@@ -6,7 +6,7 @@
 extension DocumentMap {
     /// A writer, identified by 32 bits of the hash of its name.
     public struct Owner: Hashable, Sendable {
-        /// Never zero, which stands for no owner.
+        /// Not zero: zero encodes a missing owner.
         let rawValue: UInt32
 
         /// The owner with this name.

@@ -3,9 +3,8 @@ import JSON
 
 /// A verified identity with its rights.
 ///
-/// There is no default caller. The service `Access` makes one from a client's `Claim`; code that works with the node's
-/// own authority has to name `Caller.node`; and outside a request the engine works for `Caller.nobody`, so a check that
-/// runs in the wrong place fails.
+/// There is no default caller. The service `Access` makes one from a client's `Claim`. Code that needs the node's
+/// own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so a misplaced check fails.
 package struct Caller: Equatable, Sendable {
     /// The agent that it acts as; nil for an operator who names none, and for a caller who may act as no agent.
     package var agent: String?
@@ -86,7 +85,7 @@ package final class Rights: Equatable, Sendable {
     /// share one account.
     package var account: String { isProven ? subject : "" }
 
-    /// The limits that a role sets. Nil stands for the default (docs/reference/limits.md).
+    /// The limits that a role sets. Nil means the default (docs/reference/limits.md).
     package struct Limits: Hashable, Sendable {
         /// The most requests, and bytes of request bodies, at one node within `withinMs`.
         package var requests: Int?

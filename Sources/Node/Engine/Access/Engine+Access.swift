@@ -29,8 +29,7 @@ extension Engine {
         throw lacking("\(verb) \(kind) \(String(decoding: pattern.text, as: UTF8.self))")
     }
 
-    /// Refuses an indirect effect on a thing that one of the caller's `not` grants names. The effect needs no grant of
-    /// its own.
+    /// Refuses an indirect effect if a `not` grant of the caller matches its target. No positive grant is required.
     ///
     /// - Parameter name: Nil if the effect reaches all things of the kind.
     package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {

@@ -33,7 +33,7 @@ extension Engine {
         deferrals.map { ($0.key, $0.value.caller) }.sorted { $0.id.rawValue < $1.id.rawValue }
     }
 
-    /// The caller of a request that waits; `Caller.nobody` if it waits no longer. A request is refused as soon as its
+    /// The caller of a waiting request, or `Caller.nobody` after its response. A request is refused as soon as its
     /// caller's rights change, so these rights are current.
     package func caller(of id: RequestID) -> Caller { deferrals[id]?.caller ?? .nobody }
 
