@@ -79,6 +79,11 @@ def test_the_limits_of_a_role_hold_for_every_protocol(shared, send, limits, text
     assert over_http(shared.client(secret(), role=role), text)
 
 
+def test_a_misspelt_limit_is_refused(shared):
+    response = shared.operator.request("PUT", "/api/access/roles/typo", {"grants": [], "limits": {"reqests": 1}})
+    assert response.status_code == 400 and "limits.reqests: unknown field" in response.text
+
+
 def test_a_limited_caller_is_served_again_after_its_window(shared):
     shared.role("slow", *GRANTS, requests=3, within_ms=1_000)
     client = shared.client("sam", role="slow")

@@ -171,8 +171,17 @@ def test_agents_may_ask_for_work_by_http(cluster):
 @pytest.mark.parametrize("steps, message", [
     ([{"id": "a", "agent": "x", "dependsOn": ["b"]}, {"id": "b", "agent": "x", "dependsOn": ["a"]}], "a, b wait for each other"),
     ([{"id": "a", "agent": "x", "dependsOn": ["c"]}], "there is no step c"),
-    ([{"id": "a"}], "who does it?"), ([{"id": "a", "agent": "x", "when": "input ="}], "expected an operator"),
-    ([{"id": "a", "agent": "x", "tmeout_ms": 1}], "tmeout_ms: unknown here"), ([], "required, an array of steps"),
+    ([{"id": "a"}], "expected one of agent"), ([{"id": "a", "agent": "x", "when": "input ="}], "expected an operator"),
+    ([{"id": "a", "agent": "x", "tmeout_ms": 1}], "tmeout_ms: unknown field"), ([], "required, an array of steps"),
+    ([{"id": "a", "approve": {"withn_ms": 1}}], "steps[0].approve.withn_ms: unknown field"),
+    ([{"id": "a", "approve": {"by": []}}], "steps[0].approve.by: expected at least one name"),
+    ([{"id": "a", "approve": {"else": "approve"}}], "steps[0].approve.else: applies when within_ms"),
+    ([{"id": "a", "wait": {"topic": "t", "within": 1}}], "steps[0].wait.within: unknown field"),
+    ([{"id": "a", "wait": {"topic": "t", "for_ms": 1}}], "steps[0].wait.for_ms: excludes"),
+    ([{"id": "a", "agent": "x", "retry": {"attemps": 1}}], "steps[0].retry.attemps: unknown field"),
+    ([{"id": "a", "agent": "x", "retry": {"delays_ms": 5}}], "steps[0].retry.delays_ms: expected an array"),
+    ([{"id": "a", "agent": "x", "retry": {"factor": 3}}], "steps[0].retry.factor: applies to first_ms"),
+    ([{"id": "a", "agent": "x", "undo": {"agent": "y", "when": "true"}}], "steps[0].undo.when: unknown field"),
 ])
 def test_mistakes_in_definitions_are_named(cluster, steps, message):
     reply = cluster[0].post("/api/workflows", {"name": "wrong", "steps": steps})

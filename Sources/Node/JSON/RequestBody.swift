@@ -44,6 +44,28 @@ package struct RequestBody: Sendable {
         members.filter { member in !names.contains { $0.utf8.elementsEqual(member.key.utf8) } }
     }
 
+    /// Throws 400 if the object has a field that is not in `known`.
+    package func checkFields(_ known: [String]) throws(NodeError) {
+        guard let unknown = others(known).first else { return }
+        throw .invalid("\(unknown.key.shown): unknown field; the fields are \(known.joined(separator: ", "))")
+    }
+
+    /// Reads a nested object that has a fixed set of fields. Returns nil if it is not given.
+    ///
+    /// - Throws: 400 for an unknown field, and the errors of `read`. Their messages begin with the path of the field.
+    package func object<Value>(
+        _ name: StaticString, fields: [String], _ read: (RequestBody) throws(NodeError) -> Value
+    ) throws(NodeError) -> Value? {
+        guard let members = try object(name) else { return nil }
+        do throws(NodeError) {
+            let nested = try RequestBody(members: members)
+            try nested.checkFields(fields)
+            return try read(nested)
+        } catch {
+            throw error.located(at: "\(name)")
+        }
+    }
+
     // MARK: - Members of a type
 
     /// A non-empty string of at most `limit` bytes; nil if it is not given.

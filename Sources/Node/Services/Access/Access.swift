@@ -465,10 +465,9 @@ package struct Access: Service {
             throw .invalid(field: "grants", "required, as in [\"read topic >\", \"not read topic pay.>\"]")
         }
         for grant in grants { _ = try Grant(grant, me: "somebody") }
-        var limits: Rights.Limits?
-        if let given = try body.object("limits") {
-            let given = try RequestBody(members: given)
-            limits = Rights.Limits(
+        let fields = ["requests", "bytes", "within_ms", "documents_bytes"]
+        let limits = try body.object("limits", fields: fields) { (given) throws(NodeError) in
+            Rights.Limits(
                 requests: try given.number("requests", 1...Int.max), bytes: try given.number("bytes", 1...Int.max),
                 withinMs: UInt64(try given.number("within_ms", 1_000...86_400_000) ?? 60_000),
                 documentsBytes: try given.number("documents_bytes", 1...Int.max))

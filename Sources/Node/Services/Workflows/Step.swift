@@ -79,20 +79,19 @@ struct Step: Sendable {
     var dependsOn: Set<Int> = []
     var rescues: Set<Int> = []
 
-    private static let members = [
-        "id", "agent", "capability", "event", "workflow", "approve", "wait", "input", "dependsOn", "when", "forEach",
-        "max_parallel",
-        "retry", "timeout_ms", "onFail", "undo", "strict", "name", "description",
-    ]
+    private static let workFields = ["agent", "capability", "event", "workflow", "approve", "wait"]
+    private static let retryFields = ["attempts", "delays_ms", "first_ms", "factor", "most_ms"]
+    private static let members =
+        ["id"] + workFields + [
+            "input", "dependsOn", "when", "forEach", "max_parallel", "retry", "timeout_ms", "onFail", "undo", "strict",
+            "name", "description",
+        ]
     private static let longestMs = 366 * 86_400_000
 
     init(_ value: JSONValue) throws(NodeError) {
         guard case .object(let members) = value else { throw .invalid("expected an object, found \(value.phrase)") }
         let body = try RequestBody(members: members)
-        if let other = body.others(Self.members).first {
-            throw .invalid(
-                "\(other.key.shown): unknown here; the known members are \(Self.members.joined(separator: ", "))")
-        }
+        try body.checkFields(Self.members)
         id = try body.requiredText("id", limit: 64)
         // Expressions use it.
         guard id.utf8.allSatisfy({ (0x61...0x7a).contains($0 | 0x20) || (0x30...0x39).contains($0) || $0 == 0x5f }),
@@ -115,10 +114,9 @@ struct Step: Sendable {
         case "continue": onFailure = .goOn
         case let step?: onFailure = .step(step)
         }
-        retry = try body.object("retry").map { (members) throws(NodeError) in try Self.retry(members) } ?? Retry()
-        undo = try body.object("undo").map { (members) throws(NodeError) in
-            let body = try RequestBody(members: members)
-            return (try Self.work(body), try Template(body["input"] ?? .null))
+        retry = try body.object("retry", fields: Self.retryFields, Self.retry) ?? Retry()
+        undo = try body.object("undo", fields: Self.workFields + ["input"]) { (undo) throws(NodeError) in
+            (try Self.work(undo), try Template(undo["input"] ?? .null))
         }
     }
 
@@ -132,49 +130,64 @@ struct Step: Sendable {
         }
         if let capability = try body.text("capability") { found.append(.capability(capability)) }
         if let workflow = try body.text("workflow") { found.append(.workflow(workflow)) }
-        if let approve = try body.object("approve") {
-            let body = try RequestBody(members: approve)
-            let within = try body.number("within_ms", 1...longestMs).map { UInt64($0) }
-            let otherwise = try body.text("else") ?? "reject"
-            guard ["reject", "approve"].contains(otherwise) else {
-                throw .invalid("approve.else: expected reject or approve")
-            }
-            found.append(
-                .approval(
-                    question: try Template(body["question"] ?? .string("Go on?")), by: try body.texts("by") ?? [],
-                    withinMs: within, otherwise: otherwise == "approve"))
+        if let work = try body.object("approve", fields: ["question", "by", "within_ms", "else"], approval) {
+            found.append(work)
         }
-        if let wait = try body.object("wait") {
-            let body = try RequestBody(members: wait)
-            if let ms = try body.number("for_ms", 1...longestMs) {
-                found.append(.pause(ms: UInt64(ms)))
-            } else {
-                found.append(
-                    .event(
-                        topic: try Template(.string(try body.requiredText("topic"))),
-                        correlation: try body["correlation_id"].map { (value) throws(NodeError) in try Template(value)
-                        },
-                        withinMs: try body.number("within_ms", 1...longestMs).map { UInt64($0) }))
-            }
+        if let work = try body.object("wait", fields: ["for_ms", "topic", "correlation_id", "within_ms"], wait) {
+            found.append(work)
         }
         guard found.count == 1 else {
             throw .invalid(
                 found.isEmpty
-                    ? "who does it? Give agent, capability, event, workflow, approve or wait"
-                    : "agent, capability, workflow, approve and wait exclude each other")
+                    ? "expected one of agent, capability, event, workflow, approve and wait"
+                    : "expected only one of agent, capability, workflow, approve and wait")
         }
         return found[0]
     }
 
-    private static func retry(_ members: [(key: String, value: JSONValue)]) throws(NodeError) -> Retry {
-        let body = try RequestBody(members: members)
+    private static func approval(_ body: RequestBody) throws(NodeError) -> Work {
+        let approvers = try body.texts("by")
+        guard approvers != [] else {
+            throw .invalid(field: "by", "expected at least one name; without `by`, the workflow's definer approves")
+        }
+        let within = try body.number("within_ms", 1...longestMs).map { UInt64($0) }
+        let otherwise = try body.text("else")
+        guard [nil, "reject", "approve"].contains(otherwise) else {
+            throw .invalid(field: "else", "expected reject or approve")
+        }
+        guard otherwise != "approve" || within != nil else {
+            throw .invalid(field: "else", "applies when within_ms has passed; set within_ms")
+        }
+        return .approval(
+            question: try Template(body["question"] ?? .string("Go on?")), by: approvers ?? [], withinMs: within,
+            otherwise: otherwise == "approve")
+    }
+
+    private static func wait(_ body: RequestBody) throws(NodeError) -> Work {
+        if let ms = try body.number("for_ms", 1...longestMs) {
+            guard body["topic"] == nil, body["correlation_id"] == nil, body["within_ms"] == nil else {
+                throw .invalid(field: "for_ms", "excludes the other fields; limit a wait for an event with within_ms")
+            }
+            return .pause(ms: UInt64(ms))
+        }
+        return .event(
+            topic: try Template(.string(try body.requiredText("topic"))),
+            correlation: try body["correlation_id"].map { (value) throws(NodeError) in try Template(value) },
+            withinMs: try body.number("within_ms", 1...longestMs).map { UInt64($0) })
+    }
+
+    private static func retry(_ body: RequestBody) throws(NodeError) -> Retry {
         var retry = Retry()
         if let attempts = try body.number("attempts", 1...1_000) { retry.attempts = attempts }
-        if let delays = body["delays_ms"]?.elements {
-            retry.delaysMs = delays.compactMap(\.whole)
-            guard retry.delaysMs.count == delays.count, retry.delaysMs.max().map({ $0 <= longestMs }) == true else {
-                throw .invalid("retry.delays_ms: expected milliseconds, up to a year")
-            }
+        for name in ["factor", "most_ms"] as [StaticString] where body[name] != nil && body["first_ms"] == nil {
+            throw .invalid(field: name, "applies to first_ms; set first_ms")
+        }
+        if let delays = body["delays_ms"] {
+            guard body["first_ms"] == nil else { throw .invalid(field: "delays_ms", "excludes first_ms") }
+            retry.delaysMs = delays.elements?.compactMap(\.whole) ?? []
+            guard retry.delaysMs.count == delays.elements?.count, let longest = retry.delaysMs.max(),
+                longest <= longestMs
+            else { throw .invalid(field: "delays_ms", "expected an array of milliseconds, each up to a year") }
         } else if let first = try body.number("first_ms", 0...longestMs) {
             let (factor, most) = (
                 try body.double("factor", 1...100) ?? 2, try body.number("most_ms", 0...longestMs) ?? longestMs
