@@ -16,6 +16,7 @@ from cluster import poll
 from rawsocket import Wire, request
 from test_access import part
 from test_cli import hypha, succeeded
+from test_soorma_access import Tenant
 
 LAST_CHUNK = "\r\n0\r\n\r\n"
 
@@ -179,6 +180,14 @@ def test_invalid_json_web_tokens_are_refused(issuer):
 def test_a_wildcard_as_the_subject_is_not_every_agent(issuer):
     Client(issuer[0], signed()).ok("GET", "/api/bus/history?agent=ada")
     assert not Client(issuer[0], signed(sub=">")).get("/api/bus/history?agent=ada").ok
+
+
+def test_a_soorma_tenant_cannot_claim_a_name_that_a_json_web_token_may_have(issuer):
+    tenant = Tenant(issuer[0])
+    assert tenant.issue("ada")[0] == 403
+    assert tenant.issue(None)[0] == 200
+    assert tenant.issue("worker", caller=issuer.operator.headers)[0] == 200
+    assert tenant.issue("worker")[0] == 200
 
 
 def test_a_stream_ends_with_the_key_of_its_json_web_token(issuer):

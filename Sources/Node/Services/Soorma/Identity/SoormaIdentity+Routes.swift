@@ -58,7 +58,7 @@ extension SoormaIdentity {
             ),
             answers: [
                 .ok("The token.", .object([.required("token", .text()), .required("token_type", .text())])), unknown,
-                .refusal(403, "The caller lacks a grant that the token would have."),
+                .refusal(403, "The caller lacks a grant that the token would have, or may not claim the name."),
                 .refusal(409, "The principal is not active, or its name belongs to another agent."),
             ], make: { _, _, head in SoormaIdentityRequest(.issueToken, head) }),
         Endpoint(

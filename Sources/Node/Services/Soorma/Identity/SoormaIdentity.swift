@@ -92,6 +92,17 @@ package struct SoormaIdentity: Service {
                     "\(known.name.shown) is somebody whose tokens this tenant did not issue; choose another externalRef"
                 )
             }
+            // JSON Web Tokens and certificates are issued elsewhere, so an unused name may still belong to a client.
+            let isClaimed = engine.documents.exists(DocumentKind.principalName.name(known.name))
+            guard
+                isClaimed || known.name == id || call.caller.isOperator
+                    || engine.settings.signers.values.joined().isEmpty
+            else {
+                throw NodeError(
+                    status: 403,
+                    message: "\(known.name.shown) may be the name in a JSON Web Token or a client certificate; let an "
+                        + "operator issue its first token, or create the principal without externalRef")
+            }
             let token = try access.issue(
                 request.token, subject: known.name, roles: [], grants: AgentGrants.own + grants,
                 untilMs: Self.expiry(of: call.caller), for: id, call, &engine, &reaction)
