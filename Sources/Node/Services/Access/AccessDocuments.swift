@@ -60,7 +60,9 @@ package enum AgentGrants {
     /// The data that all agents share. `context >` excludes the reserved namespaces (see `Grants`).
     package static let shared: [String] =
         ["read cluster status", "read cluster registry", "write cluster registry"]
-        + readAndWrite(["scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >"])
+        + readAndWrite([
+            "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >",
+        ])
     /// SEMP's graph, the Soorma user of the agent's name, and the memory of requests without a tenant and user.
     static let memory = readAndWrite([
         "memory graph", "memory *.{me}",
