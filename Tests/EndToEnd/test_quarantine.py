@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from cluster import poll
+from readers import EventStream
 
 DOCUMENT = "execution/poison"
 # Many short steps, so that the node is often deciding the execution.
@@ -113,3 +114,20 @@ def test_safe_mode_decides_nothing_and_deletes_any_document(make_cluster):
     node.command.remove("--safe-mode")
     cluster.start()
     assert node.get("/api/executions/poison").status_code == 404
+
+
+def test_a_queue_group_hands_out_nothing_in_safe_mode_and_loses_nothing(make_cluster):
+    cluster = make_cluster(1, durable=True)
+    node = cluster[0]
+    node.command.append("--safe-mode")
+    cluster.start()
+    query = {"topic": "jobs", "ack": "auto"}
+    with EventStream(node, query, group="workers"):
+        job = node.emit({"topic": "jobs", "type": "t", "source": "ada"})
+        group = node.get("/api/groups/workers").json()
+        assert group["has_more"] and group["in_flight"] == 0, group
+    node.end()
+    node.command.remove("--safe-mode")
+    cluster.start()
+    with EventStream(node, query, group="workers") as stream:
+        assert stream.through(job["id"]) == [job["id"]]

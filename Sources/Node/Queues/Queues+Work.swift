@@ -67,8 +67,12 @@ extension Queues {
             // Acknowledged events are not handed out again.
             receiveMessages(&adapter, &engine, &reaction)
             let names = touched.sorted()
-            worked.formUnion(names)
             for name in names {
+                guard beginDeciding(name, engine) else {
+                    touched.remove(name)
+                    continue
+                }
+                worked.insert(name)
                 decide(name, .tick, &engine, &reaction)
                 update(name, &reaction) { $0.expire(now: now, into: &$1) }
                 scan(name, &budget, &adapter, &engine, &reaction)
@@ -80,8 +84,22 @@ extension Queues {
             for frame in frames { engine.send(.groups, to: node, &reaction) { $0 += frame } }
         }
         outbox.removeAll(keepingCapacity: true)
-        for name in worked.sorted() { writeProgress(name, &engine, &reaction) }
+        for name in worked.sorted() where beginDeciding(name, engine) { writeProgress(name, &engine, &reaction) }
+        engine.settings.marker?.end()
         return worked
+    }
+
+    /// Marks the start of work on a group for the `DecisionMarker`. Returns false in safe mode, and if the group is
+    /// quarantined; it is then worked on again when it is released.
+    private mutating func beginDeciding(_ name: String, _ engine: borrowing Engine) -> Bool {
+        guard !engine.settings.isSafeMode else { return false }
+        guard engine.quarantined.isEmpty || !engine.quarantined.contains(Array(DocumentKind.group.name(name).utf8))
+        else {
+            quarantined.insert(name)
+            return false
+        }
+        engine.settings.marker?.begin(.group, key: Array(name.utf8))
+        return true
     }
 
     // MARK: - Messages
@@ -182,7 +200,7 @@ extension Queues {
         for name in (engine.presence.mine[session]?.groups ?? [:]).keys.sorted() { update(name, &reaction, body) }
     }
 
-    private mutating func touch(_ name: String) {
+    mutating func touch(_ name: String) {
         touched.insert(name)
         isDue = true
     }
@@ -266,10 +284,19 @@ extension Queues {
     ) {
         var names: [String] = []
         let offering = engine.meter.slice(steps: Self.stepsPerTurn)
+        var matchingSteps = 0
         for event in arrived where engine.cluster.log.holds(event.position) {
-            engine.readEvent(at: event.position, for: .node) { index.match(event.view, $0, into: &names) }
+            guard matchingSteps < Meter.stepsPerPage else {
+                for name in groups.keys.sorted() where groups[name]?.backlog == nil {
+                    groups[name]?.backlog = event.position
+                    touch(name)
+                }
+                break
+            }
+            matchingSteps +=
+                engine.readEvent(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
             for name in names where groups[name]?.backlog == nil {
-                guard !engine.meter.isOver(offering) else {
+                guard !engine.meter.isOver(offering), beginDeciding(name, engine) else {
                     // The group finds this event and later ones by scanning the log.
                     groups[name]?.backlog = event.position
                     touch(name)

@@ -33,6 +33,8 @@ package struct Queues: Service {
 
     /// By name, which is valid (`GroupName`).
     var groups: [String: QueueGroup] = [:]
+    /// Groups that were skipped because they are quarantined.
+    var quarantined: Set<String> = []
     /// Finds the groups that want an event.
     var index = FilterIndex<String>()
     package internal(set) var followedEvents: EventKinds = []
@@ -142,6 +144,7 @@ package struct Queues: Service {
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         switch change {
         case .document(.group, let key): stale.note(key)
+        case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
         case .document: break
         case .event(let event): arrived.append(event)
         case .everything: stale.noteEverything()
