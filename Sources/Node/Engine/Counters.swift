@@ -36,6 +36,8 @@ extension Engine {
         package var gaps = 0
         package var replayed = 0
         package var overrun = 0
+        /// Inputs in which delivery reached its limit (`FanOut`).
+        package var deferredDeliveries = 0
         package var resets = 0
         package var resubmitted = 0
         package var foldedOperations = 0

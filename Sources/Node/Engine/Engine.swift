@@ -60,8 +60,8 @@ package struct Engine: ~Copyable, Sendable {
     var latestCursor: (digest: UInt64, text: [UInt8]) = (0, [])
     /// When quiet clients get their next cursor.
     var heartbeatDue: Instant?
-    /// Signals that changed since their watchers were sent an update.
-    var changedSignals: Set<SignalWatch.Key> = []
+    var fanOut = FanOut()
+    var signalFeed = SignalFeed()
     /// The channels that want the event at hand.
     var channelScratch: [ChannelID] = []
     /// Where the body of an entry is put together.
@@ -240,8 +240,10 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Serves clients that are behind, watch signals or are quiet. Everything applied must have been shown by now.
     package mutating func advanceSessions(_ reaction: inout Reaction) {
-        if !sessions.resuming.isEmpty { advanceResumes(&reaction) }
-        if !changedSignals.isEmpty { sendSignals(&reaction) }
+        fanOut.wake = nil
+        if fanOut.steps > 0 { finishDelivery(&reaction) }
+        if !sessions.readyToResume.isEmpty { advanceResumes(&reaction) }
+        if signalFeed.hasWork { sendSignals(&reaction) }
         if sessions.needsHeartbeat || heartbeatDue != nil { sendHeartbeats(&reaction) }
     }
 
@@ -260,6 +262,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(storeWake)
         consider(backupEntries.isEmpty ? nil : backupDue ?? reaction.now)
         consider(heartbeatDue)
+        consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
         consider(partitions.due)
         consider(isLeaving ? nil : leaveDue)

@@ -159,6 +159,44 @@ def resumed_history(t):
     t.await_metric("sessions_resuming", 0)
 
 
+def receive(socket, kind: str, count: int) -> list:
+    """The `data` of the next `count` frames of a type."""
+    found = []
+    while len(found) < count:
+        if (payload := socket.next_frame()[1]) and (frame := json.loads(payload))["type"] == kind:
+            found.append(frame["data"])
+    return found
+
+
+@probe("delivering the events of one request", slow=True)
+def many_filters(t):
+    for first in range(0, 100_000, 1_000):
+        t.socket().subscribe(filters=[{"topic": "probe", "payload": {"n": first + n}} for n in range(500)])
+    reader = t.socket().subscribe(filter={"topic": "probe"})
+    t.send(publish([bus(id=uid(number)) for number in range(1_000)]))
+    t.send(publish(bus(id=uid(1_000))))
+    assert [event["id"] for event in receive(reader, "event", 1_001)] == [uid(number) for number in range(1_001)]
+    assert t.metric("deliveries_deferred_total") >= 1
+    t.await_metric("sessions_resuming", 0)
+
+
+@probe("delivering the events of one request")
+def many_subscriptions(t):
+    sockets = [t.socket().subscribe(filters=[{"topic": "probe"}, {"topic": name(number)}]) for number in range(500)]
+    t.send(publish([bus(id=uid(number)) for number in range(1_000)]))
+    t.send(publish(bus(id=uid(1_000))))
+    for socket in (sockets[0], sockets[-1]):
+        assert [event["id"] for event in receive(socket, "event", 1_001)] == [uid(number) for number in range(1_001)]
+    assert t.metric("deliveries_deferred_total") == 1
+
+
+@probe("changed signals sent at once to a client", slow=True)
+def many_signal_watchers(t):
+    sockets = [t.socket().subscribe(filter={"topic": "none"}).subscribe(signals=True) for _ in range(500)]
+    t.send(publish([proposal(number) for number in range(5_000)]))
+    assert len({signal["pattern"] for signal in receive(sockets[-1], "signal", 5_000)}) == 5_000
+
+
 @probe("changed signals that a client has not taken", slow=True)
 def unread_signals(t):
     def watch():

@@ -416,7 +416,7 @@ extension Engine {
             view.eachPattern(json) { pattern in
                 let scope = json.extracting(view.address)
                 signals.insert(view.operation, scope: scope, pattern: pattern, at: stamp)
-                if areWatched { changedSignals.insert(SignalWatch.Key(scope, pattern)) }
+                if areWatched { signalFeed.changed.append(SignalWatch.Key(scope, pattern)) }
             }
         }
     }

@@ -2,6 +2,24 @@ import CRDT
 import JSON
 import Gossip
 
+/// The state of delivery to subscribers.
+///
+/// Subscribers normally get an event in the input that applies it. That work is the product of events and subscriptions,
+/// so it has a limit. At the limit, delivery stops for the rest of the input, and all subscribers continue from that
+/// position as resuming clients do: they read the log in turns, and return to their channels when they have caught up.
+package struct FanOut: Sendable {
+    /// The most steps of the `Meter` for delivery in one input.
+    static let stepsPerInput = Meter.stepsPerUnit / 2
+
+    var steps = 0
+    /// The position of the first event that was not delivered in this input.
+    var stoppedAt: Int?
+    /// The last turn in which resuming clients were served, and the steps of the meter that they may still use in it.
+    var resuming: (turn: Instant?, slice: Meter.Slice) = (nil, .empty)
+    /// When to continue with clients that were not served for lack of steps.
+    var wake: Instant?
+}
+
 /// From the log to the clients that listen.
 extension Engine {
     /// A quiet client is told so often how far it has come, in milliseconds: a rare filter must not fall behind what is
@@ -10,19 +28,51 @@ extension Engine {
 
     /// Sends an event that was just applied to the subscribers who want it. Services show events of private kinds.
     mutating func deliver(_ event: AppliedEvent, _ reaction: inout Reaction) {
-        guard cluster.log.holds(event.position) else { return }
+        guard fanOut.stoppedAt == nil, cluster.log.holds(event.position) else { return }
         var channels: [ChannelID] = []
         swap(&channels, &channelScratch)
+        var steps = 0
         readEvent(at: event.position) { json in
-            sessions.channels(for: event.view, json, into: &channels)
+            steps = sessions.channels(for: event.view, json, into: &channels)
             guard sessions.restrictedChannels > 0 else { return }
             channels.removeAll { channel in
-                sessions.subscription(of: channel).grants.map { !mayRead(event.view, json, with: $0) } ?? false
+                guard let grants = sessions.subscription(of: channel).grants else { return false }
+                steps += 2 + grants.all.count / 8
+                return !mayRead(event.view, json, with: grants)
             }
         }
-        if !channels.isEmpty { broadcast(event.position, on: channels, &reaction) }
+        if mayDeliver(event.position, to: channels.count, steps: steps), !channels.isEmpty {
+            broadcast(event.position, on: channels, &reaction)
+        }
         channels.removeAll(keepingCapacity: true)
         swap(&channels, &channelScratch)
+    }
+
+    /// Whether live delivery in this input has stopped at or before a position.
+    package func isDeliveryStopped(at position: Int) -> Bool { fanOut.stoppedAt.map { $0 <= position } ?? false }
+
+    /// Counts the work of matching an event and of sending it on channels. Returns false if that exceeds the limit of
+    /// this input; the subscribers will then read the event from the log.
+    private mutating func mayDeliver(_ position: Int, to channels: Int, steps: Int) -> Bool {
+        let bytes = Int(cluster.log.record(at: position).length)
+        // The event itself is paid for by its publisher, so only further copies count.
+        fanOut.steps += steps + max(0, channels - 1) * (2 + bytes / Meter.bytesPerStep / 4)
+        if fanOut.steps > FanOut.stepsPerInput { fanOut.stoppedAt = position }
+        return fanOut.stoppedAt == nil
+    }
+
+    /// Ends the delivery of an input. If it has stopped, the subscribers become resuming clients.
+    mutating func finishDelivery(_ reaction: inout Reaction) {
+        fanOut.steps = 0
+        guard let position = fanOut.stoppedAt.take() else { return }
+        counters.deferredDeliveries += 1
+        let seen = cluster.log.seen(through: position - 1)
+        let resume = Resume(
+            seen: CompactVector(seen), since: reaction.now, covered: seen, first: position, through: position)
+        for session in sessions.ids where sessions[session]?.channel != nil {
+            sessions.setResume(session, resume)
+            sessions.tune(session, into: &reaction.effects)
+        }
     }
 
     private mutating func broadcast(_ position: Int, on channels: [ChannelID], _ reaction: inout Reaction) {
@@ -80,7 +130,9 @@ extension Engine {
 
     /// How far a session has come: on its channel as far as this node, while it is resumed as far as it was sent.
     package mutating func cursorText(of session: SessionID) -> [UInt8] {
-        guard let resume = sessions[session]?.resume else { return latestCursorText() }
+        guard let resume = sessions[session]?.resume else {
+            return fanOut.stoppedAt.map { cursorText(through: $0 - 1) } ?? latestCursorText()
+        }
         return resume.cursorText(cluster.log)
     }
 

@@ -45,7 +45,7 @@ extension Engine {
             (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
             sessions.setResume(session, resume)
         }
-        if state.signals != nil { signalsTaken(session, &reaction) }
+        if state.signals != nil { signalFeed.drained.append(session) }
     }
 
     // MARK: - Commands

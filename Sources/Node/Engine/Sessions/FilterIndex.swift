@@ -6,12 +6,6 @@ import CRDT
 /// A tree of the segments of address patterns, one for each kind of event. Where a pattern ends, its filters lie in a table by
 /// agent and type, so that filters of one pattern that name others cost nothing either.
 package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
-    /// One filter of one target.
-    private struct Entry: Sendable {
-        let target: Target
-        let filter: Filter
-    }
-
     /// What filters name besides the address, as hashes; zero for anything.
     private struct Key: Hashable {
         let agent: UInt64
@@ -20,7 +14,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
 
     /// The filters whose pattern ends at one place.
     private struct Bucket: Sendable {
-        var entries: [Key: [Entry]] = [:]
+        var entries: [Key: [Target: [Filter]]] = [:]
         /// Whether some filter here names agents, or types.
         var namesAgents = 0
         var namesTypes = 0
@@ -65,7 +59,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         count += 1
         change(filter, isInsertion: true) { bucket in
             for key in Self.keys(of: filter) {
-                bucket.entries[key, default: []].append(Entry(target: target, filter: filter))
+                bucket.entries[key, default: [:]][target, default: []].append(filter)
             }
         }
     }
@@ -76,9 +70,9 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         count -= 1
         change(filter, isInsertion: false) { bucket in
             for key in Self.keys(of: filter) {
-                guard let at = bucket.entries[key]?.firstIndex(where: { $0.target == target && $0.filter == filter })
-                else { continue }
-                bucket.entries[key]?.remove(at: at)
+                guard let at = bucket.entries[key]?[target]?.lastIndex(of: filter) else { continue }
+                bucket.entries[key]?[target]?.remove(at: at)
+                if bucket.entries[key]?[target]?.isEmpty == true { bucket.entries[key]?[target] = nil }
                 if bucket.entries[key]?.isEmpty == true { bucket.entries[key] = nil }
             }
         }
@@ -152,16 +146,23 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
 
     // MARK: - Matching
 
-    /// Adds the targets that want an event, each once, in order.
-    package func match(_ event: EventView, _ json: RawSpan, into targets: inout [Target]) {
-        let root = Int(event.kind.rawValue)
-        guard count > 0, root < everywhere.count else { return }
-        let before = targets.count
+    /// The state of one search.
+    private struct Search {
         var fields = PayloadFingerprints()
-        if let bucket = everywhere[root] { match(bucket, event, json, &fields, into: &targets) }
+        var steps = 0
+    }
+
+    /// Adds the targets that want an event, each once, in order. Returns the work in steps of the `Meter`.
+    @discardableResult
+    package func match(_ event: EventView, _ json: RawSpan, into targets: inout [Target]) -> Int {
+        let root = Int(event.kind.rawValue)
+        guard count > 0, root < everywhere.count else { return 0 }
+        let before = targets.count
+        var search = Search()
+        if let bucket = everywhere[root] { match(bucket, event, json, &search, into: &targets) }
         let address = json.extracting(event.address)
-        walk(root, address, from: 0, event, json, &fields, into: &targets)
-        guard targets.count > before + 1 else { return }
+        walk(root, address, from: 0, event, json, &search, into: &targets)
+        guard targets.count > before + 1 else { return search.steps }
         targets[before...].sort()
         var kept = before + 1
         for at in before + 1..<targets.count where targets[at] != targets[kept - 1] {
@@ -169,47 +170,51 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
             kept += 1
         }
         targets.removeLast(targets.count - kept)
+        return search.steps
     }
 
     private func walk(
-        _ at: Int, _ address: RawSpan, from start: Int, _ event: EventView, _ json: RawSpan,
-        _ fields: inout PayloadFingerprints, into targets: inout [Target]
+        _ at: Int, _ address: RawSpan, from start: Int, _ event: EventView, _ json: RawSpan, _ search: inout Search,
+        into targets: inout [Target]
     ) {
+        search.steps += 1
         guard start <= address.byteCount else {
-            if let bucket = nodes[at].here { match(bucket, event, json, &fields, into: &targets) }
+            if let bucket = nodes[at].here { match(bucket, event, json, &search, into: &targets) }
             return
         }
-        if let bucket = nodes[at].tail { match(bucket, event, json, &fields, into: &targets) }
+        if let bucket = nodes[at].tail { match(bucket, event, json, &search, into: &targets) }
         let end = AddressPattern.segmentEnd(address, from: start)
-        if nodes[at].any >= 0 { walk(nodes[at].any, address, from: end + 1, event, json, &fields, into: &targets) }
+        if nodes[at].any >= 0 { walk(nodes[at].any, address, from: end + 1, event, json, &search, into: &targets) }
         guard nodes[at].children > 0 else { return }
         let segment = address.extracting(start..<end)
         if let child = child(of: at, segment, Self.hash(at, segment)) {
-            walk(child, address, from: end + 1, event, json, &fields, into: &targets)
+            walk(child, address, from: end + 1, event, json, &search, into: &targets)
         }
     }
 
     private func match(
-        _ bucket: Bucket, _ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints,
-        into targets: inout [Target]
+        _ bucket: Bucket, _ event: EventView, _ json: RawSpan, _ search: inout Search, into targets: inout [Target]
     ) {
-        take(bucket, Key(agent: 0, type: 0), event, json, &fields, into: &targets)
+        take(bucket, Key(agent: 0, type: 0), event, json, &search, into: &targets)
         let agent = bucket.namesAgents > 0 ? Self.hash(json.extracting(event.agent)) : 0
         let type = bucket.namesTypes > 0 ? Self.hash(json.extracting(event.typeText)) : 0
-        if agent != 0 { take(bucket, Key(agent: agent, type: 0), event, json, &fields, into: &targets) }
-        if type != 0 { take(bucket, Key(agent: 0, type: type), event, json, &fields, into: &targets) }
-        if agent != 0, type != 0 { take(bucket, Key(agent: agent, type: type), event, json, &fields, into: &targets) }
+        if agent != 0 { take(bucket, Key(agent: agent, type: 0), event, json, &search, into: &targets) }
+        if type != 0 { take(bucket, Key(agent: 0, type: type), event, json, &search, into: &targets) }
+        if agent != 0, type != 0 { take(bucket, Key(agent: agent, type: type), event, json, &search, into: &targets) }
     }
 
     private func take(
-        _ bucket: Bucket, _ key: Key, _ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints,
+        _ bucket: Bucket, _ key: Key, _ event: EventView, _ json: RawSpan, _ search: inout Search,
         into targets: inout [Target]
     ) {
         guard let entries = bucket.entries[key] else { return }
         let isSure = key.agent == 0 && key.type == 0
-        // Another text may have the same hash.
-        for entry in entries where isSure && entry.filter.payload == nil || entry.filter.matches(event, json, &fields) {
-            targets.append(entry.target)
+        for (target, filters) in entries {
+            search.steps += 1 + filters.count
+            // Another text may have the same hash.
+            if filters.contains(where: { isSure && $0.payload == nil || $0.matches(event, json, &search.fields) }) {
+                targets.append(target)
+            }
         }
     }
 

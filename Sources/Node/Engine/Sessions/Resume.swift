@@ -111,15 +111,25 @@ extension Engine {
         }
     }
 
-    /// Goes on with all clients that are being resumed. Those that want private events are left to the service that shows
-    /// these: it calls `nextMissed`.
+    /// Serves resuming clients in turn, as far as the steps of this turn allow. Clients that want private events are left
+    /// to the service that shows these: it calls `nextMissed`.
     mutating func advanceResumes(_ reaction: inout Reaction) {
-        for session in sessions.resuming.sorted() {
-            if sessions[session]?.filters?.contains(where: \.kind.isForMembers) ?? false {
-                occurrences.append(.resuming(session))
-            } else {
-                _ = nextMissed(session, &reaction)
+        if fanOut.resuming.turn != reaction.now { fanOut.resuming = (reaction.now, meter.slice()) }
+        for _ in 0..<sessions.readyToResume.count {
+            guard !meter.isOver(fanOut.resuming.slice) else {
+                return fanOut.wake = reaction.now.advanced(milliseconds: 1)
             }
+            guard let session = sessions.readyToResume.popFirst(), let state = sessions[session],
+                let resume = state.resume, !resume.isWaiting
+            else { continue }
+            guard state.filters?.contains(where: \.kind.isForMembers) ?? false else {
+                _ = nextMissed(session, &reaction)
+                continue
+            }
+            // The service works after this loop, so its steps are estimated.
+            let events = index.end - resume.next
+            meter.charge(steps: min(Meter.backgroundStepsPerTurn, events * (64 + (state.filters?.count ?? 0))))
+            occurrences.append(.resuming(session))
         }
     }
 
@@ -145,6 +155,7 @@ extension Engine {
                 let from = resume.through
                 resume.positions = index.positions(from: from, wanting: filters.filter { !$0.kind.isForMembers })
                 (resume.at, resume.through) = (0, index.end)
+                meter.charge(steps: filters.count + resume.positions.count)
                 guard filters.contains(where: \.kind.isForMembers) else { continue }
                 sessions.setResume(session, resume)
                 return .needsPositions(from: from)
@@ -160,7 +171,8 @@ extension Engine {
             let position = resume.positions[resume.at]
             resume.at += 1
             guard cluster.log.holds(position) else { continue }
-            let steps = 16 + resume.seen.entries.count + Int(cluster.log.record(at: position).length) / 8
+            let steps =
+                16 + filters.count + resume.seen.entries.count + Int(cluster.log.record(at: position).length) / 8
             resume.steps += steps
             meter.charge(steps: steps)
             guard !index.kind(at: position).isForMembers else {
@@ -172,7 +184,7 @@ extension Engine {
             resume.sentBytes += reaction.bytes.count - start
         }
         // What the client has seen elsewhere and this node has not read must not be shown when it comes.
-        guard !isAhead(resume, now: reaction.now) else {
+        guard fanOut.stoppedAt == nil, !isAhead(resume, now: reaction.now) else {
             resume.covered.merge(cluster.log.seen(through: resume.next - 1))
             sessions.setResume(session, resume)
             return .done

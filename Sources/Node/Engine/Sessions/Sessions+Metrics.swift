@@ -16,5 +16,9 @@ extension Sessions {
         out.counter(
             "subscriber_overruns_total", "Subscribers told from where to resume, having read too slowly.",
             counters.overrun)
+        out.counter(
+            "deliveries_deferred_total",
+            "Times subscribers had to continue from the log, as delivery took too much work.",
+            counters.deferredDeliveries)
     }
 }

@@ -64,6 +64,9 @@ package struct Sessions: Sendable {
     private var index = FilterIndex<ChannelID>()
     /// Sessions that are being given what they have missed.
     package private(set) var resuming: Set<SessionID> = []
+    /// The resuming sessions that can take more events, in the order in which they are served. It may also hold sessions
+    /// that have ended or caught up.
+    var readyToResume = UniqueQueue<SessionID>()
     /// Sessions that want to hear of signals.
     package private(set) var watchers: Set<SessionID> = []
     private var agents: [String: Set<SessionID>] = [:]
@@ -106,10 +109,10 @@ package struct Sessions: Sendable {
         channels[Int(channel.rawValue)]?.subscription ?? .standard
     }
 
-    /// Adds the channels that get an event, in order.
-    package func channels(for event: EventView, _ json: RawSpan, into found: inout [ChannelID]) {
+    /// Adds the channels that get an event, in order. Returns the work in steps of the `Meter`.
+    package func channels(for event: EventView, _ json: RawSpan, into found: inout [ChannelID]) -> Int {
         if event.kind == .semp, let standard = channels[0], standard.listeners > 0 { found.append(ChannelID(0)) }
-        index.match(event, json, into: &found)
+        return index.match(event, json, into: &found)
     }
 
     // MARK: - Changing
@@ -186,6 +189,7 @@ package struct Sessions: Sendable {
         guard sessions[id] != nil else { return }
         sessions[id]?.resume = resume
         if resume == nil { resuming.remove(id) } else { resuming.insert(id) }
+        if resume?.isWaiting == false { readyToResume.append(id) }
     }
 
     /// Which signals a session wants to hear of; nil for none.
@@ -194,6 +198,9 @@ package struct Sessions: Sendable {
         sessions[id]?.signals = watch
         if watch == nil { watchers.remove(id) } else { watchers.insert(id) }
     }
+
+    /// Removes the watch of a session and returns it. The caller puts it back with `setSignals`.
+    mutating func takeSignals(_ id: SessionID) -> SignalWatch? { sessions[id]?.signals.take() }
 
     /// The client was taken off its channel: it read too slowly.
     package mutating func overran(_ id: SessionID, into effects: inout [Effect]) {

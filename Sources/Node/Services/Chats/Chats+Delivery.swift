@@ -10,9 +10,9 @@ extension Chats {
 
     package mutating func deliver(_ event: AppliedEvent, _ engine: inout Engine, _ reaction: inout Reaction) {
         let position = event.position
-        guard event.kind == .chat, !engine.sessions.chatChannels.isEmpty, engine.cluster.log.holds(position) else {
-            return
-        }
+        guard event.kind == .chat, !engine.sessions.chatChannels.isEmpty, engine.cluster.log.holds(position),
+            !engine.isDeliveryStopped(at: position)
+        else { return }
         refresh(engine)
         guard let (chat, entry) = index.find(position, event.view, engine), index[chat].includes(entry) else { return }
         let name = JSONText.canonical(index.id(of: chat))

@@ -3,7 +3,7 @@ import CRDT
 import Engine
 
 /// Finds those whose patterns fit a subject, in a time that grows with the segments of the subject and with what is found.
-struct SubjectTree<Value: Equatable & Sendable>: Sendable {
+struct SubjectTree<Value: Hashable & Sendable>: Sendable {
     private struct Node: Sendable {
         var words = ByteMap<Int32>()
         /// The node behind `*`.
@@ -12,10 +12,24 @@ struct SubjectTree<Value: Equatable & Sendable>: Sendable {
         var ends: [Value] = []
         var tails: [Value] = []
 
+        subscript(isTail isTail: Bool) -> [Value] {
+            get { isTail ? tails : ends }
+            _modify { if isTail { yield &tails } else { yield &ends } }
+        }
+
         var isEmpty: Bool { words.count == 0 && any < 0 && ends.isEmpty && tails.isEmpty }
     }
 
+    /// One value in one of the two lists of a node.
+    private struct Slot: Hashable, Sendable {
+        let node: Int
+        let isTail: Bool
+        let value: Value
+    }
+
     private var nodes = [Node()]
+    /// The index of each value in its list, and how often it was inserted there. Removal needs no search.
+    private var slots: [Slot: (index: Int, count: Int)] = [:]
     private var free: [Int32] = []
     private(set) var count = 0
 
@@ -24,7 +38,7 @@ struct SubjectTree<Value: Equatable & Sendable>: Sendable {
         var at = 0
         for segment in pattern.segments {
             switch segment {
-            case .tail: return nodes[at].tails.append(value)
+            case .tail: return add(Slot(node: at, isTail: true, value: value))
             case .any:
                 if nodes[at].any < 0 { nodes[at].any = makeNode() }
                 at = Int(nodes[at].any)
@@ -38,7 +52,28 @@ struct SubjectTree<Value: Equatable & Sendable>: Sendable {
                 }
             }
         }
-        nodes[at].ends.append(value)
+        add(Slot(node: at, isTail: false, value: value))
+    }
+
+    private mutating func add(_ slot: Slot) {
+        guard slots[slot] == nil else {
+            slots[slot]?.count += 1
+            return
+        }
+        slots[slot] = (nodes[slot.node][isTail: slot.isTail].count, 1)
+        nodes[slot.node][isTail: slot.isTail].append(slot.value)
+    }
+
+    /// Returns whether the value was there.
+    private mutating func take(_ slot: Slot) -> Bool {
+        guard let (index, count) = slots[slot] else { return false }
+        slots[slot] = count > 1 ? (index, count - 1) : nil
+        guard count == 1 else { return true }
+        let last = nodes[slot.node][isTail: slot.isTail].removeLast()
+        guard last != slot.value else { return true }
+        nodes[slot.node][isTail: slot.isTail][index] = last
+        slots[Slot(node: slot.node, isTail: slot.isTail, value: last)]?.index = index
+        return true
     }
 
     private mutating func makeNode() -> Int32 {
@@ -53,17 +88,11 @@ struct SubjectTree<Value: Equatable & Sendable>: Sendable {
 
     /// Returns whether the value was there.
     private mutating func remove(_ value: Value, _ rest: ArraySlice<AddressPattern.Segment>, from at: Int) -> Bool {
-        func take(_ list: inout [Value]) -> Bool {
-            guard let index = list.lastIndex(of: value) else { return false }
-            list.swapAt(index, list.count - 1)
-            list.removeLast()
-            return true
-        }
-        guard let segment = rest.first else { return take(&nodes[at].ends) }
+        guard let segment = rest.first else { return take(Slot(node: at, isTail: false, value: value)) }
         let next: Int
         var place: Int?
         switch segment {
-        case .tail: return take(&nodes[at].tails)
+        case .tail: return take(Slot(node: at, isTail: true, value: value))
         case .any:
             guard nodes[at].any >= 0 else { return false }
             next = Int(nodes[at].any)

@@ -49,7 +49,7 @@ package struct Subjects: Service {
     }
 
     /// What the clients of a peer want to hear.
-    struct PeerInterest: Equatable, Sendable {
+    struct PeerInterest: Hashable, Sendable {
         let peer: ReplicaID
         let queue: [UInt8]
     }

@@ -71,7 +71,7 @@ package struct DocumentIndex: Sendable {
             }
         }
         while meter?.isExhausted != true, let key = waiting.popLast() {
-            meter?.charge(steps: 10)
+            meter?.charge(steps: read == nil ? 10 : 60)
             guard let read else {
                 replace(key, documents.created(kind.name(key)).map { Entry(created: $0, updated: $0, terms: []) })
                 continue

@@ -1,0 +1,25 @@
+/// A first-in, first-out queue that holds each element at most once. All operations take amortized constant time.
+package struct UniqueQueue<Element: Hashable & Sendable>: Sendable {
+    /// The oldest elements, the next one last.
+    private var front: [Element] = []
+    private var back: [Element] = []
+    private var members: Set<Element> = []
+
+    package var count: Int { members.count }
+    package var isEmpty: Bool { members.isEmpty }
+
+    /// Does nothing if the queue already holds the element.
+    mutating func append(_ element: Element) {
+        if members.insert(element).inserted { back.append(element) }
+    }
+
+    mutating func popFirst() -> Element? {
+        if front.isEmpty { (front, back) = (back.reversed(), []) }
+        return front.popLast().flatMap { members.remove($0) }
+    }
+
+    /// Removes and returns at most `limit` elements, the oldest first.
+    mutating func popFirst(_ limit: Int) -> [Element] {
+        (0..<min(limit, count)).compactMap { _ in popFirst() }
+    }
+}
