@@ -28,6 +28,8 @@ struct ExecutionIndex: Sendable {
     /// The executions under way of each account.
     private(set) var running: [String: (count: Int, bytes: Int)] = [:]
 
+    private var reserved: [[UInt8]: (bytes: Int, account: String?)] = [:]
+
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) }
     /// The versions of workflows that executions under way began with.
     var versions: Set<String> { Set(byVersion.keys) }
@@ -41,25 +43,38 @@ struct ExecutionIndex: Sendable {
         }
     }
 
+    /// Counts a write to an execution until `release`. Many executions may be decided before any is read again.
+    mutating func reserve(_ bytes: Int, for key: [UInt8], of account: String?) {
+        reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), account)
+        add(bytes, executions: 0, to: account)
+    }
+
+    /// Ends a reservation, because the execution is read again.
+    mutating func release(_ key: [UInt8]) {
+        guard let (bytes, account) = reserved.removeValue(forKey: key) else { return }
+        add(-bytes, executions: 0, to: account)
+    }
+
     /// Notes what has become of an execution; nil if it is gone.
     mutating func note(_ key: [UInt8], _ entry: Entry?) {
         let before = all.note(key, entry)
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before, !before.status.isFinal {
-            count(before, sign: -1)
+            add(-before.bytes, executions: -1, to: before.account)
             byVersion[before.version, default: 0] -= 1
             if byVersion[before.version] == 0 { byVersion[before.version] = nil }
         }
         if let entry, !entry.status.isFinal {
-            count(entry, sign: 1)
+            add(entry.bytes, executions: 1, to: entry.account)
             byVersion[entry.version, default: 0] += 1
         }
     }
 
-    private mutating func count(_ entry: Entry, sign: Int) {
-        runningBytes += sign * entry.bytes
-        guard let account = entry.account else { return }
-        let (count, bytes) = running[account] ?? (0, 0)
-        running[account] = count + sign == 0 ? nil : (count + sign, bytes + sign * entry.bytes)
+    private mutating func add(_ bytes: Int, executions: Int, to account: String?) {
+        runningBytes += bytes
+        guard let account else { return }
+        let before = running[account] ?? (0, 0)
+        let after = (count: before.count + executions, bytes: before.bytes + bytes)
+        running[account] = after == (0, 0) ? nil : after
     }
 }

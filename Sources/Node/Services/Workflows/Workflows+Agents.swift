@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Deciding
 import Engine
@@ -148,7 +149,7 @@ extension Workflows {
     }
 
     /// Writes a client's value into an execution, if that has room for it.
-    private func write(
+    private mutating func write(
         _ value: JSONValue, _ field: String, of execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let (name, text) = (DocumentKind.execution.name(execution.id), value.encoded())
@@ -158,9 +159,10 @@ extension Workflows {
             try checkRoom(for: execution.terms.author, isNew: false, engine)
         }
         try engine.put(name, [.set(field: field, value: text)], &reaction)
+        index.reserve(text.count, for: Array(execution.id.utf8), of: execution.terms.author.account)
     }
 
-    func put(
+    mutating func put(
         _ result: PartResult, _ part: String, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         try write(result.json, Self.field(ExecutionField.result, part, engine), of: execution, &engine, &reaction)

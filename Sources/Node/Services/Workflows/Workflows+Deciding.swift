@@ -10,6 +10,7 @@ extension Workflows {
     mutating func check(_ key: [UInt8], _ timerMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction) {
         let id = String(decoding: key, as: UTF8.self)
         workers.stopWaiting(key)
+        index.release(key)
         guard let execution = try? execution(id, for: .node, engine) else {
             index.note(key, nil)
             for other in workers.note(key, [:], orphans: [], engine) { goOn(other) }

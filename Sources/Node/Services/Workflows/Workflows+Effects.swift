@@ -59,6 +59,7 @@ extension Workflows {
         }
         guard !decided.changes.isEmpty else { return false }
         try engine.put(DocumentKind.execution.name(execution.id), decided.changes, &reaction)
+        index.reserve(decided.bytes, for: key, of: execution.terms.author.account)
         if !decided.seats.isEmpty { noteSeats(key, execution, given: decided.seats, engine) }
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }

@@ -303,7 +303,7 @@ package struct Workflows: Service {
             throw NodeError(
                 status: 507, message: "executions under way take the memory that there is for them; try again later")
         }
-        guard own.bytes < (isNew ? limit / 2 : limit), !isNew || own.count < Self.maximumExecutions / 2 else {
+        guard own.bytes < (isNew ? limit / 2 : limit / 4 * 3), !isNew || own.count < Self.maximumExecutions / 2 else {
             throw NodeError(
                 status: 507,
                 message:
