@@ -71,6 +71,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The caller whose grants the engine checks now: a client during its request, and otherwise nobody.
     package var caller = Caller.nobody
     package let meter = Meter()
+    let skills = SkillCache()
     /// A part of the current request that was denied although the request succeeds. The audit records it.
     package var partialDenial: NodeError?
     var signalGrowth = SignalGrowth()
@@ -194,6 +195,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// A snapshot or a rejoin replaced documents or events: services read everything again.
     package mutating func noteEverything() {
+        skills.follow(.everything)
         guard !hasReplacedState else { return }
         hasReplacedState = true
         changes.removeAll {

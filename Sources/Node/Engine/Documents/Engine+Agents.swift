@@ -20,6 +20,23 @@ package enum SkillField {
     package static let resource: StaticString = "resource/"
 }
 
+/// Caches the capability graph and its closure for agents, until their documents change. It is a class so that code
+/// which only borrows the engine can fill it.
+final class SkillCache: @unchecked Sendable {
+    static let maximumAgents = 1_024
+
+    fileprivate var graph: [String: [String]]?
+    fileprivate var byAgent: [String: Set<String>] = [:]
+
+    func follow(_ change: Change) {
+        switch change {
+        case .document(.capability, _), .everything: (graph, byAgent) = (nil, [:])
+        case .document(.agent, let key): if !byAgent.isEmpty { byAgent[String(decoding: key, as: UTF8.self)] = nil }
+        case .document, .event: break
+        }
+    }
+}
+
 extension Engine {
     /// Whether an agent was introduced, through whichever protocol, and has not retired.
     package func isAgent(_ id: String) -> Bool { documents.exists(DocumentKind.agent.name(id)) }
@@ -49,12 +66,42 @@ extension Engine {
     package func hasSkill(_ skill: String, _ agent: String) -> Bool {
         guard skill != Self.gatewaySkill else { return isGateway(agent) }
         let name = DocumentKind.agent.name(agent)
-        func has(_ skill: String) -> Bool {
-            [SkillField.capability, SkillField.resource].contains {
-                documents.value(of: "\($0)\(skill)", in: name) != nil
-            }
+        meter.charge(steps: 8)
+        let fields = [SkillField.capability, SkillField.resource]
+        if fields.contains(where: { documents.value(of: "\($0)\(skill)", in: name) != nil }) { return true }
+        return documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
+    }
+
+    /// The capabilities that an agent's own skills include, also through others.
+    private func includedSkills(of agent: String) -> Set<String> {
+        if let known = skills.byAgent[agent] { return known }
+        let graph = capabilityGraph
+        var open: [String] = []
+        for prefix in ["\(SkillField.capability)", "\(SkillField.resource)"] {
+            let fields = documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
+            open += fields.map { $0.name.dropping(bytes: prefix.utf8.count) }
         }
-        return has(skill) || capabilities(including: skill).dropFirst().contains(where: has)
+        var found: Set<String> = []
+        while let skill = open.popLast() {
+            let included = graph[skill] ?? []
+            meter.charge(steps: 4 + included.count)
+            open += included.filter { found.insert($0).inserted }
+        }
+        if skills.byAgent.count >= SkillCache.maximumAgents { skills.byAgent = [:] }
+        skills.byAgent[agent] = found
+        return found
+    }
+
+    /// For each capability, those that it includes directly.
+    package var capabilityGraph: [String: [String]] {
+        if let known = skills.graph { return known }
+        var graph: [String: [String]] = [:]
+        for key in keys(of: .capability) {
+            let name = String(decoding: key, as: UTF8.self)
+            for other in capabilities(directlyIncluding: name) { graph[other, default: []].append(name) }
+        }
+        skills.graph = graph
+        return graph
     }
 
     /// For how many credits an agent does a task, as its manifest says in `price`; 0 if it does not say.

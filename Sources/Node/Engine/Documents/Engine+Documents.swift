@@ -121,6 +121,7 @@ extension Engine {
         guard let range = try? cursor.block(put, limit: DocumentMap.maximumNameBytes),
             let (kind, key) = DocumentKind.split(put.extracting(range))
         else { return }
+        skills.follow(.document(kind, key: key))
         note(.document(kind, key: key))
     }
 

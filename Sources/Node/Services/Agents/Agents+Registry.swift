@@ -157,7 +157,9 @@ extension Agents {
             guard isBusy <= best?.load.isBusy ?? 1, !isOffline(number, offline, engine, now: now) else { return true }
             let bytes = index.id(number)
             let id = String(decoding: bytes, as: UTF8.self)
-            guard engine.may(.read, .agent, id) else { return true }
+            guard engine.may(.read, .agent, id), capability != Engine.gatewaySkill || engine.isGateway(id) else {
+                return true
+            }
             let mail = mailboxes.load(of: id, engine)
             // Rendezvous hashing (Thaler, Ravishankar, 1998): a new agent takes over its own keys and moves no others.
             let weight = ~XXH64.avalanche(seed ^ XXH64.hash(bytes.span.bytes))

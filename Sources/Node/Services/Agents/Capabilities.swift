@@ -7,7 +7,7 @@ import JSON
 /// has said so.
 extension Agents {
     /// The most capabilities with relations, and the most that one includes.
-    private static let maximumCapabilities = 10_000
+    private static let maximumRelations = 10_000
     private static let maximumIncluded = 1_000
     private static let maximumNameBytes = 1_024
     /// The most agents that are shown with a capability, and the most capabilities in one answer.
@@ -90,13 +90,14 @@ extension Agents {
         let wanted = names.filter { !$0.isSame(as: name) }
         if wanted.contains(Engine.gatewaySkill) { try engine.checkMayBeGateway() }
         let field = CapabilityField.within(name)
-        let known = Set(engine.keys(of: .capability).map { String(decoding: $0, as: UTF8.self) })
-        let before = Set(
-            known.filter { engine.documents.value(of: field, in: DocumentKind.capability.name($0)) != nil })
-        guard known.count + wanted.count(where: { !known.contains($0) }) <= Self.maximumCapabilities else {
+        let graph = engine.capabilityGraph
+        let before = Set(graph[name] ?? [])
+        let others = graph.values.reduce(0) { $0 + $1.count } - before.count
+        guard others + wanted.count <= Self.maximumRelations || wanted.count <= before.count else {
             throw NodeError(
                 status: 507,
-                message: "\(known.count) capabilities have relations, and there may be \(Self.maximumCapabilities)")
+                message: "there are \(others) other relations between capabilities, and there may be "
+                    + "\(Self.maximumRelations); remove some")
         }
         var stamp: HybridTimestamp?
         for other in before.subtracting(wanted).sorted() {
