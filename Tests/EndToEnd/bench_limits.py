@@ -110,15 +110,20 @@ def measure(probe) -> tuple[float, str, bool]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("texts", nargs="*", metavar="TEXT", help="run the probes whose name or section contains a TEXT")
+    parser.add_argument("texts", nargs="*", metavar="TEXT", help="run the probe of this name, or those whose name or section contains TEXT")
     speed = parser.add_mutually_exclusive_group()
     speed.add_argument("--quick", action="store_true", help="skip the slow probes")
     speed.add_argument("--slow", action="store_true", help="run only the slow probes")
     options = parser.parse_args()
+    names = {probe.name for probe in PROBES}
+
+    def is_selected(probe, text: str) -> bool:
+        return probe.name == text if text in names else text in probe.name or text in probe.rows[0][0]
+
     probes = [
         probe for probe in PROBES
         if not (options.quick if probe.slow else options.slow)
-        and any(text in probe.name or text in probe.rows[0][0] for text in options.texts or [""])
+        and any(is_selected(probe, text) for text in options.texts or [""])
     ]
     if not probes:
         parser.error("no probe matches")

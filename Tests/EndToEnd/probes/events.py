@@ -171,7 +171,9 @@ def receive(socket, kind: str, count: int) -> list:
 @probe("delivering the events of one request", slow=True)
 def many_filters(t):
     for first in range(0, 100_000, 1_000):
-        t.socket().subscribe(filters=[{"topic": "probe", "payload": {"n": first + n}} for n in range(500)])
+        socket = t.socket()
+        for part in range(first, first + 1_000, 50):
+            socket.subscribe(filters=[{"topic": "probe", "payload": {"n": part + n}} for n in range(50)])
     reader = t.socket().subscribe(filter={"topic": "probe"})
     t.send(publish([bus(id=uid(number)) for number in range(1_000)]))
     t.send(publish(bus(id=uid(1_000))))
@@ -193,7 +195,7 @@ def many_subscriptions(t):
 @probe("changed signals sent at once to a client", slow=True)
 def many_signal_watchers(t):
     sockets = [t.socket().subscribe(filter={"topic": "none"}).subscribe(signals=True) for _ in range(500)]
-    t.send(publish([proposal(number) for number in range(5_000)]))
+    t.publish_all(5_000, proposal)
     assert len({signal["pattern"] for signal in receive(sockets[-1], "signal", 5_000)}) == 5_000
 
 

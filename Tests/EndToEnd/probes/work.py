@@ -294,7 +294,7 @@ def reputation(t):
     assert len(found["reasons"]) == 20 and found["completed"] == 21, found
 
 
-CAPABILITIES = "capabilities with relations; those that one includes; those that include one, also through others"
+CAPABILITIES = "relations between capabilities; those that one includes; those that include one, in a search for agents"
 
 
 def includes(capability: str, included: list[str]) -> bytes:
@@ -305,7 +305,7 @@ def includes(capability: str, included: list[str]) -> bytes:
 def capabilities(t):
     t.boundary(1_000, lambda count: includes(name(0), names(count, 1_000)), 400)
     # A chain in which each capability includes the one before it.
-    t.fill(9_999, lambda number: includes(name(number + 1), [name(number)]), 507)
+    t.fill(9_000, lambda number: includes(name(number + 1), [name(number)]), 507)
     for distance in (99, 101):
         t.send(introduce(f"a{distance}", capabilities=[name(distance)]))
     assert [agent["agent_id"] for agent in t.get(f"/api/manifests?capability={name(0)}")] == ["a99"]

@@ -75,8 +75,8 @@ struct MemoryIndex: Sendable {
     /// When a session or one of its plans was last written.
     func updated(session key: [UInt8]) -> HybridTimestamp? {
         guard let session = self[.session].updated(key) else { return nil }
-        let plans = self[.plan].keys(key)
-        return plans.reduce(session) { max($0, updated(plan: $1) ?? $0) }
+        let (plans, contexts) = (self[.plan], self[.planContext])
+        return plans.keys(key).reduce(session) { max($0, plans.updated($1) ?? $0, contexts.updated($1) ?? $0) }
     }
 
     func measure(into out: inout MetricsWriter) {

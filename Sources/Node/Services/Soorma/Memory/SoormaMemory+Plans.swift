@@ -51,7 +51,7 @@ extension SoormaMemory {
         status: String?, session: String?, limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine
     ) -> [UInt8] {
         index.refresh(.plan, .planContext, in: engine.documents)
-        engine.meter.charge(steps: index[.plan].count)
+        engine.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
         let term = session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
         let (documents, status) = (engine.documents, status?.json)
         let wanted = index[.plan].keys(term).lazy.filter { key in
@@ -131,8 +131,17 @@ extension MemoryIndex {
 extension DocumentMap {
     /// The status of a plan, as JSON: the last one that the plan or its context was given.
     package func planStatus(_ key: [UInt8]) -> [UInt8]? {
-        [DocumentKind.plan, .planContext].compactMap { field("status", of: $0.name(key)) }
-            .max { $0.stamp < $1.stamp }?.value
+        // Lists call this for every plan, so it builds no strings.
+        var latest: (stamp: HybridTimestamp, value: [UInt8])?
+        for kind in [DocumentKind.plan, .planContext] {
+            let name = Array(kind.prefix.utf8) + key
+            readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
+                if field.isEqual(to: "status"), latest.map({ $0.stamp < stamp }) ?? true {
+                    latest = (stamp, value.array)
+                }
+            }
+        }
+        return latest?.value
     }
 
     /// Whether a list shows a document: a request that names no user sees those of all users.
