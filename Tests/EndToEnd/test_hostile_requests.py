@@ -334,7 +334,7 @@ def test_an_event_for_4300_queue_groups_with_long_names_at_a_peer_ends_no_node(p
         with contextlib.suppress(ConnectionError):
             for first in range(0, 4_300, 100):
                 hostile.ask("".join(f"SUB jobs.x {n:04}{'q' * 4_000} {n}\r\n" for n in range(first, first + 100)))
-        assert worker.ask("SUB jobs.y workers 1\r\n") == b"PONG\r\n"
+        assert b"-ERR" not in worker.ask("SUB jobs.y workers 1\r\n")
 
         def reaches_worker() -> bool:
             pair[0].emit(event("jobs.y", "hello"))
@@ -345,3 +345,38 @@ def test_an_event_for_4300_queue_groups_with_long_names_at_a_peer_ends_no_node(p
         pair[0].emit(event("jobs.x"))
         assert_serving(pair)
     assert_survives(pair)
+
+
+def test_one_event_does_not_overfill_the_memory_of_executions_that_wait_for_it(secured):
+    cluster = secured(flags=["--documents-bytes", "16MiB"])
+    eve, ann = cluster.agent("eve"), cluster.agent("ann")
+    steps = [{"id": "a", "wait": {"topic": "t"}}, {"id": "b", "dependsOn": ["a"], "wait": {"for_ms": 3_600_000}}]
+    ids = [start(eve, steps) for _ in range(40)]
+    eve.ok("POST", "/api/events", event("t", "x" * 300_000, source="eve"))
+    poll(lambda: eve.ok("GET", f"/api/executions/{max(ids)}")["status"] == "failed", 60, "the last execution finds no room")
+    assert start(ann, [PAUSE])
+    assert_serving(cluster)
+
+
+def test_combining_marks_in_a_nats_header_are_refused(shared):
+    headers = "NATS/1.0\r\na" + "\u0301" * 40 + "\u0316" * 40 + ": x\r\n\r\n"
+    size = len(headers.encode())
+    assert b"Combining Marks" in shared.agent("marks").nats().ask(f"HPUB t {size} {size}\r\n{headers}\r\n")
+
+
+def test_a_nats_request_needs_the_grant_for_the_input_of_a_task(shared):
+    connection = shared.agent("forger", "not write task hidden", role="agent").nats()
+    assert b"Permissions Violation" in connection.ask("PUB tasks.hidden.input _INBOX.x.y 1\r\nx\r\n")
+
+
+def test_the_log_and_the_rating_of_a_posted_task_need_its_grant(shared):
+    worker, mark = shared.agent("logger"), secret()
+    worker.ok("PUT", "/api/manifests/logger", {})
+    shared.operator.ok("POST", "/api/tasks", {"id": "private", "created_by": "boss", "description": "x"})
+    token = worker.ok("POST", "/api/tasks/private/claim", {})["token"]
+    worker.ok("POST", "/api/tasks/private/log", {"message": mark})
+    worker.ok("POST", "/api/tasks/private/complete", {"token": token, "result": 1})
+    shared.operator.ok("POST", "/api/tasks/private/rate?agent=boss", {"rating": 1, "note": mark})
+    outsider = shared.agent("outsider", "not read task private", role="agent")
+    for path in ("/api/logs", "/api/agents/logger/reputation"):
+        assert mark in worker.get(path).text and mark not in outsider.get(path).text, path

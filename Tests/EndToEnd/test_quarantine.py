@@ -130,4 +130,5 @@ def test_a_queue_group_hands_out_nothing_in_safe_mode_and_loses_nothing(make_clu
     node.command.remove("--safe-mode")
     cluster.start()
     with EventStream(node, query, group="workers") as stream:
+        stream.next("subscribed")
         assert stream.through(job["id"]) == [job["id"]]

@@ -20,6 +20,14 @@ package enum Merit: String, CaseIterable, Sendable {
     /// It was removed from a chat.
     case removed
 
+    /// The kind of thing in which an agent earns it.
+    package var kind: Grant.Kind {
+        switch self {
+        case .completed, .failed, .up, .down, .fair, .unfair: .task
+        case .yielded, .overran, .removed: .chat
+        }
+    }
+
     fileprivate var isGood: Bool {
         switch self {
         case .completed, .up, .fair, .yielded: true

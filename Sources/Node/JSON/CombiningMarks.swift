@@ -24,6 +24,12 @@ package struct CombiningMarks {
         }
     }
 
+    /// Whether no run in a UTF-8 text is too long. Combining marks begin with a byte of at least 0xCC.
+    package static func areFew(in bytes: RawSpan) -> Bool {
+        guard bytes.byteCount > 2 * maximum else { return true }
+        return bytes.withUnsafeBytes { !$0.contains { $0 >= 0xcc } || areFew(in: String(decoding: $0, as: UTF8.self)) }
+    }
+
     /// Whether no run in a text is too long.
     package static func areFew(in text: String) -> Bool {
         var marks = CombiningMarks()

@@ -12,7 +12,7 @@ package struct Report: Equatable, Sendable {
         case all
         /// All events are about this one.
         case fixed(String)
-        /// In the rest of the topic, after the prefix; or in the next segment only.
+        /// In the rest of the topic, after the prefix; or in the next segment, unless the event has a field `subject`.
         case restOfTopic, nextSegment
         case correlationID
         /// In the event's field `subject`. An event without it counts as one about all things.
@@ -51,9 +51,9 @@ package struct Report: Equatable, Sendable {
     /// Whether grants cover the thing that an event is about.
     func isReadable(_ event: EventView, _ json: RawSpan, with grants: Grants) -> Bool {
         var name = name(on: json.extracting(event.address))
-        if name == nil, grants.allows(.read, kind, all: .everything) { return true }
+        if name == nil || subject == .nextSegment, grants.allows(.read, kind, all: .everything) { return true }
         if subject == .correlationID, !event.correlation.isEmpty { name = json.extracting(event.correlation).array }
-        if subject == .field, let fields = try? BusFields(json, isStored: true) {
+        if subject == .field || subject == .nextSegment, let fields = try? BusFields(json, isStored: true) {
             let value = fields.extras.first { JSONText.matches($0.key, "subject", json) }?.value
             if let value, value.kind == .string { name = JSONText.canonical(JSONText.text(value, json)) }
         }

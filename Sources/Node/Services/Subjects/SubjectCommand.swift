@@ -25,8 +25,8 @@ package enum SubjectInput: Sendable {
 
 /// What a client wants to be told.
 package struct SubjectClient: Sendable {
-    /// Its name, the source of events that it publishes.
-    package var name = "nats"
+    /// Its name, the source of events that it publishes; nil if it gave none.
+    package var name: String?
     /// It gets what it has published itself.
     package var hasEcho = true
     package var wantsHeaders = false

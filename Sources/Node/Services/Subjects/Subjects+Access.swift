@@ -47,7 +47,7 @@ extension Subjects {
         let start = subject.extracting(0..<min(subject.byteCount, Self.nodePrefix.count))
         if start.isEqual(to: Self.nodePrefix) { throw Self.reserved }
         if engine.isReserved(topic: subject) { throw Self.reserved }
-        if !engine.caller.isOperator { try engine.check(.write, .topic, Self.text(subject)) }
+        if !engine.caller.isOperator { try engine.checkMayPublish(on: Self.text(subject)) }
     }
 
     private static var reserved: NodeError { NodeError(status: 403, message: "only nodes publish on this subject") }

@@ -254,7 +254,7 @@ extension Subjects {
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         let positions = news
         news = []
-        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit / 4)
         for position in positions where engine.cluster.log.holds(position) {
             if engine.meter.isOver(slice) { news.append(position) } else { show(position, &engine, &reaction) }
         }
@@ -297,7 +297,7 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        let event = EventMessage.event(of: message, bytes, source: settings.name)
+        let event = EventMessage.event(of: message, bytes, source: settings.name ?? engine.caller.agent ?? "nats")
         let before = engine.cluster.log.end
         _ = try engine.postEvent(event.span.bytes, &reaction)
         counters.stored += 1

@@ -91,12 +91,16 @@ package struct Tasks: DecidingService {
         case .reputation(let agent):
             try engine.checkAgent(agent)
             let found = engine.reputation(of: agent)
+            let reasons = found.reasons.filter { reason in
+                guard let merit = reason["merit"]?.string.flatMap(Merit.init) else { return false }
+                return engine.may(.read, merit.kind, reason["about"]?.string ?? "")
+            }
             let counts = Self.shownMerits.map { ($0.name, JSONValue.number("\(found[$0.merit])")) }
             reaction.reply(
                 call.id,
                 .object(
                     [("agent_id", .string(agent)), ("score", .number("\(found.score)"))] + counts
-                        + [("reasons", .array(found.reasons))]))
+                        + [("reasons", .array(reasons))]))
         }
     }
 

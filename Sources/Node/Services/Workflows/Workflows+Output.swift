@@ -50,7 +50,8 @@ extension Workflows {
             }
             flush(task, &engine, &reaction)
             try publish("question", task, [("question", body["question"] ?? .null)], like: output, &engine, &reaction)
-        case .log, .complete, .fail, .checkpoint: try log(body, execution, by: agent, &engine, &reaction)
+        case .log, .complete, .fail, .checkpoint:
+            try log(body, execution, postedTask: execution == nil ? task : nil, by: agent, &engine, &reaction)
         }
     }
 

@@ -18,8 +18,8 @@ extension Workflows {
 
     /// Publishes a line of `{level, message, metadata}`, without the secrets in it.
     func log(
-        _ body: RequestBody, _ execution: Execution?, by agent: String?, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ body: RequestBody, _ execution: Execution?, postedTask: String? = nil, by agent: String?,
+        _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         if let execution { try engine.check(.write, .task, execution.terms.workflow) }
         let word = try body.text("level") ?? LogLevel.info.rawValue
@@ -34,7 +34,7 @@ extension Workflows {
         if let more = body["metadata"], more != .null { fields.append(("metadata", LogScrubber.clean(more))) }
         try engine.publish(
             topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed), level.rawValue,
-            source: agent ?? engine.settings.name, correlation: execution?.id, fields, &reaction)
+            source: agent ?? engine.settings.name, correlation: execution?.id, subject: postedTask, fields, &reaction)
     }
 
     // MARK: - Reading

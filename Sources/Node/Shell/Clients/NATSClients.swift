@@ -156,6 +156,16 @@ final class NATSClients {
                     guard open(connection, .null) else { return bytes.byteCount }
                     isOpen = true
                 }
+                if case .publish(let subject, let reply, let headers, _) = operation,
+                    !CombiningMarks.areFew(in: bytes.extracting(subject))
+                        || !CombiningMarks.areFew(in: bytes.extracting(reply))
+                        || !CombiningMarks.areFew(in: bytes.extracting(headers))
+                {
+                    flush()
+                    let refusal = Array("-ERR 'More Than 64 Combining Marks in a Subject or Header'\r\n".utf8)
+                    side.server.send(connection, .text, refusal.span.bytes)
+                    continue
+                }
                 // A responder that published on such a subject would call the node with its own rights.
                 if case .publish(_, let reply, _, _) = operation, !reply.isEmpty, isForNode(reply, bytes) {
                     flush()
@@ -208,7 +218,7 @@ final class NATSClients {
                 return false
             }
             clients[connection]?.credential = credential
-            clients[connection]?.name = settings.name
+            if let name = settings.name { clients[connection]?.name = name }
             clients[connection]?.isOpen = true
             side.feed(.subjects(.opened(SessionID(connection.rawValue), settings, credential: credential)), RawSpan())
             return true
