@@ -51,7 +51,7 @@ extension DocumentMap {
     }
 
     /// Frees the slot of a document without any data.
-    private mutating func freeIfUnknown(_ slot: UInt32) {
+    mutating func freeIfUnknown(_ slot: UInt32) {
         let document = documents[slot]
         guard document.first == noSlot, document.created == .never, document.removed == .never else { return }
         assign(document: slot, to: 0)

@@ -1,4 +1,4 @@
-/// Joins documents, as a whole or in chunks from another replica.
+/// Encodes documents in chunks for another replica, and merges whole maps.
 ///
 /// | chunk | bytes |
 /// |---|---|
@@ -9,31 +9,22 @@
 ///
 /// A stamp is 8 bytes of packed time and 8 of replica; all zeros mean never.
 extension DocumentMap {
-    /// A position in a walk over all documents, or over those of some buckets. The map may change during the walk.
-    /// Everything that is there from the beginning to the end is visited; other data may be.
+    /// A position in a walk over all documents. The map must not change during the walk, so walk a copy of it. Copies
+    /// share their memory until one of them is written.
     public struct Walk: Sendable {
         /// The slot of the next document.
         fileprivate var slot: UInt32 = 0
-        /// The position in that document: the last field sent, its number, and the series of numbers it belongs to. Nil
-        /// at its start.
-        fileprivate var field: (slot: UInt32, birth: UInt32, series: UInt8)?
-        fileprivate let buckets: [Bool]
+        /// The next field of that document; nil at its start.
+        fileprivate var field: UInt32?
 
-        /// A walk over all documents.
-        public init() { buckets = Array(repeating: true, count: DocumentMap.bucketCount) }
-
-        /// A walk over the documents of some buckets.
-        public init(buckets: some Sequence<Int>) {
-            var wanted = Array(repeating: false, count: DocumentMap.bucketCount)
-            for bucket in buckets { wanted[bucket] = true }
-            self.buckets = wanted
-        }
+        /// The start of a walk.
+        public init() {}
     }
 
     /// The most documents that one call looks at, even if it finds none to send.
     private static let documentsPerChunk = 16_384
 
-    /// Appends a chunk for `merge(chunk:)`, tombstones included, and advances the walk. Returns false at the end of the
+    /// Appends a chunk for `merge(chunk:_:)`, tombstones included, and advances the walk. Returns false at the end of the
     /// walk. A chunk has at most `limit` bytes, or one field and its document if they are larger. It may be empty
     /// before the end.
     public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
@@ -41,7 +32,7 @@ extension DocumentMap {
         for _ in 0..<Self.documentsPerChunk {
             guard Int(walk.slot) < documents.end else { return false }
             let document = documents[walk.slot]
-            if document.text != noSlot, walk.buckets[document.bucket] {
+            if document.text != noSlot {
                 guard encode(document, &walk, start: start, atMost: limit, into: &out) else { return true }
             }
             walk.slot += 1
@@ -55,11 +46,7 @@ extension DocumentMap {
     private func encode(
         _ document: Document, _ walk: inout Walk, start: Int, atMost limit: Int, into out: inout [UInt8]
     ) -> Bool {
-        var at = document.first
-        if let sent = walk.field {
-            at = following(sent, in: walk.slot)
-            guard at != noSlot else { return true }
-        }
+        var at = walk.field ?? document.first
         let head = out.count
         out.append(owner: document.owner)
         out.append(0)
@@ -80,8 +67,8 @@ extension DocumentMap {
                 return false
             }
             hasField = true
-            walk.field = (at, register.birth, document.series)
             at = register.following
+            walk.field = at
         }
         return true
     }
@@ -105,59 +92,18 @@ extension DocumentMap {
         }
     }
 
-    /// The field after the last one sent. That one may have been removed, and its document, too.
-    private func following(_ sent: (slot: UInt32, birth: UInt32, series: UInt8), in slot: UInt32) -> UInt32 {
-        var at = documents[slot].first
-        // The fields were numbered again, so start over. Sending a field twice does no harm.
-        guard documents[slot].series == sent.series else { return at }
-        if Int(sent.slot) < registers.end {
-            let register = registers[sent.slot]
-            if register.document == slot, register.birth == sent.birth { return register.following }
-        }
-        while at != noSlot, registers[at].birth <= sent.birth { at = registers[at].following }
-        return at
-    }
+    // MARK: - Decoding
 
-    // MARK: - Merging
-
-    /// Joins a chunk from another replica; changes nothing if the chunk is malformed. Returns whether anything changed.
-    @discardableResult public mutating func merge(chunk bytes: RawSpan) throws(DecodeError) -> Bool {
+    /// Throws if a chunk is malformed.
+    public static func check(chunk bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
-        var hasDocument = false
-        while cursor.remaining > 0 {
-            if case .document = try Item(&cursor, bytes) {
-                hasDocument = true
-            } else if !hasDocument {
-                throw .badValue(field: "first item of a chunk")
-            }
-        }
-        var changed = false
-        var name = 0..<0
-        var hash: UInt64 = 0
-        var slot = noSlot
-        cursor = ByteCursor(bytes)
-        while cursor.remaining > 0 {
-            switch try Item(&cursor, bytes) {
-            case .document(let document, let created, let removed, let owner):
-                name = document
-                hash = XXH64.hash(bytes.extracting(name))
-                slot = noSlot
-                guard max(created, removed) > .never else { continue }
-                slot = self.slot(ofDocument: bytes.extracting(name), hash)
-                if create(slot, at: created, by: owner) { changed = true }
-                if remove(slot, at: removed, by: owner) { changed = true }
-            case .field(let field, let stamp, let value, let owner):
-                guard stamp > .never else { continue }
-                if slot == noSlot { slot = self.slot(ofDocument: bytes.extracting(name), hash) }
-                let lent: RawSpan? = if let value { bytes.extracting(value) } else { nil }
-                if write(slot, hash, bytes.extracting(field), lent, at: stamp, by: owner) { changed = true }
-            }
-        }
-        return changed
+        guard cursor.remaining > 0 else { return }
+        guard case .document = try Item(&cursor, bytes) else { throw .badValue(field: "first item of a chunk") }
+        while cursor.remaining > 0 { _ = try Item(&cursor, bytes) }
     }
 
     /// An item of a chunk.
-    private enum Item {
+    enum Item {
         case document(Range<Int>, created: HybridTimestamp, removed: HybridTimestamp, owner: UInt32)
         case field(Range<Int>, stamp: HybridTimestamp, value: Range<Int>?, owner: UInt32)
 
@@ -177,7 +123,9 @@ extension DocumentMap {
         }
     }
 
-    /// Joins `other` into `self`. Returns whether anything changed.
+    // MARK: - Merging
+
+    /// Takes the union of both maps' writes, which is their join if neither has collected a tombstone. Returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing DocumentMap) -> Bool {
         var changed = false
         for theirs in 0..<UInt32(other.documents.end) {

@@ -8,10 +8,12 @@ extension DocumentMap {
         public let value: [UInt8]
         /// The stamp of the write.
         public let stamp: HybridTimestamp
+        /// The wall time of the write, in milliseconds since the Unix epoch.
+        public let wallMs: UInt64
 
         /// Makes a field.
-        public init(name: String, value: [UInt8], stamp: HybridTimestamp) {
-            (self.name, self.value, self.stamp) = (name, value, stamp)
+        public init(name: String, value: [UInt8], stamp: HybridTimestamp, leads: Leads = Leads()) {
+            (self.name, self.value, self.stamp, wallMs) = (name, value, stamp, leads.wallMs(of: stamp))
         }
     }
 
@@ -52,7 +54,7 @@ extension DocumentMap {
         guard at != noSlot, !registers[at].isRemoved else { return nil }
         return Field(
             name: field, value: texts.value(registers[at].text) { value in value.withUnsafeBytes { Array($0) } },
-            stamp: registers[at].stamp)
+            stamp: registers[at].stamp, leads: leads)
     }
 
     /// The fields of a document with a value and a name that starts with `prefix`, in the order of their names' bytes.
@@ -72,7 +74,7 @@ extension DocumentMap {
             Field(
                 name: String(decoding: name, as: UTF8.self),
                 value: texts.value(registers[at].text) { value in value.withUnsafeBytes { Array($0) } },
-                stamp: registers[at].stamp)
+                stamp: registers[at].stamp, leads: leads)
         }
     }
 

@@ -12,8 +12,6 @@
 /// bytes lie in an arena that is compacted chunk by chunk. Only removing a document takes time with the number of its
 /// fields. Names are compared as bytes.
 public struct DocumentMap: Mergeable, Sendable {
-    /// The number of buckets. The hash of its name puts a document into one of them.
-    public static let bucketCount = 256
     /// The most changes in one put.
     public static let maximumChanges = 4_096
     /// The most bytes of a document's or a field's name.
@@ -37,17 +35,11 @@ public struct DocumentMap: Mergeable, Sendable {
         /// Its fields, in the order in which they were first written here.
         var first = noSlot
         var last = noSlot
-        /// The number of fields ever added, which gives each of them a number.
-        var births: UInt32 = 0
-        /// How often the fields were numbered again.
-        var series: UInt8 = 0
         var isQueued = false
         /// The owner of its last creation or removal; zero for none.
         var owner: UInt32 = 0
 
         var exists: Bool { removed < created }
-        /// Its bucket, from the high bits of the hash. The low bits choose its position in the table.
-        var bucket: Int { Int(hash >> 56) }
         /// What the document adds to the map's hash.
         var contribution: UInt64 { exists ? sum &+ DocumentMap.contribution(hash, created) : 0 }
     }
@@ -63,17 +55,14 @@ public struct DocumentMap: Mergeable, Sendable {
         /// The neighbours in the document's list of fields.
         var following = noSlot
         var previous = noSlot
-        /// Its number among its document's fields, rising along the list.
-        var birth: UInt32
         /// The owner of the last write; zero for none.
         var owner: UInt32 = 0
         /// The document's slot and two flags in one number.
         private var packed: UInt32
 
-        init(hash: UInt64, document: UInt32, stamp: HybridTimestamp, birth: UInt32, previous: UInt32) {
+        init(hash: UInt64, document: UInt32, stamp: HybridTimestamp, previous: UInt32) {
             self.hash = hash
             self.stamp = stamp
-            self.birth = birth
             self.previous = previous
             text = 0
             packed = document
@@ -103,7 +92,8 @@ public struct DocumentMap: Mergeable, Sendable {
     var tombstones = TombstoneQueue()
     /// The bytes that each owner's writes take.
     var usage: [UInt32: Int] = [:]
-    private var bucketHashes = ContiguousArray<UInt64>(repeating: 0, count: Self.bucketCount)
+    /// The leads of the logs, with which readers convert stamps to wall time. They are no part of the replicated value.
+    public var leads = Leads()
 
     /// The number of documents that exist.
     public private(set) var count = 0
@@ -118,9 +108,6 @@ public struct DocumentMap: Mergeable, Sendable {
 
     /// No documents.
     public init() {}
-
-    /// What the documents of one bucket add to `hash`.
-    public func hash(ofBucket bucket: Int) -> UInt64 { bucketHashes[bucket] }
 
     // MARK: - Writing
 
@@ -208,9 +195,7 @@ public struct DocumentMap: Mergeable, Sendable {
             }
         }
         documents[slot].sum &+= delta
-        if documents[slot].exists {
-            addHash(delta, toBucket: documents[slot].bucket)
-        }
+        if documents[slot].exists { self.hash &+= delta }
         if texts.isCompactionDue { compact() }
         return true
     }
@@ -218,10 +203,9 @@ public struct DocumentMap: Mergeable, Sendable {
     private mutating func add(
         _ field: RawSpan, _ value: RawSpan?, _ hash: UInt64, to slot: UInt32, at stamp: HybridTimestamp
     ) -> UInt32 {
-        if documents[slot].births == .max { renumber(slot) }
         let document = documents[slot]
         let at = registers.insert(
-            Register(hash: hash, document: slot, stamp: stamp, birth: document.births, previous: document.last))
+            Register(hash: hash, document: slot, stamp: stamp, previous: document.last))
         let place = texts.insert(owner: at, name: field, value: value)
         registers[at].text = place
         if document.last == noSlot {
@@ -230,22 +214,7 @@ public struct DocumentMap: Mergeable, Sendable {
             registers[document.last].following = at
         }
         documents[slot].last = at
-        documents[slot].births = document.births + 1
         return at
-    }
-
-    /// Numbers a document's fields from zero again. A document whose fields come and go may use four billion numbers in
-    /// time.
-    private mutating func renumber(_ slot: UInt32) {
-        var births: UInt32 = 0
-        var field = documents[slot].first
-        while field != noSlot {
-            registers[field].birth = births
-            births += 1
-            field = registers[field].following
-        }
-        documents[slot].births = births
-        documents[slot].series &+= 1
     }
 
     /// Removes a register from its document.
@@ -274,14 +243,9 @@ public struct DocumentMap: Mergeable, Sendable {
     }
 
     /// Updates the totals after a document changed from `before` to `after`.
-    private mutating func note(_ before: Document, _ after: Document) {
+    mutating func note(_ before: Document, _ after: Document) {
         count += (after.exists ? 1 : 0) - (before.exists ? 1 : 0)
-        addHash(after.contribution &- before.contribution, toBucket: after.bucket)
-    }
-
-    private mutating func addHash(_ delta: UInt64, toBucket bucket: Int) {
-        hash &+= delta
-        bucketHashes[bucket] &+= delta
+        hash &+= after.contribution &- before.contribution
     }
 
     // MARK: - Finding

@@ -21,7 +21,10 @@ public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, 
         self.init(time: milliseconds << 16 | UInt64(counter), replica: replica)
     }
 
-    /// Milliseconds since the Unix epoch, UTC.
+    /// Packed times are below this one, in the year 6429, so that no clock overflows. Decoders refuse others.
+    public static let endOfTime: UInt64 = 1 << 63
+
+    /// Milliseconds since the Unix epoch on the stamp clock. `Leads` converts them to wall time.
     @inlinable public var milliseconds: UInt64 { time >> 16 }
     /// Orders writes within one millisecond.
     @inlinable public var counter: UInt16 { UInt16(truncatingIfNeeded: time) }

@@ -152,7 +152,11 @@ public struct Signal: Mergeable, Sendable {
         if let folded = checkpoint, stamp <= folded.stamp {
             guard stamp < folded.stamp else { return .present }
             let late = Operation(operation, at: stamp)
-            checkpoint?.strength = late.strength(after: folded.strength)
+            // The effect of an old operation has decayed since.
+            let effect = late.strength(after: folded.strength) - folded.strength
+            let left = decayed(1, from: stamp.milliseconds, to: folded.stamp.milliseconds, folded.rates)
+            let strength = left == 1 ? late.strength(after: folded.strength) : folded.strength + effect * left
+            if left >= Self.vanishing { checkpoint?.strength = strength < Self.vanishing ? 0 : strength }
             if late.kind == .tune { checkpoint?.rates = late.rates }
             refold(from: 0)
             return .late
@@ -265,6 +269,14 @@ public struct Signal: Mergeable, Sendable {
     /// The number of operations stamped at or before a packed time.
     func count(through time: UInt64) -> Int {
         time == .max ? operations.count : firstIndex(from: HybridTimestamp(time: time + 1, replica: ReplicaID(0)))
+    }
+
+    /// Whether the checkpoint of another replica's signal replaces operations of this one that it does not include.
+    /// `context` is that of the other replica.
+    func hasWrites(beside other: Signal, _ context: CausalContext) -> Bool {
+        guard let theirs = other.checkpoint else { return false }
+        if let own = checkpoint, own < theirs, !context.covers(own.stamp) { return true }
+        return operations[..<countInside(theirs)].contains { !context.covers($0.stamp) }
     }
 
     /// The number of operations that a checkpoint of the same history includes.

@@ -8,37 +8,27 @@
 /// Joining adds operations, but does not take out those that `remove` took out at the sender. So a chunk is for a node
 /// that reads on from the sender's vector, or that has read as far as the sender.
 extension SignalMap {
-    /// A walk over all signals, one chunk at a time. The map may change during the walk.
-    ///
-    /// Every signal that is there from the first chunk to the last is in one of them. The receiver gets later
-    /// operations from the log entries.
+    /// A position in a walk over all signals. The map must not change during the walk, so walk a copy of it.
     public struct Walk: Sendable {
         fileprivate var slot = 0
-        fileprivate var numbering: Int?
-        fileprivate let minutes: Set<UInt64>?
 
-        /// A walk over all signals, or over those with an operation in one of these minutes since the Unix epoch.
-        public init(minutes: Set<UInt64>? = nil) { self.minutes = minutes }
+        /// The start of a walk.
+        public init() {}
     }
 
-    /// The most slots that one call looks at, so that a walk that selects few signals does not block the event loop.
+    /// The most slots that one call looks at, because many may be free.
     private static let slotsPerChunk = 16_384
 
     /// Appends the next chunk, with at most `limit` bytes, or a single signal if it is larger (about 100 KB at most).
     /// Returns whether there is more.
     public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
-        if walk.numbering != numbering {
-            // The slots were numbered again, so start over. Sending a signal twice does no harm.
-            walk.slot = 0
-            walk.numbering = numbering
-        }
         let start = out.count
         out.append(littleEndian: lambda.bitPattern)
         out.append(littleEndian: target)
         let first = out.count
         let end = min(slots.count, walk.slot + Self.slotsPerChunk)
         while walk.slot < end {
-            if let held = slots[walk.slot], walk.picks(held.signal) {
+            if let held = slots[walk.slot] {
                 let before = out.count
                 out.append(varint: UInt64(held.scope.count))
                 out.append(contentsOf: held.scope)
@@ -59,31 +49,26 @@ extension SignalMap {
     /// after it. What the sender has folded or deleted up to its target is folded or deleted here by the next
     /// `collapse`, and reads the same until then.
     ///
-    /// Throws and changes nothing if the chunk is malformed, or has a stamp above `latest`: folding at a future time
-    /// would spoil all operations until then.
-    public mutating func merge(chunk: RawSpan, latest: UInt64 = .max) throws(DecodeError) {
+    /// An operation that one side has not applied and that is older than the checkpoint that stays is lost. The two
+    /// contexts reveal it, and it counts as an approximation. Throws and changes nothing if the chunk is malformed.
+    public mutating func merge(chunk: RawSpan, contexts: (mine: CausalContext, theirs: CausalContext)? = nil)
+        throws(DecodeError)
+    {
         var cursor = ByteCursor(chunk)
         guard try cursor.u64(chunk) == lambda.bitPattern else { throw .badValue(field: "decay") }
         let theirs = try cursor.u64(chunk)
-        guard theirs <= latest else { throw .badValue(field: "target") }
+        guard theirs < HybridTimestamp.endOfTime else { throw .badValue(field: "target") }
         var signals: [(scope: Range<Int>, pattern: Range<Int>, signal: Signal)] = []
         while cursor.remaining > 0 {
             let scope = try cursor.block(chunk, limit: chunk.byteCount)
             let pattern = try cursor.block(chunk, limit: chunk.byteCount)
-            signals.append((scope, pattern, try Signal(&cursor, chunk, lambda: lambda, latest: latest)))
+            signals.append((scope, pattern, try Signal(&cursor, chunk, lambda: lambda)))
         }
         adopt(target: theirs)
         for (scope, pattern, signal) in signals {
-            adopt(signal, scope: chunk.extracting(scope), pattern: chunk.extracting(pattern))
+            adopt(signal, scope: chunk.extracting(scope), pattern: chunk.extracting(pattern), contexts)
         }
         _ = collapse(through: target, atMost: 0)
-    }
-}
-
-extension SignalMap.Walk {
-    fileprivate func picks(_ signal: Signal) -> Bool {
-        guard let minutes else { return true }
-        return signal.operations.contains { minutes.contains(SignalHashes.minute($0.stamp.time)) }
     }
 }
 
@@ -109,9 +94,7 @@ extension Signal {
 
     /// Reads what `encode` wrote. Throws for what no map holds: an empty signal, stamps out of order, an impossible
     /// strength, or too many operations.
-    fileprivate init(
-        _ cursor: inout ByteCursor, _ bytes: RawSpan, lambda: Double, latest: UInt64
-    ) throws(DecodeError) {
+    fileprivate init(_ cursor: inout ByteCursor, _ bytes: RawSpan, lambda: Double) throws(DecodeError) {
         var checkpoint: Checkpoint?
         switch try cursor.u8(bytes) {
         case 0: break
@@ -143,7 +126,7 @@ extension Signal {
             last = stamp
         }
         guard let last else { throw .badValue(field: "signal") }
-        guard last.time <= latest else { throw .badValue(field: "stamp") }
+        guard last.time < HybridTimestamp.endOfTime else { throw .badValue(field: "stamp") }
         self.init(lambda: lambda, checkpoint: checkpoint, operations: operations)
     }
 }

@@ -45,8 +45,6 @@ public struct SignalMap: Sendable {
     /// The signals. Slots keep their numbers while a queue or a walk refers to them.
     private(set) var slots: [Held?] = []
     private var freeSlots: [Int32] = []
-    /// Changes when the slots are numbered again.
-    private(set) var numbering = 0
     private var queue = SignalQueue()
     private var minuteHashes = SignalHashes()
     private var nameBytes = 0
@@ -259,7 +257,9 @@ public struct SignalMap: Sendable {
     }
 
     /// Joins a signal of another map. Call `adopt(target:)` first.
-    mutating func adopt(_ signal: Signal, scope: RawSpan, pattern: RawSpan) {
+    mutating func adopt(
+        _ signal: Signal, scope: RawSpan, pattern: RawSpan, _ contexts: (mine: CausalContext, theirs: CausalContext)?
+    ) {
         let slot = slot(scope, pattern) ?? add(scope, pattern)
         var joined = slots[slot]!.signal
         let key = slots[slot]!.key
@@ -270,6 +270,11 @@ public struct SignalMap: Sendable {
         for checkpoint in [joined.checkpoint, signal.checkpoint] {
             guard let checkpoint, checkpoint.stamp.time > target else { continue }
             if joined.countInside(checkpoint) + signal.countInside(checkpoint) > 0 { approximations += 1 }
+        }
+        if let contexts,
+            joined.hasWrites(beside: signal, contexts.theirs) || signal.hasWrites(beside: joined, contexts.mine)
+        {
+            approximations += 1
         }
         joined.merge(signal)
         noteFolded(joined)
@@ -324,7 +329,6 @@ public struct SignalMap: Sendable {
     /// the last time.
     private mutating func renumber() {
         let kept = slots.compactMap { $0 }
-        numbering += 1
         (scopes, slots, freeSlots, queue) = (ByteMap(), [], [], SignalQueue())
         for held in kept {
             let s = scopes.index(of: held.scope.span.bytes, default: ByteMap())

@@ -23,6 +23,11 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
     /// A vector of a node that has read nothing.
     public init() {}
 
+    /// A vector from the last number read of each log. Logs with the number zero are left out.
+    public init(_ heads: [ReplicaID: UInt64]) {
+        entries = heads.filter { $0.value > 0 }.sorted { $0.key < $1.key }.map { Entry(replica: $0, sequence: $1) }
+    }
+
     /// The last sequence number read of a log; zero if none.
     public subscript(replica: ReplicaID) -> UInt64 {
         let at = index(of: replica)

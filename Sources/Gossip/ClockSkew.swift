@@ -1,6 +1,6 @@
 import CRDT
 
-/// Two clocks that differ by more than the cluster allows, so that writes wait on their way.
+/// Two clocks that differ by more than the cluster allows.
 public struct ClockSkew: Sendable, CustomStringConvertible {
     /// The linked peer whose clock differs from that of this node.
     public let peer: ReplicaID
@@ -15,10 +15,9 @@ public struct ClockSkew: Sendable, CustomStringConvertible {
     public var description: String {
         let (ahead, behind) =
             aheadMs > 0 ? ("\(name)'s clock", "this machine's") : ("this machine's clock", "\(name)'s")
-        let (writer, reader) = aheadMs > 0 ? (name, "here") : ("this node", "at \(name)")
         return
-            "\(ahead) is \(Self.text(aheadMs)) ahead of \(behind), and --max-skew is \(allowedMs) ms: what \(writer) writes "
-            + "is shown \(reader) only that much later; set the wrong clock right (NTP does), then restart its node"
+            "\(ahead) is \(Self.text(aheadMs)) ahead of \(behind), and --max-skew is \(allowedMs) ms: dates, leases and "
+            + "expiry differ between the two; correct the wrong clock (NTP does), then restart its node"
     }
 
     /// A duration for people, without its sign.

@@ -42,11 +42,42 @@ extension Cluster {
         return true
     }
 
-    /// Ends a snapshot after its last chunk: sends the heads, and then the entries that are still in the logs.
+    /// How far the peer that gets a snapshot over a link had read, with all retired logs.
+    public func snapshotBase(_ link: LinkID) -> VersionVector? {
+        replication.index(of: link).flatMap { replication.links[$0].snapshot?.theirs }
+    }
+
+    /// Ends a snapshot after its last chunk. `heads` are those of the moment at which the state was frozen.
     public mutating func finishSnapshot(
-        _ link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+        _ link: LinkID, _ heads: Heads, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        replication.finishSnapshot(link, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
+        replication.finishSnapshot(link, heads, into: &replicationEffects, &out)
+        flushReplication(now: now, into: &effects, &out)
+        schedule(into: &effects)
+    }
+
+    /// Accepts a snapshot that begins to arrive over a link. Returns false if another one is arriving or being merged.
+    public mutating func acceptSnapshot(on link: LinkID, now: Instant) -> Bool {
+        guard replication.isReading, !replication.isMerging, replication.repairing?.isSnapshot != true else {
+            return false
+        }
+        replication.repairing = (link, now, true)
+        return true
+    }
+
+    /// Asks a peer for its whole state at a time, although the logs may be equal.
+    public mutating func requestState(on link: LinkID, at due: Instant, into effects: inout [Effect]) {
+        guard let i = replication.index(of: link), replication.links[i].stateDue == nil else { return }
+        replication.links[i].stateDue = due
+        schedule(into: &effects)
+    }
+
+    /// Lets entries of peers wait, because the caller changes the state in several steps.
+    public mutating func beginMerge() { replication.isMerging = true }
+
+    /// Ends a merge, and applies the entries that have waited for it.
+    public mutating func endMerge(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        replication.endMerge(stampFloor(now), now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
         schedule(into: &effects)
     }
@@ -67,18 +98,19 @@ extension Cluster {
     public mutating func stopAsking() { replication.stopAsking() }
 
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
-    /// The caller may then collect what it keeps only for members that lag behind. A member that has not read as far
-    /// must rejoin.
+    /// The caller may then collect what it keeps only for members that lag behind.
     public mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {
-        replication.collectable(purpose, clockMs: clock.milliseconds(monotonicMs: now.milliseconds))
+        replication.collectable(purpose, clockMs: stampFloor(now).clockMs)
     }
 
     /// Remembers number and stamp of an entry that the sender of a snapshot no longer holds. Returns false for an entry
-    /// of this node's own log, unless `evenOwn` is set, as for entries from this node's disk.
-    public mutating func remember(
-        _ replica: ReplicaID, sequence: UInt64, time: UInt64, evenOwn: Bool
-    ) throws(DecodeError) -> Bool {
-        try replication.remember(replica, sequence: sequence, time: time, evenOwn: evenOwn)
+    /// of this node's own log, which a peer cannot know better.
+    public mutating func remember(_ replica: ReplicaID, sequence: UInt64, time: UInt64) throws(DecodeError) -> Bool {
+        guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
+        let slot = try replication.slot(ofPeers: replica)
+        guard slot != log.mine else { return false }
+        _ = replication.log.remember(slot: slot, sequence: sequence, time: time)
+        return true
     }
 
     /// Leaves when every linked peer has read all entries of this node, or when the time for that is over.
@@ -86,13 +118,5 @@ extension Cluster {
         guard let until = leavingUntil, now >= until || replication.isReadByAll else { return }
         leavingUntil = nil
         effects.append(.left)
-    }
-
-    /// Makes all later stamps of this node higher than this packed time.
-    public mutating func observe(_ time: UInt64) { hybrid.observe(time) }
-
-    /// The same, but no later than peers take stamps at once.
-    public mutating func observe(upTo time: UInt64, now: Instant) {
-        hybrid.observe(min(time, (clock.milliseconds(monotonicMs: now.milliseconds) + maxSkewMs) << 16))
     }
 }

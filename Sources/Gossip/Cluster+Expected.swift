@@ -10,7 +10,7 @@ extension Cluster {
             case .left: return member.replica == membership.me.replica
             case .removed: return false
             case .dead:
-                return log.retirements[member.replica] == nil
+                return !log.hasEnded(node: member.replica)
                     && !members.contains { $0.isPresent && $0.gossip == member.gossip }
             }
         }

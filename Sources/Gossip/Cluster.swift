@@ -47,7 +47,7 @@ public struct Cluster: Sendable {
         case write(LinkID, Range<Int>)
         /// Close a link.
         case hangUp(LinkID, flush: Bool)
-        /// A peer lacks entries that the logs have dropped. Send it the whole state, one chunk for each `chunkDue`.
+        /// A peer needs the whole state. Freeze it, and send one chunk for each `chunkDue`.
         case snapshotBegins(LinkID)
         /// The link can take another chunk.
         case chunkDue(LinkID)
@@ -55,11 +55,9 @@ public struct Cluster: Sendable {
         case snapshotEnded(LinkID)
         /// A frame about the state of the engine has arrived. The range points into the input's bytes.
         case state(LinkID, Frame.FrameType, Range<Int>)
-        /// The heads that end a snapshot have arrived. The state includes all entries up to this vector. The range
-        /// points into the input's bytes.
-        case adopted(VersionVector, Range<Int>)
-        /// A repair has ended: this node has read all that the peer had.
-        case caughtUp
+        /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
+        /// `endMerge`.
+        indirect case snapshotArrived(LinkID, Heads)
         /// A repair over this link made no progress for too long. Another peer may be asked.
         case gaveUp(LinkID)
         /// A link that carried entries is closed.
@@ -75,8 +73,10 @@ public struct Cluster: Sendable {
         case frame(ReplicaID, Frame.FrameType, Range<Int>)
         /// This peer's logs equal the logs here, so its state should, too. Compare them.
         case compare(LinkID)
-        /// This node must not go on under its id.
-        indirect case reset(Reset)
+        /// This log was found to be forked. If it is this node's own, call `beginLog`.
+        case forked(ReplicaID)
+        /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
+        case cloned(Address)
         /// Call `handle` with `tick` at this time or earlier.
         case wake(at: Instant)
         /// Use these keys for links from now on, and keep them for the next start. Links under dropped keys end after what was
@@ -141,7 +141,7 @@ public struct Cluster: Sendable {
     public let hasKeys: Bool
     /// Seals datagrams; nil without keys.
     public internal(set) var seal: DatagramSeal?
-    /// The physical clock for stamps.
+    /// The wall clock.
     public private(set) var clock: DisciplinedClock
     /// The hybrid clock that gives out stamps.
     public internal(set) var hybrid = HybridClock()
@@ -175,9 +175,11 @@ public struct Cluster: Sendable {
     /// When `leave` was handled.
     private var leavingSince: Instant?
     private var lastWake: Instant?
-    /// When this node started, by its stamp clock, in milliseconds.
+    /// When this node started, by its wall clock, in milliseconds.
     private let startedMs: UInt64
     let maxSkewMs: UInt64
+    /// Whether the next entry must be preceded by one that names this node and its lead.
+    var owesWriterEntry = false
     /// Peers about whose clock the log has a line.
     private var skewComplaints = Complaints<ReplicaID>()
 
@@ -215,25 +217,6 @@ public struct Cluster: Sendable {
     /// The logs of all nodes, in the order in which this node applied them.
     public var log: ReplicatedLog {
         @inline(__always) _read { yield replication.log }
-    }
-
-    /// Sets whether the state holds everything that the logs say. Only such a state is sent to peers.
-    public mutating func setHoldsWholeState(_ isWhole: Bool) { replication.holdsWholeState = isWhole }
-
-    /// Whether there are linked peers, and none of them can bring what this node lacks of `vector`.
-    public mutating func isOrphaned(_ vector: VersionVector, now: Instant) -> Bool {
-        replication.isOrphaned(vector, now: now)
-    }
-
-    /// The time at which signals are read, in milliseconds since the Unix epoch.
-    public func nowMs(_ now: Instant) -> UInt64 {
-        hybrid.milliseconds(physicalMilliseconds: clock.milliseconds(monotonicMs: now.milliseconds))
-    }
-
-    /// Returns the stamp for the next entry of this node.
-    public mutating func nextStamp(now: Instant) -> HybridTimestamp {
-        let time = hybrid.next(physicalMilliseconds: clock.milliseconds(monotonicMs: now.milliseconds))
-        return HybridTimestamp(time: time, replica: log.me)
     }
 
     /// Writes an entry of this node's log under a stamp from `nextStamp`, and sends it to every linked peer. Within a
@@ -302,7 +285,6 @@ public struct Cluster: Sendable {
             if others != nil { replication.needsSurveys = mesh.isPartialSomewhere }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
             reportSkew(now: now, into: &effects)
-            if others != nil { checkOwnStamps(now: now, into: &effects) }
             dropOldKeys(now: now, into: &effects, &out)
         case .datagram(let from): receiveDatagram(bytes, from: from, now: now, into: &effects, &out)
         case .reached(let address):
@@ -348,25 +330,13 @@ public struct Cluster: Sendable {
         flushReplication(now: now, into: &effects, &out)
     }
 
-    /// A lower bound for all stamps that this node will give out from now on.
-    func stampFloor(_ now: Instant) -> StampFloor {
-        StampFloor(
-            last: hybrid.last, clockMs: clock.milliseconds(monotonicMs: now.milliseconds), maxSkewMs: maxSkewMs)
-    }
-
     private func greeting(_ now: Instant) -> Mesh.Greeting {
         // After a partition, membership knows members of the other side before the first link to them. So the links
         // define the side.
-        let linked = replication.openPeers
-        let side =
-            mesh.isFull
-            ? (count: linked.count + 1, lowest: linked.reduce(membership.me.replica, min))
-            : (count: membership.presentCount, lowest: membership.lowestPresent)
-        return Mesh.Greeting(
+        Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
-            clockMs: clock.milliseconds(monotonicMs: now.milliseconds), lastTime: hybrid.last,
-            startedMs: startedMs, members: side.count, lowest: side.lowest,
-            collected: replication.collected)
+            clockMs: clock.milliseconds(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
+            members: mesh.isFull ? replication.links.count + 1 : membership.presentCount)
     }
 
     // MARK: - Frames
@@ -395,7 +365,7 @@ public struct Cluster: Sendable {
             case .noticeCounts: try receiveNoticeCounts(cursor, bytes, on: link, into: &effects, &out)
             case .ping: effects.append(.write(link, Self.emptyFrame(.pong, into: &out)))
             case .pong: break
-            case .entries, .have, .want, .done, .syncStatus, .heads, .hash, .confirm, .prune, .answers:
+            case .entries, .have, .want, .done, .heads, .confirm, .prune, .answers:
                 replication.receive(
                     type, cursor, bytes, on: link, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
             case .snapshot, .stateHashes:
@@ -488,11 +458,10 @@ public struct Cluster: Sendable {
     ) {
         guard let correction = clock.observe(peer, clockMs: clockMs, ageMs: ageMs, monotonicMs: now.milliseconds)
         else { return }
+        setLead(log.leadMs - min(log.leadMs, UInt64(clamping: correction)))
+        observe(hybrid.last, now: now)
         effects.append(
-            .log(
-                .warning,
-                "this machine's clock is off by \(-correction) ms against most peers; stamps follow theirs from now on")
-        )
+            .log(.warning, "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"))
     }
 
     private mutating func reportSkew(now: Instant, into effects: inout [Effect]) {
@@ -500,21 +469,6 @@ public struct Cluster: Sendable {
             effects.append(.log(.warning, skew.description))
         }
     }
-
-    /// Starts a new log if this node's last stamps are far ahead of its clock, because the clock was wrong and is right
-    /// now: peers would let everything wait that it writes until their clocks have come as far.
-    private mutating func checkOwnStamps(now: Instant, into effects: inout [Effect]) {
-        let limitMs = clock.milliseconds(monotonicMs: now.milliseconds) + maxSkewMs * Self.farAhead
-        guard hybrid.last >> 16 > limitMs, leavingSince == nil,
-            let (peer, known) = replication.peer(stampingBefore: limitMs << 16)
-        else { return }
-        let aheadMs = Int64(hybrid.last >> 16) - Int64(limitMs - maxSkewMs * Self.farAhead)
-        let why = "the last stamps of this node are \(ClockSkew.text(aheadMs)) ahead of its clock, which was wrong"
-        effects.append(.reset(Reset(cause: .stampedAhead, why: why, known: known, side: peer)))
-    }
-
-    /// Own stamps that are ahead of the clock by fewer than so many skews are waited for.
-    private static let farAhead: UInt64 = 5
 
     private mutating func flushMesh(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard !meshEffects.isEmpty else { return }
@@ -526,9 +480,9 @@ public struct Cluster: Sendable {
             case .write(let link, let range): effects.append(.write(link, range))
             case .hangUp(let link): effects.append(.hangUp(link, flush: true))
             case .up(let link, let hello, let sent):
-                // A joining node takes over its peers' highest stamp, unless that is too far in the future.
                 discipline(hello.member.replica, clockMs: hello.clockMs, ageMs: nil, now: now, into: &effects)
-                observeBelievable(hello.lastTime, now: now)
+                // A peer's clock alone gives this node no lead; only its writes do.
+                if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
                 tellMembership(.linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
                 replication.linkUp(
                     link, hello: hello, sent: sent, clockMs: stampFloor(now).clockMs, now: now,
@@ -549,8 +503,7 @@ public struct Cluster: Sendable {
             case .clone(let other): resolveClone(other, now: now, into: &effects, &out)
             case .own(let address): tellMembership(.own(address), RawSpan(), now: now, into: &effects, &out)
             case .down(let link, let peer):
-                replication.linkDown(
-                    link, clockMs: stampFloor(now).clockMs, now: now, into: &replicationEffects, &out)
+                replication.linkDown(link, into: &replicationEffects)
                 effects.append(.linkLost(link))
                 // Both ends may have dialled, and another link has taken its place.
                 guard mesh.link(to: peer) == nil else { break }
@@ -576,19 +529,7 @@ public struct Cluster: Sendable {
             let epoch = other.member.incarnation.epoch
             return tellMembership(.outlived(epoch: epoch), RawSpan(), now: now, into: &effects, &out)
         }
-        effects.append(
-            .reset(
-                Reset(
-                    cause: .cloned, why: "\(other.member.gossip) runs under this id since before this start of it",
-                    known: VersionVector(), side: nil)))
-    }
-
-    /// Makes all later stamps of this node higher than a peer's packed time, unless that is too far in the future.
-    /// Returns whether it did.
-    @discardableResult public mutating func observeBelievable(_ time: UInt64, now: Instant) -> Bool {
-        guard time >> 16 <= clock.milliseconds(monotonicMs: now.milliseconds) + maxSkewMs else { return false }
-        hybrid.observe(time)
-        return true
+        effects.append(.cloned(other.member.gossip))
     }
 
     private func sendTable(_ link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
@@ -615,13 +556,12 @@ public struct Cluster: Sendable {
             case .snapshotBegins(let link): effects.append(.snapshotBegins(link))
             case .chunkDue(let link): effects.append(.chunkDue(link))
             case .snapshotEnded(let link): effects.append(.snapshotEnded(link))
-            case .adopted(let vector, let range): effects.append(.adopted(vector, range))
-            case .caughtUp: effects.append(.caughtUp)
+            case .snapshotArrived(let link, let heads): effects.append(.snapshotArrived(link, heads))
             case .gaveUp(let link): effects.append(.gaveUp(link))
             case .compare(let link): effects.append(.compare(link))
             case .survey(let result, let known): ask(result, of: known, now: now, into: &effects, &out)
             case .retire(let replica, let last): retire(replica, last: last, now: now, into: &effects, &out)
-            case .reset(let reset): effects.append(.reset(reset))
+            case .forked(let replica): effects.append(.forked(replica))
             case .log(let severity, let text): effects.append(.log(severity, text))
             }
         }
@@ -634,12 +574,9 @@ public struct Cluster: Sendable {
         _ replica: ReplicaID, last: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard leavingSince == nil else { return }
-        var body: [UInt8] = []
-        Retirement.encode(replica, last: last, into: &body)
         let time = nextStamp(now: now).time
-        _ = write(.retirement, time: time, body: body.span.bytes, now: now, into: &effects, &out)
-        replication.noteRetirement(
-            body.span.bytes, by: VersionVector.Entry(replica: log.me, sequence: log.head(of: log.mine)))
+        replication.write(own: .retirement, time: time, body: Retirement.body(replica, last: last))
+        push(now: now, into: &effects, &out)
     }
 
     /// Writes a survey.
@@ -651,10 +588,14 @@ public struct Cluster: Sendable {
         var body: [UInt8] = []
         result.encode(into: &body)
         let time = nextStamp(now: now).time
-        _ = write(.survey, time: time, body: body.span.bytes, now: now, into: &effects, &out)
-        let sequence = log.head(of: log.mine)
-        replication.survey.asked(sequence, time: time, known, log: log)
-        replication.noteSurvey(body.span.bytes, by: VersionVector.Entry(replica: log.me, sequence: sequence))
+        replication.write(own: .survey, time: time, body: body)
+        replication.survey.asked(log.head(of: log.mine), time: time, known, log: log)
+        push(now: now, into: &effects, &out)
+    }
+
+    private mutating func push(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        for i in replication.links.indices { replication.push(i, into: &replicationEffects, &out) }
+        flushReplication(now: now, into: &effects, &out)
     }
 
     mutating func schedule(into effects: inout [Effect]) {

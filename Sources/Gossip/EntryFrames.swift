@@ -9,9 +9,12 @@ import CRDT
 ///
 /// A frame never ends inside a request, because the receiver takes the entries that it finds together in one frame for
 /// the whole request.
-struct EntryWriter {
+public struct EntryWriter {
     private var replica: ReplicaID?
     private var next: UInt64 = 0
+
+    /// A writer for a new frame.
+    public init() {}
 
     /// Whether nothing was written.
     var isEmpty: Bool { replica == nil }
@@ -32,29 +35,38 @@ struct EntryWriter {
         return sequence - 1
     }
 
-    mutating func append(_ position: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]) {
+    /// Appends the entry at a position, which the log must hold.
+    public mutating func append(_ position: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]) {
         let record = log.record(at: position)
         let writer = log.replica(in: Int(record.slot))
-        if writer != replica || record.sequence != next {
+        log.read(position) { append(writer, record.sequence, $0, into: &out) }
+    }
+
+    /// Appends an entry of a log.
+    public mutating func append(_ writer: ReplicaID, _ sequence: UInt64, _ entry: RawSpan, into out: inout [UInt8]) {
+        if writer != replica || sequence != next {
             out.append(0)
             out.append(replica: writer)
-            out.append(varint: record.sequence)
+            out.append(varint: sequence)
             replica = writer
         }
-        next = record.sequence + 1
+        next = sequence + 1
         out.append(1)
-        out.append(varint: UInt64(record.length))
-        log.read(position) { out.append(copying: $0) }
+        out.append(varint: UInt64(entry.byteCount))
+        out.append(copying: entry)
     }
 }
 
 /// Reads what `EntryWriter` wrote.
-struct EntryReader {
+public struct EntryReader {
     private var replica: ReplicaID?
     private var next: UInt64 = 0
 
+    /// A reader at the start of a frame.
+    public init() {}
+
     /// Returns the next entry and its range; nil at the end.
-    mutating func next(
+    public mutating func next(
         _ cursor: inout ByteCursor, _ bytes: RawSpan
     ) throws(DecodeError) -> (replica: ReplicaID, sequence: UInt64, range: Range<Int>)? {
         while cursor.remaining > 0 {

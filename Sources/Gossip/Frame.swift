@@ -33,8 +33,8 @@ public enum Frame {
         /// Reports how far the sender has read, and a time: all it sends beyond that vector is stamped later. Names the
         /// logs that changed since the last report or, with a flag, all logs and their running hashes.
         public static let have = FrameType(rawValue: 4)
-        /// Asks for everything that the sender lacks. Holds the sender's whole vector, and another one of the entries
-        /// that wait there without a gap.
+        /// Asks for everything that the sender lacks. Holds a flag that asks for the whole state, the sender's vector,
+        /// and another one of the entries that wait there without a gap.
         public static let want = FrameType(rawValue: 5)
         /// Ends the answer to `want`. Holds the sender's whole vector.
         public static let done = FrameType(rawValue: 6)
@@ -42,20 +42,14 @@ public enum Frame {
         public static let ping = FrameType(rawValue: 7)
         /// Answers `ping`.
         public static let pong = FrameType(rawValue: 8)
-        /// Says whether the sender has missed something that the receiver has collected. Comes before all other frames
-        /// about logs and state.
-        public static let syncStatus = FrameType(rawValue: 9)
         /// Asks the receiver to report as soon as it has read these entries. Holds a vector.
         public static let confirm = FrameType(rawValue: 10)
         /// A chunk of a snapshot: state that can be merged.
         public static let snapshot = FrameType(rawValue: 11)
-        /// Hashes of the sender's state to compare with the receiver's, or the parts of the state that differ.
+        /// Hashes of the sender's state to compare with the receiver's.
         public static let stateHashes = FrameType(rawValue: 12)
-        /// Ends a snapshot. Holds the head of every log in the state, the floors from which entries follow, what was
-        /// collected, and which logs are retired.
+        /// Ends a snapshot. Holds its causal context (`Heads`).
         public static let heads = FrameType(rawValue: 14)
-        /// The running hash of the sender's copy of a log at one number. Holds replica, sequence and hash.
-        public static let hash = FrameType(rawValue: 15)
         /// The sender's salt and counter of datagrams, and the cluster keys that it has. Only on sealed links.
         public static let keys = FrameType(rawValue: 13)
         /// Names logs of which the receiver need not send new entries (`Replication.relay`).
@@ -72,7 +66,7 @@ public enum Frame {
     }
 
     /// The protocol versions of this build, on links and in datagrams.
-    public static let protocols: Versions = 2...2
+    public static let protocols: Versions = 3...3
     /// The most bytes of one frame. A longer one closes the link.
     public static let maximumBytes = 16 << 20
 
@@ -109,8 +103,7 @@ public enum Frame {
 
 /// The first frame on a link, from both sides.
 ///
-/// It holds the running hash of each log, so that both sides notice a fork before they exchange entries. It holds what
-/// was collected, so that both notice whether one of them has missed something. Fields that a newer version appends are
+/// It holds the running hash of each log, so that both sides notice a fork before they exchange entries. Fields that a newer version appends are
 /// skipped. Magic, protocol range, cluster and replica come first in every version. If the peer shares no version with
 /// this node, nothing else is read.
 public struct Hello: Sendable {
@@ -123,7 +116,7 @@ public struct Hello: Sendable {
     public var member: Member
     /// What the sender expects in datagrams from its peer (`Membership.cookie`).
     public var cookie: UInt64 = 0
-    /// The sender's stamp clock, in milliseconds.
+    /// The sender's wall clock, in milliseconds.
     public var clockMs: UInt64 = 0
     /// The highest packed time that the sender has given out or seen.
     public var lastTime: UInt64 = 0
@@ -135,15 +128,11 @@ public struct Hello: Sendable {
     /// The number of members that exchange entries with the sender, itself included: the size of its side of a
     /// partition.
     public var members = 0
-    /// The lowest id among these members.
-    public var lowest: ReplicaID
     /// The last number of the sender's own log.
     public var head: UInt64 = 0
-    /// What the sender's side has collected (`Replication.collected`).
-    public var collected = VersionVector()
     /// How far the sender has read each log.
     public var vector = VersionVector()
-    /// The running hash of each log in `vector`, in the same order. Zeros from a node that has lost entries.
+    /// The running hash of each log in `vector`, in the same order.
     public var hashes: [UInt64] = []
 
     /// The protocol versions the sender speaks.
@@ -171,9 +160,7 @@ public struct Hello: Sendable {
         out.append(littleEndian: startedMs)
         out.append(varint: serial)
         out.append(varint: UInt64(members))
-        out.append(replica: lowest)
         out.append(varint: head)
-        collected.encode(into: &out)
         vector.encode(into: &out)
         for hash in hashes { out.append(littleEndian: hash) }
     }
@@ -186,7 +173,6 @@ public struct Hello: Sendable {
         let protocols = try cursor.versions(bytes)
         cluster = try cursor.text(bytes, limit: 256)
         let replica = try cursor.replica(bytes)
-        lowest = replica
         guard protocols.overlaps(mine) else {
             member = Member(
                 replica: replica, name: "", gossip: Address(ipv4: 0, port: 0), incarnation: Incarnation(epoch: 0),
@@ -209,10 +195,8 @@ public struct Hello: Sendable {
         startedMs = try cursor.u64(bytes)
         serial = try cursor.varint(bytes)
         members = try cursor.count(bytes, limit: VersionVector.maximumEntries)
-        lowest = try cursor.replica(bytes)
         head = try cursor.varint(bytes)
         guard head < VersionVector.sequences.upperBound else { throw .badValue(field: "head") }
-        collected = try VersionVector(&cursor, bytes)
         vector = try VersionVector(&cursor, bytes)
         for _ in vector.entries { hashes.append(try cursor.u64(bytes)) }
     }
@@ -226,12 +210,10 @@ public struct Hello: Sendable {
         lastTime = greeting.lastTime
         startedMs = greeting.startedMs
         members = greeting.members
-        lowest = greeting.lowest
-        collected = greeting.collected
         head = log.head(of: log.mine)
         vector = log.vector
         for entry in vector.entries {
-            hashes.append(log.isLossy ? 0 : log.knownSlot(of: entry.replica).map { log.hash(of: $0) } ?? 0)
+            hashes.append(log.knownSlot(of: entry.replica).map { log.hash(of: $0) } ?? 0)
         }
     }
 }

@@ -1,86 +1,80 @@
 import CRDT
 
-/// How far a state has read each log. Ends a snapshot, between peers and on the disk.
+/// The causal context of a state: how far it includes each log that ever existed. It ends a snapshot, between peers and
+/// on the disk, and takes about 60 bytes for each log.
 ///
-/// | field | bytes | |
-/// |---|---|---|
-/// | heads | a vector | the last entry of every log in the state |
-/// | floors | varint + 8 each | per log: the first entry that follows by itself, and the running hash just before it |
-/// | collected | a vector | what was collected (`Replication.collected`) |
-/// | retired | varint count | per retired log: replica, varint last, replica and varint of the retirement entry, hash |
+/// | part | bytes |
+/// |---|---|
+/// | logs | a varint count; for each its id, its node's id, a varint of the last number, the packed time and the running hash there, a varint of the floor and the running hash just before it, and a varint count of leads, each a packed time and a varint of milliseconds |
+/// | retirements | a varint count; for each the id and a varint that name the entry, then its body |
 public struct Heads: Sendable {
-    /// A retired log.
-    struct Retired: Sendable {
+    struct Log: Sendable {
         let replica: ReplicaID
-        let last: UInt64
-        let by: VersionVector.Entry
-        /// The running hash at its end; zero if the log still has a slot.
-        let hash: UInt64
+        let node: ReplicaID
+        let tip: ReplicatedLog.Tip
+        /// The first entry that the sender still holds, and the running hash just before it.
+        let floor: UInt64
+        let floorHash: UInt64
     }
 
-    /// The last entry of every log.
-    public let heads: VersionVector
-    /// What was collected (`Replication.collected`).
-    public let collected: VersionVector
-    /// The floor of each log and the running hash just before it, in the order of `heads`.
-    let floors: [(floor: UInt64, hash: UInt64)]
-    let retired: [Retired]
+    var logs: [Log] = []
+    var leads = Leads()
+    var retirements: [Retirement] = []
 
-    /// Reads what `ReplicatedLog.encodeHeads` wrote. Throws if it is malformed.
+    /// The writes that the state includes.
+    public var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
+
+    init() {}
+
+    /// Reads what `encode` wrote. Throws if it is malformed.
     public init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
-        heads = try VersionVector(&cursor, bytes)
-        var floors: [(floor: UInt64, hash: UInt64)] = []
-        for entry in heads.entries {
+        func time(_ cursor: inout ByteCursor) throws(DecodeError) -> UInt64 {
+            let time = try cursor.u64(bytes)
+            guard time < HybridTimestamp.endOfTime else { throw .badValue(field: "time") }
+            return time
+        }
+        for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
+            let (replica, node, sequence) = (try cursor.replica(bytes), try cursor.replica(bytes), try cursor.varint(bytes))
+            let tip = ReplicatedLog.Tip(sequence: sequence, time: try time(&cursor), hash: try cursor.u64(bytes))
             let floor = try cursor.varint(bytes)
-            guard floor >= 1, floor <= entry.sequence + 1 else { throw .badValue(field: "floor") }
-            floors.append((floor, try cursor.u64(bytes)))
-        }
-        self.floors = floors
-        collected = try VersionVector(&cursor, bytes)
-        var retired: [Retired] = []
-        for _ in 0..<(try cursor.count(bytes, limit: Retirement.maximumCount)) {
-            let replica = try cursor.replica(bytes)
-            let last = try cursor.varint(bytes)
-            let by = VersionVector.Entry(replica: try cursor.replica(bytes), sequence: try cursor.varint(bytes))
-            guard VersionVector.sequences.contains(last), VersionVector.sequences.contains(by.sequence) else {
-                throw .badValue(field: "retirement")
+            guard VersionVector.sequences.contains(sequence), (1...sequence + 1).contains(floor),
+                logs.last.map({ $0.replica < replica }) ?? true
+            else { throw .badValue(field: "head of a log") }
+            logs.append(Log(replica: replica, node: node, tip: tip, floor: floor, floorHash: try cursor.u64(bytes)))
+            for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
+                let from = try time(&cursor)
+                leads.set(min(try cursor.varint(bytes), from >> 16), of: replica, from: from)
             }
-            retired.append(Retired(replica: replica, last: last, by: by, hash: try cursor.u64(bytes)))
         }
-        self.retired = retired
-    }
-}
-
-extension ReplicatedLog {
-    /// The last entry of every log that this node has read something of. Includes retired logs, because the receiver
-    /// may not have read their retirement.
-    public var heads: VersionVector {
-        var heads = VersionVector()
-        for slot in 0..<slotCount { heads.advance(replica(in: slot), to: head(of: slot)) }
-        return heads
+        for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
+            let by = VersionVector.Entry(replica: try cursor.replica(bytes), sequence: try cursor.varint(bytes))
+            retirements.append(try Retirement(&cursor, bytes, by: by))
+        }
     }
 
-    /// Appends the heads `state` that a snapshot began with, and the present floors.
-    public func encodeHeads(of state: VersionVector, collected: VersionVector, into out: inout [UInt8]) {
-        // Leaves out logs that were retired and removed since the snapshot began. The receiver would bring them back.
-        var heads = VersionVector()
-        for entry in state.entries where knownSlot(of: entry.replica) != nil {
-            heads.advance(entry.replica, to: entry.sequence)
+    /// Appends the encoding.
+    public func encode(into out: inout [UInt8]) {
+        out.append(varint: UInt64(logs.count))
+        for log in logs {
+            out.append(replica: log.replica)
+            out.append(replica: log.node)
+            out.append(varint: log.tip.sequence)
+            out.append(littleEndian: log.tip.time)
+            out.append(littleEndian: log.tip.hash)
+            out.append(varint: log.floor)
+            out.append(littleEndian: log.floorHash)
+            let changes = leads.changes[log.replica] ?? []
+            out.append(varint: UInt64(changes.count))
+            for change in changes {
+                out.append(littleEndian: change.from)
+                out.append(varint: change.leadMs)
+            }
         }
-        heads.encode(into: &out)
-        for entry in heads.entries {
-            guard let slot = knownSlot(of: entry.replica) else { continue }
-            out.append(varint: floor(of: slot))
-            out.append(littleEndian: floorHash(of: slot))
-        }
-        collected.encode(into: &out)
         out.append(varint: UInt64(retirements.count))
-        for (replica, retirement) in retirements.sorted(by: { $0.key < $1.key }) {
-            out.append(replica: replica)
-            out.append(varint: retirement.last)
+        for retirement in retirements {
             out.append(replica: retirement.by.replica)
             out.append(varint: retirement.by.sequence)
-            out.append(littleEndian: retirement.hash ?? 0)
+            out += Retirement.body(retirement.log, last: retirement.last)
         }
     }
 }

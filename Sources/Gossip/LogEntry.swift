@@ -4,7 +4,7 @@ import CRDT
 ///
 /// | numbers | belong to |
 /// |---|---|
-/// | 7, 9 | this module: `retirement`, `survey` |
+/// | 7, 9, 10 | this module: `retirement`, `survey`, `writer` |
 /// | all others | the engine, which declares its own in an extension |
 ///
 /// Entries of kinds that this build does not know are stored and forwarded like all others.
@@ -18,6 +18,9 @@ public struct EntryKind: RawRepresentable, Hashable, Sendable {
     public static let retirement = EntryKind(rawValue: 7)
     /// Asks all members how far they have read (`Survey`). Clients never see these entries.
     public static let survey = EntryKind(rawValue: 9)
+    /// Names the node that writes a log, and its lead from here on: 8 bytes of the node's id, and a varint of
+    /// milliseconds. A log without one has no lead, and its id is that of its node. Clients never see these entries.
+    public static let writer = EntryKind(rawValue: 10)
 }
 
 /// The fixed part of one log entry. The body lies behind it in the same bytes.
@@ -67,6 +70,7 @@ public struct LogEntry: Sendable {
         kind = EntryKind(rawValue: first & ~(Self.joinsBit | Self.byBit))
         joinsPrevious = first & Self.joinsBit != 0
         time = try cursor.u64(bytes)
+        guard time < HybridTimestamp.endOfTime else { throw .badValue(field: "time") }
         dependencyCount = try cursor.count(bytes, limit: Self.maximumDependencies)
         let start = cursor.offset
         for _ in 0..<dependencyCount {
@@ -76,6 +80,16 @@ public struct LogEntry: Sendable {
         dependencies = start..<cursor.offset
         by = first & Self.byBit == 0 ? cursor.offset..<cursor.offset : try Self.by(&cursor, bytes)
         body = cursor.offset..<cursor.end
+    }
+
+    /// The entries that this one depends on, as far as they are new since the previous entry of its log.
+    public func dependencies(in bytes: RawSpan) -> [VersionVector.Entry] {
+        var cursor = ByteCursor(dependencies)
+        var found: [VersionVector.Entry] = []
+        while let replica = try? cursor.replica(bytes), let sequence = try? cursor.varint(bytes) {
+            found.append(VersionVector.Entry(replica: replica, sequence: sequence))
+        }
+        return found
     }
 
     /// Reads `by`. An empty one is refused, so that each entry has one encoding only.

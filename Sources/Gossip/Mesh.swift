@@ -41,10 +41,6 @@ public struct Mesh: Sendable {
         public var startedMs: UInt64
         /// The number of members that exchange entries with it, itself included.
         public var members: Int
-        /// The lowest id among them.
-        public var lowest: ReplicaID
-        /// What was collected here (`Replication.collected`).
-        public var collected: VersionVector
     }
 
     struct Link: Sendable {

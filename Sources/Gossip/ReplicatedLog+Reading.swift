@@ -13,19 +13,20 @@ extension ReplicatedLog {
         return vector
     }
 
-    /// The vector at a position for a client's cursor. It names retired logs for as long as this node knows them.
-    /// Another node that reads the cursor may not have read the retirements yet, and would show those entries again.
+    /// The vector at a position for a client's cursor. It also names recently retired logs: a node that has not read
+    /// their retirement would show their entries again.
     public func seen(through position: Int) -> VersionVector {
-        guard position + 1 < end else { return everKnown }
-        var seen = VersionVector()
-        for (replica, retirement) in retirements where knownSlot(of: replica) == nil {
-            seen.advance(replica, to: retirement.last)
-        }
-        for (slot, log) in logs.enumerated() where log.replica.rawValue != 0 {
-            let last = head(of: slot, through: position)
-            if last > 0 { seen.advance(log.replica, to: last) }
+        var seen = vector(through: position)
+        for at in retirements.all.indices.reversed() {
+            let (log, by) = (retirements.all[at].log, retirements.all[at].by)
+            guard at >= retirements.firstUnstable || head(of: by.replica, through: position) < by.sequence else { break }
+            seen.advance(log, to: head(of: log, through: position))
         }
         return seen
+    }
+
+    private func head(of replica: ReplicaID, through position: Int) -> UInt64 {
+        knownSlot(of: replica).map { head(of: $0, through: position) } ?? head(of: replica)
     }
 
     /// The last number of a log at or before a position.
@@ -41,21 +42,14 @@ extension ReplicatedLog {
         return UInt64(low - 1)
     }
 
-    /// Whether a log has ended: its writer is gone for good, and every member has read it to its end.
-    public func hasEnded(_ replica: ReplicaID) -> Bool {
-        guard let slot = knownSlot(of: replica) else { return true }
-        return head(of: slot) > 0 && !isNamed(slot)
-    }
-
-    /// How far this node has read each log that it still knows, retired ones included.
+    /// How far this node has read each log that ever existed.
     public var everKnown: VersionVector {
-        var known = VersionVector()
-        for (replica, retirement) in retirements { known.advance(replica, to: retirement.last) }
-        for log in logs where log.replica.rawValue != 0 { known.advance(log.replica, to: log.head) }
-        return known
+        var known = ended.mapValues(\.sequence)
+        for log in logs where log.head > 0 { known[log.replica] = log.head }
+        return VersionVector(known)
     }
 
-    /// Translates a compact vector to the logs known here. If the beginning of an id fits several logs, none of them
+    /// Translates a compact vector to the logs known here, with the retired logs that it implies. If the beginning of an id fits several logs, none of them
     /// counts as read, because showing an event twice is better than never.
     public func known(of seen: CompactVector) -> VersionVector {
         let known = everKnown
@@ -64,30 +58,29 @@ extension ReplicatedLog {
             let logs = known.entries.filter { entry.matches($0.replica) }
             if logs.count == 1 { found.advance(logs[0].replica, to: entry.sequence) }
         }
-        return found
+        return expanded(found)
     }
 
-    /// The position of the first held entry that `covered` does not include; the end if there is none.
+    /// The position of the first held entry that an expanded vector does not include; the end if there is none.
     public func firstMissing(from covered: VersionVector) -> Int {
         var first = end
         for (slot, log) in logs.enumerated() where log.replica.rawValue != 0 {
-            let next = max(head(of: log.replica, in: covered) + 1, UInt64(log.positions.start))
+            let next = max(covered[log.replica] + 1, UInt64(log.positions.start))
             if let position = position(slot: slot, sequence: next) { first = min(first, position) }
         }
         return max(first, min(start, end))
     }
 
-    /// The entries that `covered` does not include and that the logs no longer hold: per replica, the first and the
+    /// The entries that an expanded vector does not include and that the logs no longer hold: per replica, the first and the
     /// last number.
     public func gaps(behind covered: VersionVector) -> [(replica: ReplicaID, from: UInt64, to: UInt64)] {
         var gaps: [(replica: ReplicaID, from: UInt64, to: UInt64)] = []
         for log in logs where log.replica.rawValue != 0 {
-            let next = head(of: log.replica, in: covered) + 1
+            let next = covered[log.replica] + 1
             if next < UInt64(log.positions.start) { gaps.append((log.replica, next, UInt64(log.positions.start) - 1)) }
         }
-        for (replica, retirement) in retirements where knownSlot(of: replica) == nil {
-            let next = head(of: replica, in: covered) + 1
-            if next <= retirement.last { gaps.append((replica, next, retirement.last)) }
+        for (replica, tip) in ended where covered[replica] < tip.sequence {
+            gaps.append((replica, covered[replica] + 1, tip.sequence))
         }
         return gaps.sorted { $0.replica < $1.replica }
     }

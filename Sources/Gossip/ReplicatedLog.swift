@@ -5,7 +5,8 @@ import CRDT
 /// The *position* of an entry is its number in that order, and differs from node to node. Entries lie back to back in
 /// slabs, so storing one allocates nothing. When the retention reaches a bound, the oldest slab is dropped as a whole.
 /// Each log has a running hash, `hash(entry, seed: hash so far)`: an equal sequence with another hash means a fork. A
-/// log uses a *slot*. The slot becomes free when the log is retired and none of its entries is remembered.
+/// log uses a *slot*. The slot becomes free when the log is retired and none of its entries is remembered; its
+/// `Tip` stays for ever, as a part of the causal context (ReplicatedLog+Context.swift).
 public struct ReplicatedLog: Sendable {
     /// The log, the number and the location of one entry.
     public struct Record: BitwiseCopyable, Sendable {
@@ -49,9 +50,11 @@ public struct ReplicatedLog: Sendable {
         /// Positions by sequence number; `positions.end` is the next sequence number.
         @usableFromInline var positions = ChunkedQueue<Int>(start: 1)
         /// The running hash at the last entry.
-        var hash: UInt64 = 0
+        var hash = RunningHash.empty
         /// The running hash just before the oldest entry held.
-        var floorHash: UInt64 = 0
+        var floorHash = RunningHash.empty
+        /// The packed time up to which the state includes every entry (`Tip.time`).
+        var time: UInt64 = 0
         /// The running hash at every 32nd number.
         var marks = ChunkedQueue<UInt64>(start: 1)
         /// The approximate times of its entries.
@@ -71,17 +74,16 @@ public struct ReplicatedLog: Sendable {
     private struct Slab: Sendable {
         var bytes: [UInt8] = []
         var entries = 0
-        /// Packed times of the first and of the youngest entry.
+        /// The packed time of the first entry.
         var opened: UInt64 = 0
-        var youngest: UInt64 = 0
+        /// The wall time of the youngest entry, in milliseconds since the Unix epoch.
+        var youngestMs: UInt64 = 0
         /// Where the last request begins.
         var requestStart = 0
     }
 
     private static let slabBytes = 1 << 20
     private static let markEvery: UInt64 = 32
-    /// A pinned log may grow to this multiple of its bound in bytes. Beyond it, the pin is ignored.
-    private static let pinFactor = 2
 
     // The small accessors are inlinable, because a call from another module copies this whole struct first.
     @usableFromInline var logs: ContiguousArray<Log> = []
@@ -92,8 +94,17 @@ public struct ReplicatedLog: Sendable {
     private var firstSlab = 0
     private var changed: [Int] = []
     private var isChanged: ContiguousArray<Bool> = []
-    /// The retired logs, by replica.
-    var retirements: [ReplicaID: Retirement] = [:]
+    var retirements = Retirements()
+    /// The logs without a slot.
+    var ended: [ReplicaID: Tip] = [:]
+    /// The logs of which the state includes entries that were not appended yet, because it came as a snapshot.
+    var covered: [ReplicaID: Tip] = [:]
+    /// The node of each log whose id is not that of its node.
+    var nodes: [ReplicaID: ReplicaID] = [:]
+    /// The leads of all logs.
+    public internal(set) var leads = Leads()
+    /// This node's lead, in milliseconds.
+    var leadMs: UInt64 = 0
 
     /// The id of this node's own log.
     public private(set) var me: ReplicaID
@@ -105,6 +116,8 @@ public struct ReplicatedLog: Sendable {
     public private(set) var start = 0
     /// Bytes of entries held.
     public private(set) var heldBytes = 0
+    /// Rises when a log gets or loses its slot, or its first entry.
+    public private(set) var logChanges = 0
     /// Entries held.
     public private(set) var heldEntries = 0
     /// Entries dropped by the retention.
@@ -120,10 +133,6 @@ public struct ReplicatedLog: Sendable {
     private var roomDue: UInt64?
     /// The dependencies of the entry being written. Kept for its memory.
     private var dependencies: [VersionVector.Entry] = []
-    /// Whether this node has lost entries that others may have. Its running hashes are wrong then.
-    var isLossy = false
-    /// Entries from this position on are not dropped, because a snapshot for a peer needs them; see `pinFactor`.
-    var pin: Int?
 
     /// Empty logs for the node `me`.
     public init(me: ReplicaID, retention: Retention) {
@@ -154,13 +163,15 @@ public struct ReplicatedLog: Sendable {
     }
     /// Whether the entry at a position belongs to the same request as the one before it in its log. The entry must be
     /// held.
-    func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
+    public func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
     /// The replica whose log uses a slot.
     @inlinable public func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
     /// The last number read of the log in a slot.
     @inlinable public func head(of slot: Int) -> UInt64 { logs[slot].head }
     /// The last number read of a log; zero if it is unknown.
-    public func head(of replica: ReplicaID) -> UInt64 { slots[replica].map { logs[$0].head } ?? 0 }
+    public func head(of replica: ReplicaID) -> UInt64 {
+        slots[replica].map { logs[$0].head } ?? ended[replica]?.sequence ?? 0
+    }
     /// Whether vectors name the log in a slot.
     func isNamed(_ slot: Int) -> Bool { logs[slot].isNamed }
     /// The running hash at the head of the log in a slot.
@@ -178,7 +189,7 @@ public struct ReplicatedLog: Sendable {
     /// The running hash of a log at one of its entries; nil below the floor and beyond the head.
     public func hash(of slot: Int, at sequence: UInt64) -> UInt64? {
         let log = logs[slot]
-        if sequence == log.head { return log.hash }
+        if sequence == log.head || log.hash == RunningHash.forked { return log.hash }
         let floor = UInt64(log.positions.start)
         guard sequence < log.head, sequence + 1 >= floor else { return nil }
         var (at, hash) = (floor - 1, log.floorHash)
@@ -188,7 +199,7 @@ public struct ReplicatedLog: Sendable {
         }
         while at < sequence {
             at += 1
-            hash = read(log.positions[Int(at)]) { XXH64.hash($0, seed: hash) }
+            hash = read(log.positions[Int(at)]) { RunningHash.next(hash, $0) }
         }
         return hash
     }
@@ -196,7 +207,9 @@ public struct ReplicatedLog: Sendable {
     /// A lower bound for the packed times of all entries of a log after `sequence`. Exact if that entry is still
     /// remembered. Searches the records of all dropped entries.
     public func time(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
-        guard let slot = slots[replica] else { return 0 }
+        guard let slot = slots[replica] else {
+            return ended[replica].map { $0.sequence <= sequence ? $0.time : 0 } ?? 0
+        }
         if let position = position(slot: slot, sequence: sequence) { return records[position].time }
         for position in records.start..<start {
             let record = records[position]
@@ -223,15 +236,13 @@ public struct ReplicatedLog: Sendable {
     /// The slot of a log, which is created if it has none.
     mutating func slot(of replica: ReplicaID) -> Int {
         if let slot = slots[replica] { return slot }
+        logChanges += 1
         var log = Log(replica: replica)
-        if let retirement = retirements[replica] {
-            log.retiredAt = retirement.last
-            // The log had a slot before, or the snapshot of a peer said how it ended.
-            if let hash = retirement.hash {
-                log.positions = ChunkedQueue(start: Int(retirement.last) + 1)
-                log.marks = ChunkedQueue(start: Int(retirement.last / Self.markEvery) + 1)
-                (log.hash, log.floorHash) = (hash, hash)
-            }
+        log.retiredAt = retirements.last(of: replica)
+        if let tip = ended.removeValue(forKey: replica) {
+            log.positions = ChunkedQueue(start: Int(tip.sequence) + 1)
+            log.marks = ChunkedQueue(start: Int(tip.sequence / Self.markEvery) + 1)
+            (log.hash, log.floorHash, log.time) = (tip.hash, tip.hash, tip.time)
         }
         if let slot = freeSlots.popLast() {
             slots[replica] = slot
@@ -284,14 +295,13 @@ public struct ReplicatedLog: Sendable {
         return endEntry(slot: mine, start: start, time: time)
     }
 
-    /// Appends the next entry of a log, written by another node or by an earlier start of this one. Returns its
+    /// Appends the next entry of a log, written by another node or in an earlier start of this one. Returns its
     /// position.
     mutating func append(slot: Int, time: UInt64, entry: RawSpan) -> Int {
         let start = beginEntry(
             atMost: entry.byteCount, time: time, joinsPrevious: LogEntry.joinsPrevious(entry))
         slabs[slabs.count - 1].bytes.append(copying: entry)
-        // An own entry names everything that was read before it.
-        if slot == mine { forgetChanges() } else { noteChange(slot) }
+        noteChange(slot)
         return endEntry(slot: slot, start: start, time: time)
     }
 
@@ -318,6 +328,7 @@ public struct ReplicatedLog: Sendable {
             mine = slot(of: replica)
         }
         me = replica
+        logChanges += 1
         // The first entry of the new log depends on all that was read, including the old log.
         for slot in logs.indices where logs[slot].isNamed { noteChange(slot) }
     }
@@ -331,10 +342,11 @@ public struct ReplicatedLog: Sendable {
                 slab: UInt32(firstSlab + max(0, slabs.count - 1)), offset: 0))
     }
 
-    /// Counts a log as read up to just before `floor`, because a snapshot holds the effects of those entries. `hash` is
-    /// the running hash there.
+    /// Counts a log as read up to just before `floor`, and serves none of its earlier entries any more. `hash` is the
+    /// running hash there. Does nothing if the log was read further.
     mutating func skip(slot: Int, to floor: UInt64, hash: UInt64) {
-        guard logs[slot].head + 1 < floor else { return }
+        guard logs[slot].head < floor else { return }
+        let hash = logs[slot].hash == RunningHash.forked ? RunningHash.forked : hash
         logs[slot].positions = ChunkedQueue(start: Int(floor))
         logs[slot].marks = ChunkedQueue(start: Int((floor - 1) / Self.markEvery) + 1)
         logs[slot].hash = hash
@@ -377,11 +389,13 @@ public struct ReplicatedLog: Sendable {
         let length = slabs[last].bytes.count - start
         let before = logs[slot].head
         let hash = slabs[last].bytes.withUnsafeBytes {
-            XXH64.hash(UnsafeRawBufferPointer(rebasing: $0[start...]), seed: logs[slot].hash)
+            RunningHash.next(logs[slot].hash, RawSpan(_unsafeBytes: UnsafeRawBufferPointer(rebasing: $0[start...])))
         }
         logs[slot].hash = hash
+        if RunningHash.isIntact(hash) { logs[slot].time = time }
         slabs[last].entries += 1
-        slabs[last].youngest = max(slabs[last].youngest, time)
+        let wallMs = leads.wallMs(of: HybridTimestamp(time: time, replica: logs[slot].replica))
+        slabs[last].youngestMs = max(slabs[last].youngestMs, wallMs)
         heldBytes += length
         heldEntries += 1
         let position = records.append(
@@ -390,6 +404,7 @@ public struct ReplicatedLog: Sendable {
                 slab: UInt32(firstSlab + last), offset: UInt32(start)))
         logs[slot].positions.append(position)
         logs[slot].records += 1
+        if before == 0 { logChanges += 1 }
         if (before + 1) % Self.markEvery == 0 {
             logs[slot].marks.append(hash)
             logs[slot].timeline.note(before + 1, time: time)
@@ -399,7 +414,7 @@ public struct ReplicatedLog: Sendable {
     }
 
     /// Updates vector and digest after a log changed.
-    private mutating func updateVector(_ slot: Int) {
+    mutating func updateVector(_ slot: Int) {
         // Reads field by field, because copying a log retains all its parts.
         let replica = logs[slot].replica
         var share: UInt64 = 0
@@ -416,7 +431,7 @@ public struct ReplicatedLog: Sendable {
 
     // MARK: - Retention
 
-    /// Lets the next `makeRoom` apply the retention at this time, in milliseconds since the Unix epoch.
+    /// Lets the next `makeRoom` apply the retention at this stamp time, in milliseconds.
     mutating func askForRoom(clockMs: UInt64) { roomDue = max(roomDue ?? 0, clockMs) }
 
     /// Applies the retention if a slab was opened since the last call, or somebody asked. Call it between two inputs
@@ -427,21 +442,15 @@ public struct ReplicatedLog: Sendable {
         trim(clockMs: clockMs)
     }
 
-    /// Applies the retention at this time, in milliseconds since the Unix epoch.
+    /// Applies the retention at this stamp time, in milliseconds.
     mutating func trim(clockMs: UInt64) {
-        while slabs.count > 1, isOverdue(slabs[0], clockMs), !isPinned { dropOldestSlab() }
+        while slabs.count > 1, isOverdue(slabs[0], clockMs) { dropOldestSlab() }
         forget(clockMs: clockMs)
     }
 
     private func isOverdue(_ slab: Slab, _ clockMs: UInt64) -> Bool {
         heldBytes > retention.bytes || heldEntries > retention.entries
-            || (retention.ageMs < .max && (slab.youngest >> 16) + retention.ageMs < clockMs)
-    }
-
-    private var isPinned: Bool {
-        guard let pin, heldBytes < retention.bytes * Self.pinFactor else { return false }
-        // Dropping the oldest slab removes the entries before the first one of the next slab.
-        return start >= pin || records.end > pin && firstPosition(after: firstSlab) > pin
+            || (retention.ageMs < .max && slab.youngestMs + retention.ageMs + leadMs < clockMs)
     }
 
     private func firstPosition(after slab: Int) -> Int {
@@ -491,36 +500,41 @@ public struct ReplicatedLog: Sendable {
 
     // MARK: - Retirement
 
-    /// Retires a log at a number that every member has read. `by` is the retirement entry.
-    mutating func retire(_ replica: ReplicaID, last: UInt64, by: VersionVector.Entry) {
-        guard (retirements[replica]?.last ?? 0) < last else { return }
-        // A higher number replaces an earlier retirement, because some node had read on.
-        retirements[replica] = Retirement(last: last, by: by)
-        // A node that has read this retirement has read all retirements in the retired log.
-        for (other, retirement) in retirements
-        where retirement.by.replica == replica && retirement.by.sequence <= last && other != replica {
-            retirements[other]?.by = by
-        }
-        guard let slot = slots[replica] else { return }
-        logs[slot].retiredAt = last
+    /// Notes that a log has ended at a number.
+    mutating func retire(_ retirement: Retirement) {
+        guard retirements.insert(retirement), let slot = slots[retirement.log] else { return }
+        logs[slot].retiredAt = retirements.last(of: retirement.log)
         updateVector(slot)
     }
 
-    /// Frees the slot of a retired log when none of its entries is remembered and every known member has read the
-    /// retirement. Before that, a member may still ask for the log.
+    /// Frees the slot of a retired log when none of its entries is remembered.
     mutating func free(_ slot: Int) {
         let log = logs[slot]
-        guard slot != mine, log.records == 0, log.head > 0, !log.isNamed, retirements[log.replica]?.stableAt != nil
-        else {
-            return
-        }
-        retirements[log.replica]?.hash = log.hash
+        guard slot != mine, log.records == 0, log.head > 0, !log.isNamed, covered[log.replica] == nil else { return }
+        ended[log.replica] = Tip(sequence: log.head, time: log.time, hash: log.hash)
         slots[log.replica] = nil
+        logChanges += 1
         if isChanged[slot] {
             isChanged[slot] = false
             changed.removeAll { $0 == slot }
         }
         logs[slot] = Log(replica: ReplicaID(0))
         freeSlots.append(slot)
+    }
+}
+
+/// The hash of a log up to an entry. Two values are no hashes but states, which later entries do not change.
+enum RunningHash {
+    /// Entries are missing, so the state may lack their effects.
+    static let unknown: UInt64 = 0
+    /// Two processes have written different entries under the same numbers.
+    static let forked: UInt64 = 1
+    /// The hash of a log without entries.
+    static let empty: UInt64 = 2
+
+    static func isIntact(_ hash: UInt64) -> Bool { hash >= empty }
+
+    @inline(__always) static func next(_ hash: UInt64, _ entry: RawSpan) -> UInt64 {
+        isIntact(hash) ? max(empty, XXH64.hash(entry, seed: hash)) : hash
     }
 }

@@ -37,7 +37,7 @@ extension Replication {
         for wanted: VersionVector, durableOnly: Bool, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         if durableOnly { awaited.byDurable.merge(wanted) } else { awaited.byAll.merge(wanted) }
-        for i in links.indices where links[i].isOpen && (!durableOnly || links[i].hello.member.isDurable) {
+        for i in links.indices where !durableOnly || links[i].hello.member.isDurable {
             ask(i, for: wanted, into: &effects, &out)
         }
     }
@@ -82,7 +82,7 @@ extension Replication {
         hasAskers = false
         for i in links.indices where links[i].isAsked {
             let asked = links[i].asked
-            if asked.entries.contains(where: { links[i].reported[$0.replica] < log.vector[$0.replica] }) {
+            if asked.entries.contains(where: { links[i].reported[$0.replica] < log.head(of: $0.replica) }) {
                 sendReport(i, whole: false, clock, into: &effects, &out)
             }
             for entry in asked.entries where log.hasRead(entry.replica, entry.sequence) {
@@ -111,10 +111,10 @@ extension Replication {
     /// Calls `body` with the last report of each peer. The report of a durable peer stays valid when its link closes,
     /// because the entries are on its disk.
     private func eachReport(_ body: (Reader, VersionVector) -> Void) {
-        for link in links where link.isOpen {
+        for link in links {
             body(Reader(peer: link.peer, isDurable: link.hello.member.isDurable), link.vector)
         }
-        for (peer, vector) in lastReported where !links.contains(where: { $0.peer == peer && $0.isOpen }) {
+        for (peer, vector) in lastReported where !links.contains(where: { $0.peer == peer }) {
             body(Reader(peer: peer, isDurable: true), vector)
         }
     }
@@ -123,7 +123,7 @@ extension Replication {
     mutating func keepLastReport(_ i: Int) {
         reportCount &+= 1
         lastSeen[links[i].peer] = links[i].vector
-        guard links[i].isOpen, links[i].hello.member.isDurable else { return }
+        guard links[i].hello.member.isDurable else { return }
         lastReported[links[i].peer] = links[i].vector
     }
 

@@ -16,8 +16,7 @@ import CRDT
 extension Replication {
     /// Sends a neighbour the entries that it may lack, in the order in which this node applied them.
     mutating func relay(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard openRequests == 0, links[i].isNeighbour, links[i].isOpen, links[i].repair == nil, links[i].snapshot == nil
-        else { return }
+        guard openRequests == 0, links[i].isNeighbour, links[i].repair == nil else { return }
         var position = max(links[i].relayed, log.start)
         while position < log.end, links[i].unsentBytes < Self.unsentLimitBytes {
             let start = Frame.begin(.entries, into: &out)

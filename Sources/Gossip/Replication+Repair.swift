@@ -37,28 +37,20 @@ extension Replication {
             guard let entry = reorderBuffer.entry(slot: slot, sequence: number),
                 let header = try? LogEntry(entry.span.bytes)
             else { continue }
-            var cursor = ByteCursor(header.dependencies)
-            for _ in 0..<header.dependencyCount {
-                guard let replica = try? cursor.replica(entry.span.bytes),
-                    let sequence = try? cursor.varint(entry.span.bytes)
-                else { break }
-                if !log.hasRead(replica, sequence) {
-                    missing.append(VersionVector.Entry(replica: replica, sequence: sequence))
-                }
-            }
+            missing += header.dependencies(in: entry.span.bytes).filter { !log.hasRead($0.replica, $0.sequence) }
         }
         return missing
     }
 
     /// Drops waiting entries of logs whose writers are gone, if no linked peer has read on in the log. The entries they
-    /// depend on are lost, or were written again under another id. If a peer has them after all, they are requested
+    /// depend on are lost. If a peer has them after all, they are requested
     /// again.
     mutating func forgetOrphans(known: [ReplicaID], now: Instant) {
         guard !reorderBuffer.isEmpty else { return orphanedSince.removeAll() }
         var orphaned: [Int: Instant] = [:]
         for slot in reorderBuffer.slots {
             let replica = log.replica(in: slot)
-            let isGone = !known.contains(replica) && !isAnywhere(replica, log.head(of: slot) + 1)
+            let isGone = !known.contains(log.node(of: replica)) && !isAnywhere(replica, log.head(of: slot) + 1)
             let isOrphan = isGone && (waitsForNothing(slot) ?? true)
             guard isOrphan else { continue }
             let since = orphanedSince[slot] ?? now
@@ -75,12 +67,10 @@ extension Replication {
         links.contains { log.head(of: replica, in: $0.vector) >= sequence }
     }
 
-    /// Whether the next entry of a log depends on one that no linked peer has, or waits for the clock only: its writer
-    /// stamped it far ahead, and has submitted it again if it found out. Nil if the next entry does not wait here.
+    /// Whether the next entry of a log depends on one that no linked peer has. Nil if it does not wait here.
     private func waitsForNothing(_ slot: Int) -> Bool? {
         guard reorderBuffer.entry(slot: slot, sequence: log.head(of: slot) + 1) != nil else { return nil }
-        let causes = missingCauses(slot)
-        return causes.isEmpty || causes.contains { !isAnywhere($0.replica, $0.sequence) }
+        return missingCauses(slot).contains { !isAnywhere($0.replica, $0.sequence) }
     }
 
     /// Notes what a peer has read and this node has not. Entries on their way have one repair delay to arrive.
@@ -96,7 +86,7 @@ extension Replication {
 
     mutating func want(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         counters.repairs += 1
-        repairing = (links[i].id, now)
+        repairing = (links[i].id, now, false)
         links[i].ahead = nil
         // From now on, it sends new entries of these logs.
         if isRelaying {
@@ -109,27 +99,26 @@ extension Replication {
         for slot in reorderBuffer.slots {
             waiting.advance(log.replica(in: slot), to: reorderBuffer.contiguous(slot: slot, after: log.head(of: slot)))
         }
+        let wantsState = links[i].stateDue.map { $0 <= now } ?? false
+        // If the state does not come, this node asks again.
+        if wantsState { links[i].stateDue = now.advanced(milliseconds: profile.repairDelayMs * Self.snapshotPatience) }
         let start = Frame.begin(.want, into: &out)
+        out.append(wantsState ? 1 : 0)
         log.vector.encode(into: &out)
         waiting.encode(into: &out)
         finish(start, i, into: &effects, &out)
     }
 
     mutating func startRepair(
-        _ i: Int, from theirs: VersionVector, waiting: VersionVector, now: Instant, into effects: inout [Effect],
-        _ out: inout [UInt8]
+        _ i: Int, from theirs: VersionVector, waiting: VersionVector, wantsState: Bool, now: Instant,
+        into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard links[i].snapshot == nil else { return }
-        let next = (0..<log.slotCount).map { slot in
-            let replica = log.replica(in: slot)
-            return max(log.head(of: replica, in: theirs), waiting[replica]) + 1
-        }
-        // A log without entries is in no vector. A peer that has read nothing at all has not read that log either.
-        let hasDropped = log.dropped > 0 || log.retirements.keys.contains { log.knownSlot(of: $0) == nil }
-        let isNew = theirs.entries.isEmpty && hasDropped
-        if isNew || next.indices.contains(where: { next[$0] < log.floor(of: $0) }) {
-            return beginSnapshot(i, for: theirs, now: now, into: &effects)
-        }
+        let read = log.expanded(theirs)
+        let next = (0..<log.slotCount).map { max(read[log.replica(in: $0)], waiting[log.replica(in: $0)]) + 1 }
+        guard !wantsState, next.indices.allSatisfy({ next[$0] >= log.floor(of: $0) }),
+            log.ended.allSatisfy({ max(read[$0.key], waiting[$0.key]) >= $0.value.sequence })
+        else { return beginSnapshot(i, for: read, now: now, into: &effects) }
         links[i].repair = next
         for slot in next.indices where next[slot] <= log.head(of: slot) { links[i].lazy.remove(slot) }
         continueRepair(i, now: now, into: &effects, &out)
@@ -140,13 +129,12 @@ extension Replication {
     mutating func continueRepair(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         // While a request is open, nothing is sent: its entries must leave together.
         guard openRequests == 0, var next = links[i].repair else { return }
-        while next.count < log.slotCount { next.append(1) }
+        while next.count < log.slotCount { next.append(log.floor(of: next.count)) }
         while links[i].unsentBytes < Self.unsentLimitBytes {
             // The slots with entries left to send.
             var lacking = next.indices.filter { next[$0] <= log.head(of: $0) }
             if lacking.contains(where: { next[$0] < log.floor(of: $0) }) {
                 // The log has dropped the next entry to send.
-                links[i].repair = nil
                 var theirs = VersionVector()
                 for slot in next.indices { theirs.advance(log.replica(in: slot), to: next[slot] - 1) }
                 return beginSnapshot(i, for: theirs, now: now, into: &effects)

@@ -18,6 +18,19 @@ extension Replication {
         return position
     }
 
+    /// Writes an entry about the logs themselves. It is sent with the next entry or the next `push`.
+    mutating func write(own kind: EntryKind, time: UInt64, body: [UInt8]) {
+        let position = log.write(kind, time: time, body: body.span.bytes)
+        isReportDue = true
+        interpret(kind, body.span.bytes, at: position)
+    }
+
+    /// Lets this node write a new log from now on.
+    mutating func beginLog(_ replica: ReplicaID) {
+        log.beginLog(replica)
+        for i in links.indices { links[i].pushed = 0 }
+    }
+
     /// Begins a request, or a part of one that is open.
     mutating func beginRequest() { openRequests += 1 }
 
@@ -59,7 +72,7 @@ extension Replication {
     mutating func push(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
         if isRelaying { return relay(i, into: &effects, &out) }
         let head = log.head(of: log.mine)
-        guard openRequests == 0, links[i].repair == nil, links[i].snapshot == nil, links[i].isOpen,
+        guard openRequests == 0, links[i].repair == nil,
             links[i].pushed < head, links[i].unsentBytes < Self.unsentLimitBytes
         else { return }
         if links[i].pushed + 1 < log.floor(of: log.mine) {

@@ -166,8 +166,6 @@ extension Replication {
     /// Returns a packed time when it rises; every known member has read everything stamped up to it.
     mutating func collectable(_ purpose: Purpose, clockMs: UInt64) -> UInt64? {
         guard let cut = stability.collectable(purpose, clockMs: clockMs) else { return nil }
-        collect(cut.vector)
-        isReportDue = true
         return cut.time
     }
 }

@@ -3,7 +3,7 @@ import CRDT
 /// Finds out in a large cluster up to when every known member has read everything. In small ones, `Stability` does.
 ///
 /// The member with the lowest id writes a *survey* into its log. Every member that reads it answers with how far its own
-/// log goes. Answers take the way back that the survey came, and are passed on together, so one costs about 17 bytes for each node on
+/// logs go. Answers take the way back that the survey came, and are passed on together, so one costs about 17 bytes for each node on
 /// its way. From them follow two things:
 ///
 /// 1. What a member writes after it has read a survey is stamped later. So once the asking node has read all logs as far
@@ -52,7 +52,7 @@ public struct Survey: Sendable {
 
     /// The surveys of this node, the oldest first.
     private var rounds: [Round] = []
-    /// For each member, the last survey that it has answered, and how far its own log went then.
+    /// For each member and each of its logs, the last survey that it has answered, and how far the log went then.
     private var answers: [ReplicaID: (sequence: UInt64, head: UInt64)] = [:]
     private var lastAsked = Instant(microseconds: 0)
     /// Who was to answer the last one.
@@ -94,14 +94,13 @@ public struct Survey: Sendable {
 
     /// This node has written a survey.
     mutating func asked(_ sequence: UInt64, time: UInt64, _ known: [ReplicaID], log: borrowing ReplicatedLog) {
-        // Whatever peers say, only members count.
-        if answers.count > known.count {
-            let members = Set(known)
-            answers = answers.filter { members.contains($0.key) }
-        }
         var covers = rounds.last?.covers ?? 0
-        let isRead = known.allSatisfy { log.head(of: $0) >= answers[$0]?.head ?? 0 }
-        if isRead, let all = answeredByAll(known) { covers = max(covers, all.time) }
+        if let all = answeredByAll(known) {
+            answers = answers.filter { $0.value.sequence >= all.sequence }
+            if answers.allSatisfy({ log.head(of: $0.key) >= $0.value.head }) { covers = max(covers, all.time) }
+        } else if answers.count > VersionVector.maximumEntries {
+            answers = [:]
+        }
         rounds.append(Round(sequence: sequence, time: time, covers: covers))
         if rounds.count > Self.maximumRounds { rounds.removeFirst() }
     }
@@ -125,11 +124,10 @@ public struct Survey: Sendable {
         if ways.count > Self.maximumRounds { ways.removeFirst() }
     }
 
-    /// This node has read a survey.
-    mutating func read(_ survey: VersionVector.Entry, me: ReplicaID, head: UInt64) {
-        (last, passing) = (survey, VersionVector())
+    /// This node has read a survey. `heads` names its own logs, among them the one that has the node's id.
+    mutating func read(_ survey: VersionVector.Entry, heads: [ReplicaID: UInt64]) {
+        (last, passing) = (survey, VersionVector(heads.mapValues { $0 + 1 }))
         way = ways.first { $0.survey == survey }?.link
-        passing.advance(me, to: head + 1)
     }
 
     /// Answers of others to the same survey have come.
@@ -150,7 +148,7 @@ extension Replication {
 
     /// Writes the next survey if it is due and this node is the one that asks.
     mutating func advanceSurvey(_ others: Others, now: Instant, into effects: inout [Effect]) {
-        guard others.present.allSatisfy({ log.me < $0 }) else { return survey.stopAsking() }
+        guard others.present.allSatisfy({ node < $0 }) else { return survey.stopAsking() }
         let spacingMs = profile.probeIntervalMs * Self.surveyIntervals
         let areAllPresent = others.present.count == others.known.count
         guard let result = survey.ask(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
@@ -163,7 +161,8 @@ extension Replication {
     mutating func noteSurvey(_ body: RawSpan, by survey: VersionVector.Entry) {
         guard let result = try? Survey.Result(body) else { return counters.malformed += 1 }
         if survey.replica != log.me {
-            self.survey.read(survey, me: log.me, head: log.head(of: log.mine))
+            let own = [node] + log.namedLogs(of: node)
+            self.survey.read(survey, heads: own.reduce(into: [:]) { $0[$1] = log.head(of: $1) })
             isReportDue = true
         }
         guard result.sequence > 0, result.time > self.survey.settled else { return }
@@ -176,8 +175,7 @@ extension Replication {
 
     /// Sends answers on their way to the node that has asked.
     mutating func passAnswers(into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard let last = survey.last, !survey.passing.entries.isEmpty, let i = survey.way.flatMap({ index(of: $0) }),
-            links[i].isOpen
+        guard let last = survey.last, !survey.passing.entries.isEmpty, let i = survey.way.flatMap({ index(of: $0) })
         else { return }
         let start = Frame.begin(.answers, into: &out)
         out.append(replica: last.replica)
@@ -198,9 +196,9 @@ extension Replication {
         }
     }
 
-    /// In a large cluster: whether every known member has read everything that this node has of a log.
-    public func isReadByEverybody(_ replica: ReplicaID) -> Bool {
-        log.time(of: replica, at: log.head(of: replica)) <= survey.settled
+    /// In a large cluster: whether every known member has read everything that this node has of a node's logs.
+    public func isReadByEverybody(_ node: ReplicaID) -> Bool {
+        log.allLogs(of: node).allSatisfy { log.time(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
     /// Whether every known member has read an entry, as far as this node can tell.

@@ -1,9 +1,12 @@
 import CRDT
 import Engine
+import Gossip
 
 /// What the coordinator of a document has to know of the cluster when it decides.
 package struct ClusterView: Sendable {
     package let me: ReplicaID
+    /// The log that this node writes.
+    package private(set) var log: ReplicaID
     /// Whether this node is the coordinator. Any other node only takes back what it decided itself.
     package let decides: Bool
     /// This node and the members that are present.
@@ -14,7 +17,7 @@ package struct ClusterView: Sendable {
 
     package init(me: ReplicaID, decides: Bool, present: Set<ReplicaID>, majority: Majority, nowMs: UInt64) {
         (self.me, self.decides, self.present) = (me, decides, present)
-        (self.majority, self.nowMs) = (majority, nowMs)
+        (self.majority, self.nowMs, log) = (majority, nowMs, me)
     }
 
     /// `dueMs` is a time that has come, though the clock may be a little behind it.
@@ -22,5 +25,6 @@ package struct ClusterView: Sendable {
         self.init(
             me: engine.replica, decides: decides, present: engine.presentNodes, majority: engine.majority,
             nowMs: max(dueMs ?? 0, engine.nowMs(reaction)))
+        log = engine.cluster.log.me
     }
 }

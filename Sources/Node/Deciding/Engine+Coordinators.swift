@@ -5,11 +5,12 @@ import JSON
 
 /// Who decides about what only one node may decide: who gets a message, who speaks, who does a task.
 extension Engine {
-    /// The node that decides: the preferred one while that is present. Otherwise all nodes that see the same members choose the
+    /// The node that decides: the preferred one, or the writer of the preferred log, while that is present.
+    /// Otherwise all nodes that see the same members choose the
     /// same one by rendezvous hashing (Thaler, Ravishankar, 1998). So a node that joins takes nothing over, and one that is
     /// found dead is followed at once.
     package func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
-        if let preferred, preferred == settings.replica || isPresent(preferred) { return preferred }
+        if let node = preferred.map(cluster.log.node(of:)), node == settings.replica || isPresent(node) { return node }
         let hash = XXH64.hash(key.span.bytes)
         var best = (weight: XXH64.avalanche(hash ^ settings.replica.rawValue), replica: settings.replica)
         for member in cluster.membership.members where member.isPresent {
@@ -26,16 +27,6 @@ extension Engine {
     /// This node and the members that are present.
     package var presentNodes: Set<ReplicaID> {
         Set(cluster.membership.members.filter(\.isPresent).map(\.replica)).union([settings.replica])
-    }
-
-    /// Removes fields of a document that are about logs which have ended and of which nothing is left, a few at a time.
-    /// The log's name follows the prefix, up to the next slash.
-    package func forgettable(_ document: String, prefix: String) -> [DocumentMap.Change] {
-        documents.fields(of: document, prefix: prefix).filter { field in
-            let name = field.name.utf8.dropFirst(prefix.utf8.count).prefix { $0 != UInt8(ascii: "/") }
-            guard let log = ReplicaID(text: String(decoding: name, as: UTF8.self)) else { return false }
-            return cluster.log.knownSlot(of: log) == nil && cluster.log.hasRead(log, 1)
-        }.prefix(64).map { .unset(field: $0.name) }
     }
 
     /// How many members this side of the cluster reaches, and how many are more than half.

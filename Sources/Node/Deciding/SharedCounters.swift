@@ -3,14 +3,20 @@ import Engine
 import Gossip
 import JSON
 
-/// Counters in documents that no partition overdraws (`BoundedCounter`): the field `NAME/<node>` holds what that node has done, as JSON
-/// `{added, spent, given, inherited}`. Only that node writes it.
+/// Counters in documents that no partition overdraws (`BoundedCounter`): a node's slot is the sum of one field
+/// for each of its logs, as JSON `{added, spent, given, inherited}`. The field is `NAME/<node>` for the node's first log
+/// and `NAME/<node>/<log>` for later ones. So a new log has its node's share at once, and a copy of a node cannot
+/// overwrite what the original has spent.
 extension DocumentMap {
     /// A counter of a document; nil if it has none of this name.
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
+        counter(name, of: document, without: nil)
+    }
+
+    fileprivate func counter(_ name: String, of document: String, without skipped: String?) -> BoundedCounter? {
         var slots: [ReplicaID: BoundedCounter.Slot] = [:]
-        for field in fields(of: document, prefix: name + "/") {
-            guard let node = ReplicaID(text: field.name.dropping(bytes: name.utf8.count + 1)),
+        for field in fields(of: document, prefix: name + "/") where field.name != skipped {
+            guard let node = ReplicaID(text: field.name.dropping(bytes: name.utf8.count + 1).prefix(16)),
                 let value = try? JSONValue(field.value)
             else { continue }
             func number(_ value: JSONValue?) -> UInt64 { value?.whole ?? 0 }
@@ -20,9 +26,11 @@ extension DocumentMap {
                     if let other = ReplicaID(text: member.key) { found[other] = number(member.value) }
                 }
             }
-            var slot = BoundedCounter.Slot()
-            (slot.added, slot.spent) = (number(value["added"]), number(value["spent"]))
-            (slot.given, slot.inherited) = (numbers(value["given"]), numbers(value["inherited"]))
+            var slot = slots[node] ?? BoundedCounter.Slot()
+            slot.added &+= number(value["added"])
+            slot.spent &+= number(value["spent"])
+            slot.given.merge(numbers(value["given"]), uniquingKeysWith: &+)
+            slot.inherited.merge(numbers(value["inherited"]), uniquingKeysWith: &+)
             slots[node] = slot
         }
         return slots.isEmpty ? nil : BoundedCounter(slots)
@@ -40,17 +48,21 @@ extension BoundedCounter {
         Set(slots.keys).union(slots.values.flatMap(\.given.keys)).sorted().filter { share(of: $0) > 0 }
     }
 
-    /// Writes what a node has done to a counter of this name.
-    package func change(_ name: String, of node: ReplicaID) -> DocumentMap.Change {
-        func object(_ amounts: [ReplicaID: UInt64]) -> JSONValue {
-            .object(amounts.sorted { $0.key < $1.key }.map { ("\($0.key)", .number(Int($0.value))) })
+    /// The change that stores this node's slot of a counter in a document.
+    package func change(_ name: String, in document: String, _ engine: borrowing Engine) -> DocumentMap.Change {
+        let (node, log) = (engine.replica, engine.cluster.log.me)
+        let field = "\(name)/\(node)" + (log == node ? "" : "/\(log)")
+        let (slot, earlier) = (self[node], engine.documents.counter(name, of: document, without: field)?[node] ?? Slot())
+        func number(_ all: UInt64, _ earlier: UInt64?) -> JSONValue { .number("\(all - min(all, earlier ?? 0))") }
+        func object(_ all: [ReplicaID: UInt64], _ earlier: [ReplicaID: UInt64]) -> JSONValue {
+            .object(all.sorted { $0.key < $1.key }.map { ("\($0.key)", number($0.value, earlier[$0.key])) })
         }
-        let slot = self[node]
         var members: [(key: String, value: JSONValue)] = [
-            ("added", .number(Int(slot.added))), ("spent", .number(Int(slot.spent))), ("given", object(slot.given)),
+            ("added", number(slot.added, earlier.added)), ("spent", number(slot.spent, earlier.spent)),
+            ("given", object(slot.given, earlier.given)),
         ]
-        if !slot.inherited.isEmpty { members.append(("inherited", object(slot.inherited))) }
-        return .set(field: "\(name)/\(node)", value: JSONValue.object(members).encoded())
+        if !slot.inherited.isEmpty { members.append(("inherited", object(slot.inherited, earlier.inherited))) }
+        return .set(field: field, value: JSONValue.object(members).encoded())
     }
 }
 
@@ -60,7 +72,7 @@ extension Engine {
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
         guard var counter = documents.counter(name, of: document) else { return nil }
         let gone = counter.slots.keys.sorted().filter { node in
-            node != replica && !isPresent(node) && cluster.log.hasEnded(node) && counter.share(of: node) > 0
+            node != replica && !isPresent(node) && cluster.log.hasEnded(node: node) && counter.share(of: node) > 0
                 && knowsAll(of: node)
         }
         guard !gone.isEmpty, documents.value(of: BoundedCounter.noTakeOverField, in: document) == nil else {
@@ -83,7 +95,9 @@ extension Engine {
             guard member.replica != replica else { return true }
             if isSettled { return member.isPresent }
             guard member.isPresent, let vector = cluster.replication.vector(of: member.replica) else { return false }
-            return vector[node] <= cluster.log.head(of: node)
+            return vector.entries.allSatisfy {
+                cluster.log.node(of: $0.replica) != node || cluster.log.hasRead($0.replica, $0.sequence)
+            }
         }
     }
 
@@ -98,7 +112,7 @@ extension Engine {
             let share = counter.share(of: replica)
             let part = min(share, amount + (share - min(share, amount)) / 2)
             guard part > 0, counter.give(part, from: replica, to: peer) else { continue }
-            changes.append(counter.change(name, of: replica))
+            changes.append(counter.change(name, in: wanted.document, self))
         }
         if !changes.isEmpty { try put(wanted.document, changes, &reaction) }
     }
@@ -117,7 +131,7 @@ package struct SharesWanted: Sendable {
 
     package let document: String
     package let amounts: [(name: String, amount: UInt64)]
-    /// The node that makes the counters, to be asked while there are none.
+    /// A log of the node that makes the counters, which is to be asked while there are none.
     private var maker: ReplicaID?
 
     package init(_ document: String, _ amounts: [(name: String, amount: UInt64)], madeBy maker: ReplicaID? = nil) {
@@ -128,7 +142,7 @@ package struct SharesWanted: Sendable {
     fileprivate func richest(besides asked: Set<ReplicaID>, _ engine: borrowing Engine) -> ReplicaID? {
         let others = engine.presentNodes.filter { $0 != engine.replica && !asked.contains($0) }
         let counters = amounts.compactMap { engine.counter($0.name, of: document) }
-        guard !counters.isEmpty else { return others.first { $0 == maker } }
+        guard !counters.isEmpty else { return others.first { $0 == maker.map(engine.cluster.log.node(of:)) } }
         return others.max { a, b in
             (counters.map { $0.share(of: a) }.min() ?? 0, a) < (counters.map { $0.share(of: b) }.min() ?? 0, b)
         }

@@ -9,7 +9,7 @@ package enum Change: Sendable {
     /// An event was read, or another copy of its id was: `EventIndex.isCanonical` may have changed since it was last
     /// listed.
     case event(AppliedEvent)
-    /// A snapshot or a rejoin replaced the state. Comes for each part of a snapshot: only note it, and read everything
+    /// A snapshot has changed the state. Comes for each part of a snapshot: only note it, and read everything
     /// again when the next request needs it.
     case everything
 }
@@ -65,6 +65,6 @@ package enum Occurrence: Sendable {
     case frame(Frame.FrameType, from: ReplicaID, [UInt8])
     /// The operator wants this node to leave. A service that needs more time calls `Engine.postponeLeaving`.
     case leaving
-    /// This node leaves now, or rejoined under a new id: answer every client that waits.
+    /// This node leaves now, or takes a new id: answer every client that waits.
     case stopping(why: String)
 }

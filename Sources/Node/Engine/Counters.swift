@@ -38,8 +38,8 @@ extension Engine {
         package var overrun = 0
         /// Inputs in which delivery reached its limit (`FanOut`).
         package var deferredDeliveries = 0
-        package var resets = 0
-        package var resubmitted = 0
+        /// Fields and documents that merges dropped, because a peer had deleted them.
+        package var droppedByMerges = 0
         package var foldedOperations = 0
         package var collectedTombstones = 0
         /// Copies of an id of which it turned out too late whether they are the event: no longer held, they could not act

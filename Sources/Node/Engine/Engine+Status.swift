@@ -12,7 +12,7 @@ extension Engine {
     /// What `/health` says first. A node that is read-only still gets reads.
     private var statusWord: String {
         if isLeaving { return "leaving" }
-        if waitsForLost { return "waiting for a peer that has what is lost here" }
+        if recovering != nil { return "waiting for a peer that has what is lost here" }
         if isCatchingUp { return "catching up" }
         return journal?.hasRoom ?? true ? "ok" : "read-only"
     }

@@ -15,8 +15,6 @@ package struct Engine: ~Copyable, Sendable {
     /// What the services declare: which topics are theirs, and which conflicts are worth a report.
     package let declarations: Declarations
     package let startedAt: Instant
-    /// The last entry of the own log when this node started; 0 for a node in memory.
-    package var startHead: UInt64 = 0
     /// The node's name as canonical JSON text, written into each event as its origin.
     package let origin: [UInt8]
     package var dice: Dice
@@ -85,26 +83,16 @@ package struct Engine: ~Copyable, Sendable {
     var clusterEffects: [Cluster.Effect] = []
     private var spareEffects: [Cluster.Effect] = []
     /// Snapshots on their way to peers.
-    var outgoing: [OutgoingState] = []
-    /// The snapshot on its way in.
-    var incoming: IncomingState?
-    /// Parts of a snapshot that has arrived whole and is still to be merged.
-    var pendingParts: [Part] = []
-    /// Entries up to here are in the state that came as a snapshot: they are indexed, and have no further effect.
-    var snapshotVector: VersionVector?
-    /// The highest packed time in a state that came from a clock too far ahead.
-    var stateAhead: UInt64?
-    /// Since when no peer has the entries up to `snapshotVector`.
-    var orphanedSince: Instant?
-    /// The log digest for which states were last found to differ, and how often.
-    var comparing: (digest: UInt64, rounds: Int)?
+    var outgoing: [LinkID: Snapshot] = [:]
+    var incoming: IncomingSnapshot?
+    var merge: Merge?
+    /// The last turn in which the merge was continued.
+    private var mergeTurn: Instant?
+    var recovering: Recovering?
+    /// When a peer's state last differed, and the number of merges before the present series of such differences.
+    var mismatches = (last: Instant(microseconds: 0), mergesBefore: 0)
     /// `isCatchingUp` as it was at the end of the last input.
     private var wasCatchingUp = false
-    /// Set while this node rejoins under a new id: what it submits again once it has read what its peers have.
-    package var rejoin: Rejoin?
-    /// Entries kept through a rejoin although their writers are alive. Dropped once read again from a peer.
-    var backupEntries: [UnreplicatedEntry] = []
-    var backupDue: Instant?
     /// Removals stamped up to here may be forgotten.
     var tombstonesThrough: UInt64 = 0
 
@@ -118,16 +106,6 @@ package struct Engine: ~Copyable, Sendable {
     var launchedDigest: UInt64?
     /// The snapshot on its way to the disk.
     var saving: SavingState?
-    /// The end of the own log may be lost: nothing is written until a peer has said how far the log went, or this moment.
-    package var doubtfulUntil: Instant?
-    /// The end of the own log was torn: if no peer answers, the node begins another log.
-    var isTorn = false
-    /// Entries are missing here, and until a peer has answered this node does not serve.
-    var waitsForLost = false
-    /// Entries are missing here, and this node goes on without them: the operator said so, or no peer has them.
-    var isLossAccepted = false
-    /// Entries are missing here that nobody else had when this node went on without them.
-    package internal(set) var hasHoles = false
     /// Log lines about the data directory, written with the first effects.
     var opened: [(LogLevel, String)] = []
     /// Damaged snapshots that newer ones have replaced.
@@ -157,13 +135,13 @@ package struct Engine: ~Copyable, Sendable {
         self.dice = dice
     }
 
-    /// The id under which this node writes now. It changes when the node rejoins.
+    /// This node's id as a member. Its logs have ids of their own (`cluster.log.me`), except for the first one.
     package var replica: ReplicaID { settings.replica }
-    /// Snapshots of peers that were read to the end under this id.
+    /// Snapshots of peers that were read to the end.
     package var snapshotsRead: Int { cluster.replication.counters.adoptions }
     /// Entries of all logs that are held here.
     package var entryCount: Int { cluster.log.end - cluster.log.start }
-    /// Milliseconds since the Unix epoch, on the cluster's clock.
+    /// The wall time, in milliseconds since the Unix epoch.
     package func nowMs(_ reaction: borrowing Reaction) -> UInt64 { cluster.nowMs(reaction.now) }
     /// The names of the quarantined documents, in order.
     package var quarantinedNames: [String] { quarantined.map { String(decoding: $0, as: UTF8.self) }.sorted() }
@@ -193,7 +171,7 @@ package struct Engine: ~Copyable, Sendable {
         if case .event(let event) = change, event.isLive, event.kind.isPrivate { changes.append(change) }
     }
 
-    /// A snapshot or a rejoin replaced documents or events: services read everything again.
+    /// A snapshot has changed documents or events: services read everything again.
     package mutating func noteEverything() {
         skills.follow(.everything)
         guard !hasReplacedState else { return }
@@ -213,7 +191,6 @@ package struct Engine: ~Copyable, Sendable {
         receive(.tick, RawSpan(), &reaction)
         collect(&reaction)
         signalGrowth.advance(to: reaction.now)
-        advanceBackups(&reaction)
         if journal != nil { tickStore(&reaction) }
     }
 
@@ -222,11 +199,11 @@ package struct Engine: ~Copyable, Sendable {
         cluster.handle(input, bytes, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(bytes, &reaction)
         applyNewEntries(&reaction)
-        if snapshotVector != nil { checkSnapshotVector(&reaction) }
-        if stateAhead != nil { checkStateAhead(now: reaction.now) }
-        if !pendingParts.isEmpty, choreWake == nil { choreWake = reaction.now }
-        cluster.setHoldsWholeState(incoming == nil && snapshotVector == nil && pendingParts.isEmpty)
-        advanceRejoin(&reaction)
+        if recovering != nil { advanceRecovery(&reaction) }
+        if merge != nil, mergeTurn != reaction.now {
+            mergeTurn = reaction.now
+            advanceMerge(&reaction)
+        }
     }
 
     /// Answers writes that have reached their level, and follows the members. Called once for every input.
@@ -262,7 +239,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(waits.wake(reaction.now))
         consider(acks.wake)
         consider(storeWake)
-        consider(backupEntries.isEmpty ? nil : backupDue ?? reaction.now)
+        if merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
         consider(heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
@@ -333,17 +310,11 @@ package struct Engine: ~Copyable, Sendable {
                 case .left:
                     releaseAcks(.leaving, &reaction)
                     reaction.effects.append(.left)
-                case .snapshotBegins(let link): beginSnapshot(link)
+                case .snapshotBegins(let link), .snapshotEnded(let link): outgoing[link] = nil
                 case .chunkDue(let link): sendChunk(link, &reaction)
-                case .snapshotEnded(let link): endSnapshot(link)
                 case .state(let link, let type, let range):
                     receiveState(link, type, bytes.extracting(range), &reaction)
-                case .adopted(let vector, let range):
-                    journal?.note(.adopted) { $0.append(copying: bytes.extracting(range)) }
-                    adopted(vector)
-                    partitions.isPartial = partitions.isWatching
-                    dismissReaders(&reaction)
-                case .caughtUp: if rejoin?.caughtUp == nil { rejoin?.caughtUp = reaction.now }
+                case .snapshotArrived(let link, let heads): snapshotArrived(on: link, heads, &reaction)
                 case .gaveUp(let link): gaveUp(link, &reaction)
                 case .linkLost(let link): lost(link, &reaction)
                 case .linked(let peer, let nonce): linked(peer, nonce: nonce, &reaction)
@@ -353,7 +324,8 @@ package struct Engine: ~Copyable, Sendable {
                 case .frame(let peer, let type, let range):
                     receiveFrame(type, from: peer, bytes.extracting(range), &reaction)
                 case .compare(let link): compareState(with: link, &reaction)
-                case .reset(let why): return rejoin(why, &reaction)
+                case .forked(let log): noteFork(of: log, &reaction)
+                case .cloned(let other): return takeNewID(besides: other, &reaction)
                 }
             }
         }
@@ -364,7 +336,7 @@ package struct Engine: ~Copyable, Sendable {
     ) {
         do throws(DecodeError) {
             if type == .snapshot {
-                try receiveState(link, bytes, &reaction)
+                try receivePart(link, bytes, &reaction)
             } else {
                 try receiveHashes(link, bytes, &reaction)
             }
@@ -382,12 +354,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Folds and forgets what every known member has, a little at a time.
     private mutating func collect(_ reaction: inout Reaction) {
-        // What goes out must not change its shape on the way, nor what comes in.
-        if !pendingParts.isEmpty { mergePendingParts(&reaction) }
-        guard outgoing.isEmpty, saving == nil, !isCatchingUp else {
-            let hasMore = !pendingParts.isEmpty || rejoin?.isSubmitting == true
-            return choreWake = hasMore ? reaction.now.advanced(milliseconds: 1) : nil
-        }
+        guard !isCatchingUp else { return choreWake = nil }
         var hasMore = false
         let areMany = documents.tombstoneCount > settings.replication.maximumTombstones
         let old =
@@ -443,8 +410,9 @@ package struct Engine: ~Copyable, Sendable {
                 continue
             }
             let stamp = cluster.log.stamp(at: position)
-            cluster.observe(stamp.time)
+            cluster.observe(stamp.time, now: reaction.now)
             let (kind, body) = head(of: position)
+            if kind == .writer { documents.leads = cluster.log.leads }
             if partitions.isWatching, !isInSnapshot(position) { watch(position, kind, body, at: stamp) }
             if EventKind(kind) != nil {
                 if isInSnapshot(position) {
@@ -468,9 +436,8 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Whether an entry is in the state already, which came as a snapshot.
     func isInSnapshot(_ position: Int) -> Bool {
-        guard let snapshotVector else { return false }
         let record = cluster.log.record(at: position)
-        return record.sequence <= snapshotVector[cluster.log.replica(in: Int(record.slot))]
+        return cluster.log.isHistory(cluster.log.replica(in: Int(record.slot)), record.sequence)
     }
 
     private mutating func apply(put position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
@@ -484,18 +451,43 @@ package struct Engine: ~Copyable, Sendable {
         }
     }
 
-    /// Applies an entry to a state that was built anew. Clients have seen it, and are not shown it again.
-    mutating func reapply(_ position: Int) {
-        guard cluster.log.holds(position) else { return index.skip() }
-        let stamp = cluster.log.stamp(at: position)
-        let (kind, body) = head(of: position)
-        if EventKind(kind) != nil {
-            indexAndFold(position, body, at: stamp)
-        } else if kind == .put {
-            apply(put: position, body, at: stamp)
+    /// Applies entries that were read from the disk. No client is connected yet.
+    mutating func replayNewEntries() {
+        trimIndex()
+        for position in index.end..<max(index.end, cluster.log.end) {
+            if cluster.log.holds(position) {
+                let (stamp, (kind, body)) = (cluster.log.stamp(at: position), head(of: position))
+                if EventKind(kind) == nil {
+                    if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
+                } else if isInSnapshot(position) {
+                    indexOnly(position, body, at: stamp)
+                } else {
+                    indexAndFold(position, body, at: stamp)
+                }
+            }
+            if index.end == position { index.skip() }
         }
-        if index.end == position { index.skip() }
     }
+
+    /// Returns the stamp for this node's next entry.
+    package mutating func nextStamp(now: Instant) -> HybridTimestamp {
+        let end = cluster.log.end
+        let stamp = cluster.nextStamp(now: now)
+        guard cluster.log.end > end else { return stamp }
+        // The entries that precede it are about the logs only.
+        for position in end..<cluster.log.end where index.end == position { index.skip() }
+        documents.leads = cluster.log.leads
+        return stamp
+    }
+
+    /// The time that the writer's wall clock showed at a stamp, in milliseconds since the Unix epoch.
+    package func wallMs(of stamp: HybridTimestamp) -> UInt64 { cluster.log.leads.wallMs(of: stamp) }
+
+    /// Whether a node is a member that is alive or suspect.
+    package func isPresent(_ node: ReplicaID) -> Bool { cluster.membership.member(node)?.isPresent ?? false }
+
+    /// The node that wrote a stamp.
+    package func writer(of stamp: HybridTimestamp) -> ReplicaID { cluster.log.node(of: stamp.replica) }
 
     // MARK: - Requests
 
@@ -551,16 +543,12 @@ package struct Engine: ~Copyable, Sendable {
             .object(said + (isSoorma ? [(key: "detail", value: .string(error.message))] : [])))
     }
 
-    /// Refuses writes while the node leaves, looks for a peer to rejoin, or has no room for them.
+    /// Refuses writes while the node leaves, merges a state, or has no room for them.
     package func checkWritable() throws(NodeError) {
         guard !isLeaving else {
             throw NodeError(status: 503, message: "this node is leaving the cluster; send the request to another node")
         }
-        guard rejoin?.staysEmptyUntil == nil else {
-            throw NodeError(
-                status: 503,
-                message: "this node rejoins the cluster; send the request to another node, or here again in a moment")
-        }
+        guard merge == nil, recovering == nil else { throw .catchingUp }
         try checkDisk()
     }
 }

@@ -19,9 +19,9 @@ package struct NodeSettings: Sendable {
     package var cluster: String
     /// The tenant whose data this core has; nil for the node's own.
     package var tenant: String?
-    /// The log this node writes. A node without a data directory draws a new one at each start.
+    /// The node's id. It lasts as long as the data directory; a node without one draws a new id at each start.
     package var replica: ReplicaID
-    /// How often this log was started; part of the incarnation.
+    /// How often this node was started; part of the incarnation.
     package var epoch: UInt64
     /// Whether the log is on disk. Set by `Engine.open`.
     package var isDurable = false

@@ -34,14 +34,6 @@ public struct NodeError: Error, Equatable, Sendable {
         NodeError(
             status: 503, message: "this node is reading what its peers have; ask another node, or again in a moment")
     }
-    /// This node rejoined while the request waited: what its clock names may never come here.
-    package static var rejoined: NodeError {
-        NodeError(
-            status: 503,
-            message:
-                "this node rejoined under a new id while the request waited for its Hypha-Clock, and nothing "
-                + "was written; send it to another node, or here again in a moment")
-    }
     /// The same as Soorma's services say it: what they cannot make sense of is 422 there.
     package var asSoorma: NodeError { status == 400 ? NodeError(status: 422, message: message) : self }
 

@@ -4,7 +4,7 @@ import CRDT
 extension GroupDecider {
     /// All logs of which something is known here.
     var knownLogs: [ReplicaID] {
-        Set(mine.keys).union(written.keys).union(items.keys.map(\.log)).union(view.present).union(view.orphans).sorted()
+        Set(mine.keys).union(written.keys).union(items.keys.map(\.log)).union(view.present).union(view.orphans).union(view.writers.keys).sorted()
     }
 
     /// Whether any node has settled an entry.
@@ -35,7 +35,7 @@ extension GroupDecider {
     }
 
     private func findCoordinator(of log: ReplicaID) -> ReplicaID? {
-        if view.present.contains(log) { return log }
+        if view.present.contains(view.writer(of: log)) { return view.writer(of: log) }
         guard view.orphans.contains(log) else { return nil }
         switch options.takeover {
         case .never: return nil
@@ -56,7 +56,7 @@ extension GroupDecider {
         var best: (takeovers: UInt32, isWriter: Int, node: ReplicaID)?
         func consider(_ node: ReplicaID, _ attempt: UInt32?) {
             guard let attempt, attempt > 0, view.present.contains(node) else { return }
-            let candidate = (attempt / Self.takeoverStep, node == key.log ? 1 : 0, node)
+            let candidate = (attempt / Self.takeoverStep, node == view.writer(of: key.log) ? 1 : 0, node)
             if let best, candidate < best { return }
             best = candidate
         }
@@ -135,7 +135,7 @@ extension GroupDecider {
 
     /// Whether this node coordinates nothing of a log any more, and others have written all that it knows of it.
     private mutating func isObsolete(_ log: ReplicaID) -> Bool {
-        guard log != view.me, coordinator(ofLog: log) != view.me, let own = mine[log],
+        guard view.writer(of: log) != view.me, coordinator(ofLog: log) != view.me, let own = mine[log],
             !own.open.contains(where: { $0.attempt > 0 }), var theirs = others[log]
         else { return false }
         return !theirs.merge(own.untried)

@@ -11,8 +11,12 @@ struct ClusterView: Equatable, Sendable {
     var orphans: Set<ReplicaID> = []
     /// Whether this side of a partition sees more than half of the cluster.
     var hasMajority = false
-    /// The last entry of this node's log when it started: entries up to there may have been handed out before.
-    var startHead: UInt64 = 0
+    /// The log that this node writes now. Entries of its earlier logs may have been handed out before it started.
+    var log = ReplicaID(0)
+    /// The node of each held log whose id is not that of its node.
+    var writers: [ReplicaID: ReplicaID] = [:]
+
+    func writer(of log: ReplicaID) -> ReplicaID { writers[log] ?? log }
 }
 
 /// Which events belong together, so that one consumer gets them.
@@ -234,7 +238,7 @@ struct GroupDecider: Sendable {
         guard items[key] == nil, !isSettled(key) else { return }
         guard let known = attempt(of: key) else {
             guard coordinator(ofLog: key.log) == view.me else { return }
-            let isNew = key.log == view.me && key.sequence > view.startHead
+            let isNew = key.log == view.log
             items[key] = Item(
                 position: position, affinity: affinity, attempt: isNew ? 0 : Self.takeoverStep, wasTried: false)
             freshCount += 1

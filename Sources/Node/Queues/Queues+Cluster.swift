@@ -7,7 +7,7 @@ extension Queues {
     /// Tells the groups when other nodes may coordinate other logs.
     mutating func followCluster(_ engine: inout Engine, _ reaction: inout Reaction) {
         let isOrphanDue = nextOrphan.map { $0 <= reaction.now } ?? false
-        let (members, logs) = (engine.cluster.memberChanges, engine.cluster.log.logCount)
+        let (members, logs) = (engine.cluster.memberChanges, engine.cluster.log.logChanges)
         guard isOrphanDue || seenMembers != members || seenLogs != logs else { return }
         (seenMembers, seenLogs) = (members, logs)
         let new = clusterView(engine, reaction)
@@ -24,7 +24,7 @@ extension Queues {
         let (cluster, now) = (engine.cluster, reaction.now)
         // A new link to a member that was found dead comes before the news that it lives.
         let linked = Set(cluster.mesh.linkedPeers)
-        var new = ClusterView(me: engine.replica, startHead: engine.startHead)
+        var new = ClusterView(me: engine.replica, log: cluster.log.me)
         new.present = Set(
             cluster.membership.members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }
                 .map(\.replica))
@@ -38,12 +38,14 @@ extension Queues {
         nextOrphan = nil
         for slot in 0..<cluster.log.slotCount where cluster.log.head(of: slot) > 0 {
             let log = cluster.log.replica(in: slot)
-            guard log != new.me, !new.present.contains(log) else { continue }
+            let node = cluster.log.node(of: log)
+            if node != log { new.writers[log] = node }
+            guard node != new.me, !new.present.contains(node) else { continue }
             let since = absentSince[log] ?? now
             absent[log] = since
             // A member that died or left has had its time; but the last acknowledgements that it got have to reach the
             // others. News of an unknown writer may still be on its way.
-            let isKnown = cluster.membership.member(log) != nil
+            let isKnown = cluster.membership.member(node) != nil
             let waitMs = isKnown ? profile.gossipIntervalMs * 2 : profile.suspicionMinMs
             let due = max(since.advanced(milliseconds: waitMs), settledAt)
             if due <= now { new.orphans.insert(log) } else { nextOrphan = min(nextOrphan ?? due, due) }

@@ -45,8 +45,7 @@ extension Queues {
                 progress[log, default: [:]][writer] = settled
             }
         }
-        // A group that was deleted and made again keeps nothing of the first one. A node that rejoins writes with new stamps
-        // that it made a group, so stamps do not tell.
+        // A group that was deleted and made again keeps nothing of the first one.
         if let known = groups[name]?.since, !known.contains(where: { since[$0.key]?.read == $0.value.read }) {
             drop(name, &engine, &reaction)
         }
@@ -157,40 +156,28 @@ extension Queues {
 
     // MARK: - Progress
 
-    /// The most fields about past logs that one write removes.
-    private static let mostForgotten = 64
-
     /// Writes this node's progress with a group, if it is due.
     mutating func writeProgress(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let due = groups[name]?.writeDue, due <= reaction.now else { return }
         groups[name]?.mayWrite = reaction.now.advanced(milliseconds: QueueGroup.writeMs)
         guard engine.journal?.takesMore ?? true else { return groups[name]!.decider.isUrgent = false }
+        let expired = engine.expireReceipts(in: DocumentKind.group.name(name), prefix: "p/", &reaction)
+        for log in expired.logs { groups[name]?.decider.mine[log] = nil }
         guard let progress = groups[name]?.decider.takeProgress() else { return }
-        var changes = progress.prefix(DocumentMap.maximumChanges - Self.mostForgotten).map { log, settled in
+        var changes = progress.prefix(DocumentMap.maximumChanges - Engine.mostForgotten).map { log, settled in
             let field = "p/\(log)/\(engine.replica)"
             guard let settled else { return DocumentMap.Change.unset(field: field) }
             var value: [UInt8] = []
             settled.encode(into: &value)
             return .set(field: field, value: value)
         }
-        changes += pastProgress(name, engine).prefix(Self.mostForgotten).map { .unset(field: $0) }
+        changes += expired.changes
         guard (try? engine.put(DocumentKind.group.name(name), changes, &reaction)) != nil else { return }
         let bytes = engine.scratch.count
         counters.progressWrites += 1
         counters.progressBytes += bytes
         let pauseMs = max(QueueGroup.writeMs, UInt64(bytes / QueueGroup.writeBytesPerMs))
         groups[name]?.mayWrite = reaction.now.advanced(milliseconds: pauseMs)
-    }
-
-    /// Fields that other nodes have written about logs that have ended and of which nothing is held. No node takes such
-    /// logs over, and each restart of a node in memory leaves one behind.
-    private func pastProgress(_ name: String, _ engine: borrowing Engine) -> [String] {
-        guard let written = groups[name]?.decider.written else { return [] }
-        return written.keys.sorted().filter {
-            engine.cluster.log.knownSlot(of: $0) == nil && engine.cluster.membership.member($0) == nil
-        }.flatMap { log in
-            (written[log] ?? [:]).keys.filter { $0 != engine.replica }.sorted().map { "p/\(log)/\($0)" }
-        }
     }
 }
 

@@ -1,4 +1,5 @@
 import CRDT
+import Deciding
 import Engine
 import Gossip
 import JSON
@@ -48,7 +49,7 @@ extension Queues {
         isDue = false
     }
 
-    /// This node has rejoined under a new id, and reads everything again.
+    /// This node has taken a new id, and reads everything again.
     private mutating func reset(_ me: ReplicaID) {
         let earlier = self
         self = Queues(me: me, temporaryPrefix: temporaryPrefix)
@@ -353,7 +354,7 @@ extension Queues {
         guard engine.cluster.log.holds(position), engine.index.jsonOffset(at: position) != nil else { return }
         let record = engine.cluster.log.record(at: position)
         let key = EntryKey(log: engine.cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
-        guard groups[name]?.decider.isSettled(key) == false else { return }
+        guard groups[name]?.decider.isSettled(key) == false, !engine.isExpired(key.log, key.sequence) else { return }
         let isOpen = groups[name]?.decider.attempt(of: key) != nil
         guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
         var affinity: Affinity?

@@ -48,7 +48,7 @@ extension Engine {
                 message: "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
                     + "use flatter data")
         }
-        let stamp = cluster.nextStamp(now: reaction.now)
+        let stamp = nextStamp(now: reaction.now)
         guard rehearsal == nil else {
             try rehearse(entryBytes: scratch.count)
             let put = scratch

@@ -76,7 +76,7 @@ extension Engine {
             switch entry {
             case .put(let put, let provisional):
                 scratch = put
-                let stamp = cluster.nextStamp(now: reaction.now)
+                let stamp = nextStamp(now: reaction.now)
                 _ = write(.put, time: stamp.time, &reaction)
                 applyNewEntries(&reaction)
                 stamps[provisional] = stamp

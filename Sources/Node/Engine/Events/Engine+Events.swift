@@ -171,9 +171,9 @@ extension Engine {
     /// What this node adds to the event that it writes next, into `scratch`.
     private mutating func nextAcceptance(signals patterns: [[UInt8]], _ reaction: borrowing Reaction) -> Acceptance {
         scratch.removeAll(keepingCapacity: true)
-        let stamp = cluster.nextStamp(now: reaction.now)
+        let stamp = nextStamp(now: reaction.now)
         if opening?.milliseconds != stamp.milliseconds || opening?.replica != stamp.replica {
-            opening = Acceptance.Opening(stamp, origin: origin)
+            opening = Acceptance.Opening(stamp, wallMs: wallMs(of: stamp), origin: origin)
         }
         return Acceptance(stamp: stamp, sequence: ownHead + 1, opening: opening!, signals: patterns)
     }
@@ -198,18 +198,6 @@ extension Engine {
         return position
     }
 
-    /// Writes a stored event again, under the same id and with the signals that it touched.
-    mutating func acceptAgain(_ event: StoredEvent, _ reaction: inout Reaction) {
-        var patterns: [[UInt8]] = []
-        event.view.eachPattern(event.json.span.bytes) { patterns.append($0.withUnsafeBytes { Array($0) }) }
-        var acceptance = nextAcceptance(signals: patterns, reaction)
-        if event.view.kind == .semp { acceptance.alpha = (try? JSONValue(event.json))?["alpha"]?.double }
-        guard let view = event.render(accepted: acceptance, into: &scratch),
-            scratch.count <= LogEntry.maximumBodyBytes
-        else { return }
-        _ = write(view, isNew: false, at: acceptance.stamp, &reaction)
-    }
-
     /// Where the JSON of an event lies in the reaction's bytes whose id is known; nil if it is new. Throws if the caller may not
     /// send it, or sent another event under that id.
     private mutating func repeated(
@@ -219,14 +207,14 @@ extension Engine {
         guard let id = draft.id, let known = index.newest(id, log: cluster.log) else { return nil }
         let isHeld = cluster.log.holds(known)
         let stamp = cluster.log.stamp(at: known)
-        let origin = cluster.membership.member(stamp.replica)?.name ?? stamp.replica.description
+        let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
         // Of an event that retention has dropped, this is all that can still be said.
         scratch.removeAll(keepingCapacity: true)
         _ = draft.render(
             bytes, id: id,
             accepted: Acceptance(
                 stamp: stamp, sequence: cluster.log.record(at: known).sequence,
-                opening: Acceptance.Opening(stamp, origin: JSONText.canonical(origin)), signals: []), into: &scratch)
+                opening: Acceptance.Opening(stamp, wallMs: wallMs(of: stamp), origin: JSONText.canonical(origin)), signals: []), into: &scratch)
         let start = reaction.bytes.count
         if isHeld { readEvent(at: known) { reaction.bytes.append(copying: $0) } } else { reaction.bytes += scratch }
         let json = start..<reaction.bytes.count
@@ -283,7 +271,7 @@ extension Engine {
             // The answer names them.
             guard caller.may(.read, .scope, scope) else { return [] }
             meter.charge(steps: signals.count(scope: scope))
-            return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.nowMs(now)).map(\.pattern)
+            return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.stampMs(now)).map(\.pattern)
         }
         guard let tried = rehearsal?.patterns else { return strongest }
         // Earlier events of the request may add signals to the scope, and weaken some so that others come up.
@@ -574,18 +562,18 @@ extension Engine {
             }
             return cluster.log.stamp(at: position)
         }
-        if let stamp = HybridTimestamp(stampOrTime: text) { return stamp }
+        if let stamp = HybridTimestamp(stampOrTime: text, cluster.log.leads) { return stamp }
         throw .badQuery("before", "expected an event's id, stamp or timestamp, found \"\(text.prefix(64))\"")
     }
 }
 
 extension HybridTimestamp {
     /// Reads a stamp, or an ISO 8601 time: then the first stamp of that millisecond.
-    package init?(stampOrTime text: String) {
+    package init?(stampOrTime text: String, _ leads: Leads) {
         if let stamp = HybridTimestamp(text: text) {
             self = stamp
         } else if let milliseconds = ISOTime.milliseconds(text) {
-            self.init(milliseconds: milliseconds, replica: ReplicaID(0))
+            self.init(milliseconds: leads.stampMs(atWallMs: milliseconds), replica: ReplicaID(0))
         } else {
             return nil
         }

@@ -38,7 +38,7 @@ extension Engine {
         out.append(constant: "\",\"strength\":")
         out.append(json: reading?.strength ?? 0)
         out.append(constant: ",\"last_updated\":\"")
-        ISOTime.write(milliseconds: reading?.lastUpdatedMs ?? atMs, into: &out)
+        ISOTime.write(milliseconds: documents.leads.wallMs(atStampMs: reading?.lastUpdatedMs ?? atMs), into: &out)
         out.append(constant: "\",\"alpha\":")
         let rates = signals.rates(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
         out.append(json: rates?.alpha ?? Signal.defaultAlpha)

@@ -57,11 +57,11 @@ package struct Acceptance {
         let text: [UInt8]
 
         /// `origin` is the node's name as canonical JSON text.
-        package init(_ stamp: HybridTimestamp, origin: [UInt8]) {
+        package init(_ stamp: HybridTimestamp, wallMs: UInt64, origin: [UInt8]) {
             (milliseconds, replica) = (stamp.milliseconds, stamp.replica)
             var text: [UInt8] = []
             text.append(constant: ",\"timestamp\":\"")
-            ISOTime.write(milliseconds: milliseconds, into: &text)
+            ISOTime.write(milliseconds: wallMs, into: &text)
             text.append(constant: "\",\"origin\":\"")
             text += origin
             text.append(constant: "\",\"replica\":\"")
@@ -111,20 +111,5 @@ package struct Acceptance {
             for byte in alpha.description.utf8 { out.append(byte) }
         }
         return start..<end
-    }
-}
-
-/// An event of any kind that a node accepted earlier, to be accepted again under the same id.
-struct StoredEvent {
-    /// The event as it was stored, and where its parts lie.
-    let json: [UInt8]
-    let view: EventView
-
-    /// Writes the event with a new acceptance into an empty buffer.
-    func render(accepted: Acceptance, into out: inout [UInt8]) -> EventView? {
-        // The content ends with the comma before the members that the accepting node adds.
-        out += json[..<view.content.upperBound].dropLast()
-        accepted.finish(view.kind, into: &out)
-        return EventView(out.span.bytes)
     }
 }

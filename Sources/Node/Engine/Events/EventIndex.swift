@@ -80,7 +80,9 @@ package struct EventIndex: Sendable {
     }
 
     /// The id of the event at a position; nil where there is none.
-    package func id(at position: Int) -> UUID? { records[position].json == 0 ? nil : records[position].id }
+    package func id(at position: Int) -> UUID? {
+        position < records.start || records[position].json == 0 ? nil : records[position].id
+    }
 
     /// Notes a position that holds no event.
     package mutating func skip() { add(Record()) }

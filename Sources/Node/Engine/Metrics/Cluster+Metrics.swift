@@ -90,15 +90,12 @@ extension Replication {
         out.counter("waiting_dropped_total", "Entries dropped while waiting.", waitingDropped)
         out.gauge("repairing", "Whether a repair is under way.", isRepairing ? 1 : 0)
         out.counter("repairs_total", "Repairs asked for.", counters.repairs)
-        out.counter("held_back_total", "Times an entry was stamped too far ahead.", counters.heldBack)
         out.counter("snapshots_sent_total", "Snapshots begun for a peer.", counters.snapshots)
         out.counter("snapshots_read_total", "Snapshots of peers read to the end.", counters.adoptions)
         out.counter("log_forks_total", "Logs that a peer holds differently.", counters.forks)
-        out.gauge("retired_logs", "Logs that ended and are not forgotten yet.", retiredCount)
+        out.gauge("retired_logs", "Logs that have ended.", retiredCount)
         out.counter("retirements_total", "Logs found to have ended.", counters.retirements)
         out.counter("retirements_malformed_total", "Retirements that could not be read.", counters.malformed)
-        out.gauge(
-            "collected_logs", "Logs that a peer must have read not to rejoin.", collected.entries.count)
     }
 }
 

@@ -86,7 +86,9 @@ extension Engine {
         out.counter("state_comparisons_total", "States compared with a peer's.", counters.comparisons)
         out.counter("state_mismatches_total", "Equal logs, different states.", counters.mismatches)
         out.counter("state_malformed_total", "Parts of states refused.", counters.malformedStates)
-        out.counter("resets_total", "Times this node rejoined under a new id.", counters.resets)
-        out.counter("resubmitted_total", "Own entries submitted again after that.", counters.resubmitted)
+        out.counter(
+            "merge_dropped_total", "Fields and documents dropped by merges, as a peer had deleted them.",
+            counters.droppedByMerges)
+        out.gauge("clock_lead_ms", "How far this node's stamps run ahead of its wall clock.", Int(cluster.leadMs))
     }
 }

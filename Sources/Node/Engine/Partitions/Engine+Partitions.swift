@@ -22,12 +22,11 @@ extension Engine {
     /// An entry of a peer's is about to be applied while members are lost or have just come back.
     package mutating func watch(_ position: Int, _ kind: EntryKind, _ body: Range<Int>, at stamp: HybridTimestamp) {
         let sequence = cluster.log.record(at: position).sequence
-        guard partitions.separations[stamp.replica] != nil else { return }
-        let entries = cluster.log.read(position) { entry -> [VersionVector.Entry] in
-            (try? LogEntry(entry))?.readEntries(entry) ?? []
-        }
-        partitions.note(stamp.replica, sequence, read: entries)
-        guard let context = partitions.context(of: stamp.replica, sequence) else { return }
+        let node = writer(of: stamp)
+        guard let before = partitions.separations[node]?.known, sequence > cluster.log.head(of: stamp.replica, in: before)
+        else { return }
+        let causes = cluster.log.read(position) { (try? LogEntry($0))?.dependencies(in: $0) ?? [] }
+        let context = partitions.note(node, hasRead: causes)
         partitions.postpone()
         guard kind == .put else { return }
         let put = cluster.log.read(position) { try? DocumentMap.decode($0.extracting(body)) }
@@ -69,8 +68,24 @@ extension Engine {
     private func isConcurrent(
         _ here: HybridTimestamp, with stamp: HybridTimestamp, _ context: VersionVector
     ) -> Bool {
-        here.replica != stamp.replica
-            && here.time > cluster.log.time(of: here.replica, at: context[here.replica])
+        writer(of: here) != writer(of: stamp)
+            && here.time > cluster.log.time(of: here.replica, at: cluster.log.head(of: here.replica, in: context))
+    }
+
+    /// Notes the fields that both sides had written, as a merge of states has found them.
+    mutating func noteConflicts(_ found: [DocumentMap.Join.Conflict]) {
+        guard partitions.isWatching else { return }
+        partitions.postpone()
+        if found.count == DocumentMap.Join.maximumConflicts { notePartialHeal() }
+        for write in found {
+            guard let (kind, _) = DocumentKind.split(Array(write.document.utf8).span.bytes),
+                declarations.isReported(kind, write.field)
+            else { continue }
+            let conflict = Conflict(
+                kind: .overwrittenField, subject: write.document, detail: write.field, kept: Self.shown(write.kept),
+                lost: Self.shown(write.lost))
+            partitions.note(declarations.interpretations[kind]?(conflict) ?? conflict)
+        }
     }
 
     private static func shown(_ value: [UInt8]?) -> String {
@@ -86,11 +101,11 @@ extension Engine {
             let (log, replication) = (cluster.log, cluster.replication)
             partitions.follow(
                 cluster.membership.members, me: settings.replica, nowMs: cluster.nowMs(reaction.now), now: reaction.now,
-                head: { log.head(of: $0) },
+                known: log.vector,
                 read: { replication.lastRead(by: $0) ?? (replication.isRelaying ? log.vector : VersionVector()) })
         }
         guard partitions.isWatching, !partitions.returned.isEmpty else { return }
-        guard !isCatchingUp, !isLeaving, journal?.takesMore ?? true, doubtfulUntil == nil else {
+        guard !isCatchingUp, !isLeaving, journal?.takesMore ?? true else {
             return partitions.postpone()
         }
         let present = cluster.membership.members.filter(\.isPresent).map(\.replica).sorted()
@@ -161,18 +176,5 @@ extension Engine {
             if let text = member["replica"]?.string, let replica = ReplicaID(text: text) { members.insert(replica) }
         }
         partitions.reported(members)
-    }
-}
-
-extension LogEntry {
-    /// What the writer had read of other logs, as far as the entry says.
-    fileprivate func readEntries(_ entry: RawSpan) -> [VersionVector.Entry] {
-        var cursor = ByteCursor(dependencies)
-        var found: [VersionVector.Entry] = []
-        for _ in 0..<dependencyCount {
-            guard let replica = try? cursor.replica(entry), let sequence = try? cursor.varint(entry) else { break }
-            found.append(VersionVector.Entry(replica: replica, sequence: sequence))
-        }
-        return found
     }
 }

@@ -15,8 +15,8 @@ package struct PartitionTracker: Sendable {
         package let name: String
         package let epoch: UInt64
         package let sinceMs: UInt64
-        /// What was read of its log when it was lost.
-        package let head: UInt64
+        /// What this node had read when the member was lost.
+        package let known: VersionVector
         /// What it has read: what it said last, and what its later entries say.
         package var read: VersionVector
         /// Since when it is a member that is present again.
@@ -42,7 +42,7 @@ package struct PartitionTracker: Sendable {
     package private(set) var due: Instant?
     /// What the membership had changed to when it was followed last.
     package var seenMembers = -1
-    /// A peer's state came in place of entries: what it overwrote is not known.
+    /// Some conflicts were not looked at.
     package var isPartial = false
     package var counters = Counters()
 
@@ -64,9 +64,9 @@ package struct PartitionTracker: Sendable {
 
     // MARK: - Members
 
-    /// Follows the membership. `read` says what a member has read, by its last word; `head` how far its log was read here.
+    /// Follows the membership. `read` says what a member has read, by its last word; `vector` is this node's.
     package mutating func follow(
-        _ members: [Member], me: ReplicaID, nowMs: UInt64, now: Instant, head: (ReplicaID) -> UInt64,
+        _ members: [Member], me: ReplicaID, nowMs: UInt64, now: Instant, known vector: VersionVector,
         read: (ReplicaID) -> VersionVector
     ) {
         var known: Set<ReplicaID> = []
@@ -76,7 +76,7 @@ package struct PartitionTracker: Sendable {
             switch (member.state, separations[id]) {
             case (.dead, nil):
                 separations[id] = Separation(
-                    name: member.name, epoch: member.incarnation.epoch, sinceMs: nowMs, head: head(id), read: read(id))
+                    name: member.name, epoch: member.incarnation.epoch, sinceMs: nowMs, known: vector, read: read(id))
             case (.dead, .some): separations[id]?.returned = nil
             case (.alive, .some(let separation)) where separation.returned == nil:
                 separations[id]?.returned = now
@@ -91,16 +91,10 @@ package struct PartitionTracker: Sendable {
         if returned.isEmpty { due = nil }
     }
 
-    /// A lost member has written an entry, which names what it had read of other logs.
-    package mutating func note(_ log: ReplicaID, _ sequence: UInt64, read: some Sequence<VersionVector.Entry>) {
-        guard let head = separations[log]?.head, sequence > head else { return }
-        for entry in read { separations[log]?.read.advance(entry.replica, to: entry.sequence) }
-    }
-
-    /// What a lost member had read when it wrote an entry after it was lost; nil for an entry of anybody else's.
-    package func context(of log: ReplicaID, _ sequence: UInt64) -> VersionVector? {
-        guard let separation = separations[log], sequence > separation.head else { return nil }
-        return separation.read
+    /// Notes the causes of an entry that a member wrote after it was lost. Returns all that it had read by then.
+    package mutating func note(_ node: ReplicaID, hasRead causes: [VersionVector.Entry]) -> VersionVector {
+        for entry in causes { separations[node]?.read.advance(entry.replica, to: entry.sequence) }
+        return separations[node]?.read ?? VersionVector()
     }
 
     // MARK: - Conflicts

@@ -13,7 +13,7 @@ extension Engine {
             presence.expire(now: reaction.now)
             for agent in presence.takeDeparted() { occurrences.append(.departed(agent: agent)) }
         }
-        // The id changes when the node rejoins, and when it begins another log at its start. No client is connected then.
+        // The id changes if the node turns out to be a copy. No client is connected then.
         presence.me = replica
         guard presence.seenMembers != cluster.memberChanges else { return }
         presence.seenMembers = cluster.memberChanges

@@ -68,7 +68,7 @@ extension Engine {
         counters.deferredDeliveries += 1
         let seen = cluster.log.seen(through: position - 1)
         let resume = Resume(
-            seen: CompactVector(seen), since: reaction.now, covered: seen, first: position, through: position)
+            seen: CompactVector(seen), since: reaction.now, covered: cluster.log.expanded(seen), first: position, through: position)
         for session in sessions.ids where sessions[session]?.channel != nil {
             sessions.setResume(session, resume)
             sessions.tune(session, into: &reaction.effects)
@@ -123,7 +123,7 @@ extension Engine {
         let digest = cluster.log.digest
         if latestCursor.digest != digest || latestCursor.text.isEmpty {
             latestCursor = (digest, [])
-            CompactVector(cluster.log.everKnown).encode(into: &latestCursor.text)
+            CompactVector(cluster.log.seen(through: cluster.log.end - 1)).encode(into: &latestCursor.text)
         }
         return latestCursor.text
     }

@@ -102,7 +102,7 @@ extension Engine {
         try checkMayListen(filters, sessions[session]?.agent)
         let cursor = try Self.cursor(message, bytes)
         // Clients are not shown the entries that follow a snapshot. A client with a cursor would skip them without knowing.
-        guard cursor == .none || snapshotVector == nil else { throw .catchingUp }
+        guard cursor == .none || !isCatchingUp else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {
             guard sessions[session]?.filters?.isEmpty ?? true else {

@@ -163,7 +163,7 @@ extension Engine {
             // Events that its filters reject take work, too.
             guard resume.sentBytes < Self.resumeBytes, resume.steps < Meter.backgroundStepsPerTurn else {
                 resume.isWaiting = true
-                resume.covered.merge(cluster.log.seen(through: resume.next - 1))
+                resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
                 sessions.setResume(session, resume)
                 reaction.effects.append(.notify(session))
                 return .done
@@ -185,7 +185,7 @@ extension Engine {
         }
         // What the client has seen elsewhere and this node has not read must not be shown when it comes.
         guard fanOut.stoppedAt == nil, !isAhead(resume, now: reaction.now) else {
-            resume.covered.merge(cluster.log.seen(through: resume.next - 1))
+            resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
             sessions.setResume(session, resume)
             return .done
         }
@@ -297,6 +297,6 @@ extension Resume {
     /// Whether the client has seen the entry at a position.
     package func covers(_ position: Int, _ log: borrowing ReplicatedLog) -> Bool {
         let record = log.record(at: position)
-        return log.head(of: log.replica(in: Int(record.slot)), in: covered) >= record.sequence
+        return covered[log.replica(in: Int(record.slot))] >= record.sequence
     }
 }

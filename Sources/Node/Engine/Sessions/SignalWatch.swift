@@ -103,7 +103,7 @@ extension Engine {
         guard watch.pending.count <= SignalWatch.maximumPending else { return overran(session, mark: nil, &reaction) }
         if hasDrained { watch.isWaiting = false }
         if !watch.isWaiting, !watch.pending.isEmpty {
-            let (atMs, start) = (cluster.nowMs(reaction.now), reaction.bytes.count)
+            let (atMs, start) = (cluster.stampMs(reaction.now), reaction.bytes.count)
             let keys = watch.pending.popFirst(SignalFeed.batchSize).sorted()
             // The client's grants may have changed while it was not reading.
             for key in keys where reader.may(.read, .scope, key.scope.span.bytes) {

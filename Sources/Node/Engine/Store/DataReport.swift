@@ -57,17 +57,14 @@ package struct DataReport: Sendable {
         var recovery = try Recovery(
             settings, Declarations(), &directory, opening, wallMs: 0, now: moment, dice: Dice(seed: (0, 0, 0, 0)))
         try recovery.read(&directory) { _, _ in }
-        report.replica = recovery.engine.replica
+        report.replica = recovery.node
         report.epoch = recovery.epoch
         let log = recovery.engine.cluster.log
-        report.logs = log.heads.entries.map { ($0.replica, $0.sequence) }
+        report.logs = log.everKnown.entries.map { ($0.replica, $0.sequence) }
         report.events = recovery.engine.index.eventCount
         report.documents = recovery.engine.documents.count
         report.signals = recovery.engine.signals.count
         report.damage = recovery.damage
-        if recovery.isLossy, report.damage.isEmpty {
-            report.damage.append("an earlier start found damage, and what was lost then is still missing")
-        }
         for (file, note) in recovery.notes {
             guard let at = report.files.firstIndex(where: { $0.file == file }) else { continue }
             report.files[at].note = note

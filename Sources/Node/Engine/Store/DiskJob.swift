@@ -57,6 +57,8 @@ package struct StoreError: Error, Equatable, Sendable, CustomStringConvertible {
         case unreadable
         /// A file was written by a newer version of Hypha.
         case newerFormat
+        /// A file was written by Hypha 0.1.0.
+        case olderFormat
         /// The data belong to a cluster of another name.
         case otherCluster
         /// Something is missing or damaged, and no peer is known that could have it.

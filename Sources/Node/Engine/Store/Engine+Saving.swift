@@ -1,22 +1,21 @@
 import CRDT
 import Gossip
 
-/// Snapshots on the disk: the state in parts, as it goes to a peer, with how far the logs reached when the first part was
-/// made. Entries that come meanwhile are in the segments behind it; to apply them to a state that has them already
-/// changes nothing.
+/// Snapshots on the disk. Each is taken where a segment begins, so the segments from that one on hold all later entries.
 ///
 /// | record | |
 /// |---|---|
 /// | head | as in a segment |
-/// | adopted | `Heads`, and for each of the heads the running hash there |
 /// | members | rumors |
-/// | part | a part of the state, again and again |
+/// | part | a `SnapshotPart`, repeated |
+/// | merged | the number of parts, and `Heads` |
 /// | snapshotEnd | how many records came before |
 extension Engine {
     /// A snapshot on its way to the disk.
     package struct SavingState: Sendable {
         package let number: UInt64
-        package var walk: StateWalk
+        var snapshot: Snapshot
+        var parts = 0
         /// The position of the oldest entry held when it began.
         package let start: Int
         /// Bytes given to the disk so far, which are the offset of the next ones.
@@ -44,23 +43,13 @@ extension Engine {
         guard let number = journal?.number else { return }
         journal?.beganSnapshot()
         saving = SavingState(
-            number: number, walk: StateWalk(cluster.log), start: cluster.log.start, nextPart: reaction.now)
+            number: number, snapshot: Snapshot(self, for: nil), start: cluster.log.start, nextPart: reaction.now)
         var out: [UInt8] = []
         Record.appendPreamble(.snapshot, into: &out)
-        let head = SegmentHead(
-            settings, cluster, follows: journal?.commits ?? 0, resets: journal?.resets ?? 0,
-            isLossAccepted: isLossAccepted)
+        let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
         var body: [UInt8] = []
         head.encode(into: &body)
         saving?.append(.head, body, into: &out)
-        let heads = cluster.log.heads
-        body.removeAll()
-        cluster.log.encodeHeads(of: heads, collected: cluster.replication.collected, into: &body)
-        for entry in heads.entries {
-            guard let slot = cluster.log.knownSlot(of: entry.replica) else { continue }
-            body.append(littleEndian: cluster.log.hash(of: slot))
-        }
-        saving?.append(.adopted, body, into: &out)
         body.removeAll()
         cluster.membership.encodeRemembered(into: &body)
         saving?.append(.members, body, into: &out)
@@ -77,26 +66,28 @@ extension Engine {
     /// Gives the disk the next parts.
     package mutating func advanceSaving(_ reaction: inout Reaction) {
         guard let next = saving?.nextPart, next <= reaction.now else { return }
-        guard !isCatchingUp, !isLeaving else { return dropSaving(&reaction) }
-        var walk = saving!.walk
-        let part = nextPart(&walk)
-        saving?.walk = walk
-        var out: [UInt8] = []
-        guard let (part, chunk) = part else {
+        guard !isLeaving else { return dropSaving(&reaction) }
+        var (out, body) = ([UInt8](), [UInt8]())
+        guard let part = saving?.snapshot.nextPart(index) else {
             // A node that starts from a snapshot needs the segment behind it: the disk gets that first.
             guard journal?.owesSegment != true else {
                 saving?.nextPart = nil
                 return reaction.effects.append(.disk(.findRoom))
             }
-            var count: [UInt8] = []
-            count.append(varint: UInt64(saving?.records ?? 0))
-            saving?.append(.snapshotEnd, count, into: &out)
+            body.append(varint: UInt64(saving?.parts ?? 0))
+            saving?.snapshot.heads.encode(into: &body)
+            saving?.append(.merged, body, into: &out)
+            body.removeAll()
+            body.append(varint: UInt64(saving?.records ?? 0))
+            saving?.append(.snapshotEnd, body, into: &out)
             hand(out, &reaction)
             saving?.nextPart = nil
             saving?.isFinished = true
             return reaction.effects.append(.disk(.finishSnapshot(saving?.number ?? 0)))
         }
-        saving?.append(.part, [part.rawValue] + chunk, into: &out)
+        part.encode(into: &body)
+        saving?.append(.part, body, into: &out)
+        saving?.parts += 1
         hand(out, &reaction)
         let mustWait = (saving?.unheard ?? 0) >= Self.partsInARow
         saving?.nextPart = mustWait ? nil : reaction.now.advanced(milliseconds: 1)

@@ -8,10 +8,6 @@ extension Engine {
     /// Whether nothing waits for the disk: what is answered now leaves at once.
     package var isSynced: Bool { journal?.isUnsynced != true }
 
-    /// The end of the own log is asked about for so many repair delays: if it was torn, and at any start.
-    package static let tornPatience: UInt64 = 10
-    package static let startPatience: UInt64 = 2
-
     // Looking at the journal costs as much as copying it, so a node in memory does not.
     package var isDurable: Bool { settings.isDurable && journal != nil }
 
@@ -20,8 +16,8 @@ extension Engine {
         launch(&reaction)
         guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
         // All that was noted so far is with the disk: a segment can begin here.
-        // What is kept of others since this node rejoined stands before any snapshot that would begin here.
-        let isWhole = !isCatchingUp && backupEntries.isEmpty
+        // Recovery reads the parts of a peer's snapshot only from the segments after its own.
+        let isWhole = !isCatchingUp && incoming == nil
         let isSnapshotDue = journal.isSnapshotDue && saving == nil && journal.hasRoom && isWhole && !isLeaving
         guard isSnapshotDue || journal.isSegmentLong else { return }
         beginSegment()
@@ -79,12 +75,6 @@ extension Engine {
 
     private mutating func noteChanges() {
         noteEntries()
-        let collected = cluster.replication.collectedChanges
-        if journal?.notedCollected != collected {
-            journal?.notedCollected = collected
-            let vector = cluster.replication.collected
-            if !vector.entries.isEmpty { journal?.note(.collected) { vector.encode(into: &$0) } }
-        }
         let members = cluster.memberChanges
         if journal?.notedMembers != members {
             journal?.notedMembers = members
@@ -97,20 +87,6 @@ extension Engine {
             cluster.membership.encodeRemembered(into: &rumors)
             journal?.note(members: rumors)
         }
-    }
-
-    /// This node rejoins, with entries that only it has: they must survive until they were submitted again.
-    package mutating func noteReset(_ entries: [UnreplicatedEntry], known: VersionVector, _ reaction: inout Reaction) {
-        guard journal != nil else { return }
-        let replica = settings.replica
-        journal?.note(.reset) { out in
-            out.append(replica: replica)
-            known.encode(into: &out)
-        }
-        for entry in entries { journal?.note(entry, sealedBy: &recordSeal) }
-        dropSaving(&reaction)
-        journal?.startPositionsAnew()
-        journal?.notedCollected = -1
     }
 
     // MARK: - The disk
@@ -126,9 +102,7 @@ extension Engine {
 
     /// From here on a new segment is written.
     package mutating func beginSegment() {
-        let head = SegmentHead(
-            settings, cluster, follows: journal?.commits ?? 0, resets: journal?.resets ?? 0,
-            isLossAccepted: isLossAccepted)
+        let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
         journal?.beginSegment(head, end: cluster.log.end)
     }
 
@@ -182,12 +156,6 @@ extension Engine {
 
     /// Refuses writes that could not be kept.
     package func checkDisk() throws(NodeError) {
-        guard doubtfulUntil == nil else {
-            throw NodeError(
-                status: 503,
-                message: "this node has just started, and asks its peers how far its log went; send the request to "
-                    + "another node, or here again in a moment")
-        }
         guard settings.isDurable, journal?.takesMore == false, let journal else { return }
         if !journal.hasRoom {
             throw NodeError(
@@ -207,7 +175,7 @@ extension Engine {
     /// When `tickStore` is due.
     package var storeWake: Instant? {
         guard isDurable else { return nil }
-        return .earliest(journal?.wake, .earliest(saving?.nextPart, doubtfulUntil))
+        return .earliest(journal?.wake, saving?.nextPart)
     }
 
     package mutating func tickStore(_ reaction: inout Reaction) {
@@ -217,96 +185,18 @@ extension Engine {
             reaction.effects.append(.disk(.remove(leftovers)))
             leftovers.removeAll()
         }
-        if waitsForLost, cluster.isBestCopy {
-            reaction.effects.append(
-                .log(.warning, "no peer has what is lost here: this node goes on with what is left"))
-            // What is left is all there is from here on, and nobody need be asked again.
-            (waitsForLost, isLossAccepted, hasHoles) = (false, false, true)
-            cluster.setLossy(false, isWaiting: false)
-            // To the others it said that it waits.
-            for link in cluster.mesh.linkIDs { close(link, &reaction) }
-        }
         journal?.tick(now: reaction.now, into: &reaction.effects)
         advanceSaving(&reaction)
-        if let until = doubtfulUntil { resolveDoubt(until: until, &reaction) }
         // Should the wall clock be set back while this node is down, its stamps must still come after what it promised.
-        let clock = cluster.nowMs(reaction.now)
+        let clock = cluster.stampMs(reaction.now)
         let windowMs = min(settings.replication.operationsMs, settings.replication.tombstonesMs)
         let everyMs = min(Self.clockMarkMs, windowMs / 4)
         if let journal, clock > (journal.lastTime >> 16) + everyMs, cluster.membership.members.count > 1 {
-            cluster.observe(clock << 16)
+            cluster.observe(clock << 16, now: reaction.now)
             self.journal?.touch()
         }
     }
 
     /// An idle node notes the time this often, in milliseconds.
     private static let clockMarkMs: UInt64 = 60_000
-
-    /// A peer that could tell is linked, and nothing contradicts the log; or nobody is there to ask.
-    private mutating func resolveDoubt(until: Instant, _ reaction: inout Reaction) {
-        if cluster.replication.hasOpenLink {
-            (doubtfulUntil, isTorn) = (nil, false)
-        } else if reaction.now >= until {
-            doubtfulUntil = nil
-            guard isTorn else { return }
-            isTorn = false
-            renew("no peer could say whether the end of this node's log is lost", &reaction)
-        }
-    }
-
-    /// Goes on under a new id, with all that is here.
-    private mutating func renew(_ why: String, _ reaction: inout Reaction) {
-        let old = settings.replica
-        settings.replica = ReplicaID(dice.next() | 1)
-        settings.epoch = 1
-        let replica = settings.replica
-        journal?.note(.renewed) { $0.append(replica: replica) }
-        cluster.beginLog(replica)
-        var remembered: [UInt8] = []
-        cluster.membership.encodeRemembered(into: &remembered)
-        let links = cluster.assume(
-            Cluster.Settings(
-                settings, nonce: dice.next(), remembered: (try? Membership.remembered(remembered.span.bytes)) ?? []),
-            now: reaction.now, dice: Dice(seed: dice.next()))
-        for link in links { reaction.effects.append(.hangUp(link, flush: false)) }
-        reaction.effects.append(
-            .log(.warning, "\(why): from here on it writes a new log, \(replica) instead of \(old)"))
-        receive(.tick, RawSpan(), &reaction)
-    }
-}
-
-extension Journal {
-    /// Writes an entry that is to be submitted again.
-    package mutating func note(_ entry: Engine.UnreplicatedEntry, sealedBy seal: inout RecordSeal?) {
-        func stamp(_ stamp: HybridTimestamp, _ out: inout [UInt8]) {
-            out.append(littleEndian: stamp.time)
-            out.append(replica: stamp.replica)
-        }
-        switch entry {
-        case .event(let json, let at, let backup):
-            func write(_ out: inout [UInt8]) {
-                stamp(at, &out)
-                out.append(varint: backup ?? 0)
-                out.append(contentsOf: json)
-            }
-            if EventKind(of: json.span.bytes).isPrivate {
-                note(.keptEvent, sealedBy: &seal, write)
-            } else {
-                note(.keptEvent, write)
-            }
-        case .write(let write):
-            note(.keptWrite) { out in
-                stamp(write.stamp, &out)
-                DocumentMap.encode(write.document, [write.change], into: &out)
-            }
-        }
-    }
-
-    /// The log begins anew: positions mean something else, and nothing before is needed.
-    package mutating func startPositionsAnew() {
-        resets += 1
-        noted = 0
-        sealed = sealed.map { Sealed(number: $0.number, end: 0) }
-        saved = saved.map { Saved(number: $0.number, start: 0, bytes: $0.bytes) }
-    }
 }

@@ -65,14 +65,11 @@ package struct Journal: Sendable {
     /// Whether the disk has room for more than what is under way.
     package private(set) var hasRoom = true
     private var findRoomAt: Instant?
-    /// How often the node has rejoined.
-    package var resets: UInt64
     /// Entries of the log up to this position were noted.
     package var noted = 0
     /// The highest packed time that is in a record or a commit.
     package private(set) var lastTime: UInt64 = 0
     /// What was noted last of what the node remembers beside its logs.
-    package var notedCollected = 0
     package var notedMembers = 0
     private var members: [UInt8] = []
     package var sealed: [Sealed] = []
@@ -95,7 +92,6 @@ package struct Journal: Sendable {
     package struct Found: Sendable {
         package var segment: UInt64 = 0
         package var commits: UInt64 = 0
-        package var resets: UInt64 = 0
         package var sealed: [Sealed] = []
         package var saved: [Saved] = []
         package var bytesSinceSnapshot = 0
@@ -107,7 +103,6 @@ package struct Journal: Sendable {
         self.cluster = cluster
         number = found.segment
         commits = found.commits
-        resets = found.resets
         sealed = found.sealed
         saved = found.saved
         members = found.members

@@ -26,24 +26,16 @@ package enum Record {
         case entry
         /// All since the previous one belongs together and is on the disk as soon as this is: `Commit`.
         case commit
-        /// A part of a peer's state that was merged at once: its `StatePart`, the part.
+        /// A `SnapshotPart` other than entries. In a segment it belongs to a peer's snapshot, and counts only with `merged`.
         case part
-        /// A part of a peer's snapshot, which counts once the heads have come: its `StatePart`, the part.
-        case pendingPart
-        /// The peer's snapshot is whole: `Heads`. Entries up to there are in its state.
-        case adopted
-        /// The peer's snapshot broke off: its parts are void.
-        case abandoned
-        /// What was collected: a vector.
-        case collected
-        /// The node rejoins: 8 of the new replica, the vector of what the side that stays had read. Kept entries follow.
-        case reset
-        /// A kept event: 8 of packed time, 8 of replica, a varint of its number if the side that stays has read it, JSON.
-        case keptEvent
-        /// A kept write of a document: 8 of packed time, 8 of replica, the document, the change.
-        case keptWrite
-        /// What was kept was submitted again.
-        case resumed
+        /// The parts since the last `begin` are merged: a varint of their number, and `Heads`. The history follows.
+        case merged
+        /// Entries from here to `settled` are applied even if earlier ones are lost.
+        case closingGaps
+        /// All history counts as read, and earlier damage is repaired or accepted.
+        case settled
+        /// A log is forked: 8 of its id.
+        case forked
         /// The node goes on with all it has under another id: 8 of the new replica.
         case renewed
         /// The node goes on in a later epoch: a varint.
@@ -57,7 +49,7 @@ package enum Record {
     }
 
     /// The format's version.
-    package static let version: UInt32 = 1
+    package static let version: UInt32 = 2
     package static let preambleBytes = 16
     package static let headBytes = 12
     /// No record is longer: a frame of a peer is the longest thing that is kept whole.
@@ -78,6 +70,8 @@ package enum Record {
     package enum Preamble: Equatable {
         case ours
         case newer(UInt32)
+        /// Version 1 of the format, which Hypha 0.1.0 wrote.
+        case older
         case damaged
     }
 
@@ -89,7 +83,7 @@ package enum Record {
         guard let version = try? cursor.u32(bytes), let sum = try? cursor.u32(bytes),
             sum == CRC32C.sum(bytes.extracting(0..<12))
         else { return .damaged }
-        return version == Self.version ? .ours : version > Self.version ? .newer(version) : .damaged
+        return version == Self.version ? .ours : version > Self.version ? .newer(version) : .older
     }
 
     /// Starts a record in a file's bytes, of which the first has this offset; returns where it starts. The body follows.
@@ -140,18 +134,12 @@ package enum Record {
 
 /// What a segment's first record says.
 package struct SegmentHead: Equatable {
-    /// Who writes the log from here on.
+    /// The node's id from here on.
     package var replica: ReplicaID
     /// How often it was started.
     package var epoch: UInt64
     /// How many commits came before this segment: those beyond it in earlier segments are void.
     package var follows: UInt64
-    /// How often the node had rejoined before this: what it held before the last time is void.
-    package var resets: UInt64
-    /// Something before this was found damaged, and what was lost may still be missing.
-    package var isLossy: Bool
-    /// Somebody has said that the node is to go on without it.
-    package var isLossAccepted: Bool
     /// The highest packed time given out or seen.
     package var lastTime: UInt64
     /// The cluster's name.
@@ -161,8 +149,6 @@ package struct SegmentHead: Equatable {
         out.append(replica: replica)
         out.append(varint: epoch)
         out.append(varint: follows)
-        out.append(varint: resets)
-        out.append((isLossy ? 1 : 0) | (isLossAccepted ? 2 : 0))
         out.append(littleEndian: lastTime)
         out.append(text: cluster)
     }
@@ -171,23 +157,15 @@ package struct SegmentHead: Equatable {
         replica = try cursor.replica(bytes)
         epoch = try cursor.varint(bytes)
         follows = try cursor.varint(bytes)
-        resets = try cursor.varint(bytes)
-        let flags = try cursor.u8(bytes)
-        (isLossy, isLossAccepted) = (flags & 1 != 0, flags & 2 != 0)
         lastTime = try cursor.u64(bytes)
         cluster = try cursor.text(bytes, limit: 256)
     }
 
     /// What a node says at this moment, whose segments so far hold this many commits.
-    package init(
-        _ settings: NodeSettings, _ cluster: borrowing Cluster, follows: UInt64, resets: UInt64, isLossAccepted: Bool
-    ) {
+    package init(_ settings: NodeSettings, _ cluster: borrowing Cluster, follows: UInt64) {
         replica = settings.replica
         epoch = settings.epoch
         self.follows = follows
-        self.resets = resets
-        isLossy = cluster.isLossy
-        self.isLossAccepted = isLossAccepted
         lastTime = cluster.hybrid.last
         self.cluster = settings.cluster
     }

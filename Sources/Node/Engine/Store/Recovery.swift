@@ -1,11 +1,12 @@
 import CRDT
 import Gossip
+import JSON
 
 /// Building a node up again from its data directory: the newest good snapshot, and every commit since.
 ///
 /// A batch of records counts once its commit is there. At the very end one may be torn: it was never synced, nothing of
-/// it has left, and it is dropped. Anything else that is not as it was written is damage. What can be read is read all
-/// the same, around the holes; the node goes on under a new id, and a peer is asked for what is lost.
+/// it has left, and it is dropped. Anything else that is not as it was written is damage. Entries that do not depend on
+/// a lost one are applied all the same. The others are blocked until a peer has been asked (`Recovering`).
 struct Recovery: ~Copyable {
     /// A segment and what its head says; nil where that cannot be read.
     private struct Segment {
@@ -42,20 +43,20 @@ struct Recovery: ~Copyable {
     private var snapshots: [(file: DataFile, size: UInt64)] = []
     private var found = Journal.Found()
     package private(set) var epoch: UInt64 = 0
-    /// The heads of the snapshot that was read, while the segments before it are, and the running hashes there.
-    private var state: VersionVector?
-    private var stateHashes: [UInt64] = []
-    /// How often the node had rejoined when the snapshot was taken.
-    private var stateResets: UInt64 = 0
-    private var pendingParts: [Engine.Part] = []
+    /// The node's id, as the last readable record gives it.
+    package private(set) var node: ReplicaID
+    /// Set while the segments before the snapshot are read. Only their entries are needed, as history.
+    private var isBeforeSnapshot = false
+    /// The parts of a snapshot since its beginning.
+    private var parts: [SnapshotPart] = []
+    private var gaps = Cluster.Gaps.block
+    /// Entries that lacked an earlier one when they were read. A later copy may have been applied.
+    private var blocked: [(log: ReplicaID, sequence: UInt64, bytes: [UInt8])] = []
     private var remembered: [Member] = []
     /// The last commit read, unless none was.
     private var lastCommit: UInt64?
     /// What is lost, in one sentence each.
     package private(set) var damage: [String] = []
-    /// Something is lost since some time, and whether somebody has said that it may be.
-    package private(set) var isLossy = false
-    private var isLossAccepted = false
     private var damagedFiles: Set<DataFile> = []
     /// Worth saying of a file, but nothing is lost.
     package private(set) var notes: [(file: DataFile, text: String)] = []
@@ -63,8 +64,6 @@ struct Recovery: ~Copyable {
     private var seal: RecordSeal?
     /// There are sealed records, and no key at all: entries seem to be missing.
     private var isBlind = false
-    /// The last commit was not whole.
-    package private(set) var isTorn = false
     /// Bytes to read in all, and read so far.
     private var total: UInt64 = 0
     private var done: UInt64 = 0
@@ -98,7 +97,8 @@ struct Recovery: ~Copyable {
                     + "--cluster \(other), or with another --data directory")
         }
         var settings = settings
-        settings.replica = segments.compactMap(\.head?.replica).first ?? opening.freshReplica
+        settings.replica = opening.freshReplica
+        node = opening.freshReplica
         fresh = Fresh(settings: settings, declarations: declarations, wallMs: wallMs, now: now, dice: dice)
         engine = fresh.engine()
         seal = settings.secrets.map { RecordSeal($0) }
@@ -117,6 +117,12 @@ struct Recovery: ~Copyable {
     }
 
     private static func checkVersion(_ preamble: Record.Preamble, _ file: DataFile) throws(StoreError) {
+        guard preamble != .older else {
+            throw StoreError(
+                .olderFormat,
+                "\(file) was written by Hypha 0.1.0, whose format this version cannot read; start the node with an empty "
+                    + "--data directory, or run 0.1.0 to copy the data out through its API")
+        }
         guard case .newer(let version) = preamble else { return }
         throw StoreError(
             .newerFormat,
@@ -137,13 +143,17 @@ struct Recovery: ~Copyable {
             {
                 lose("the segments between \(segments[at - 1].file) and \(segments[at].file) are missing", nil)
             }
-            if let first, segments[at].file.number >= first { endState() }
+            if let first, segments[at].file.number >= first { endHistory() }
             try read(at, &directory, progress)
             found.sealed.append(Journal.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
         }
-        endState()
+        endHistory()
+        blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
         if let first, first > segments.last?.file.number ?? 0 {
             lose("the segment \(DataFile.segment(first)) that follows the newest snapshot is missing", nil)
+        }
+        if let first = blocked.first, damage.isEmpty, !isBlind {
+            lose("entries that number \(first.sequence) of log \(first.log) depends on are missing", nil)
         }
     }
 
@@ -160,7 +170,7 @@ struct Recovery: ~Copyable {
                 notes.append((file, "\(file) is damaged (\(problem)); what came before it is used instead"))
                 damagedFiles.insert(file)
                 engine = fresh.engine()
-                (state, remembered) = (nil, [])
+                (isBeforeSnapshot, remembered) = (false, [])
                 continue
             }
             first = file.number
@@ -183,7 +193,8 @@ struct Recovery: ~Copyable {
         try Self.checkVersion(preamble, file)
         guard preamble == .ours else { return "its beginning cannot be read" }
         var records = 0
-        var heads = VersionVector()
+        // The parts are merged as they are read, so the context comes later.
+        var merge = Merge(own: [], gaps: .block)
         while true {
             switch try reader.next(&directory) {
             case .damage(let at, let bytes): return "\(bytes) bytes at offset \(at)"
@@ -195,28 +206,19 @@ struct Recovery: ~Copyable {
                 var cursor = ByteCursor(body)
                 do throws(DecodeError) {
                     switch kind {
-                    case .head:
-                        let head = try SegmentHead(&cursor, bytes)
-                        engine.settings.replica = head.replica
-                        if head.replica != engine.cluster.log.me { engine.cluster.beginLog(head.replica) }
-                        engine.cluster.observe(head.lastTime)
-                        (epoch, isLossy, isLossAccepted) = (head.epoch, head.isLossy, head.isLossAccepted)
-                        stateResets = head.resets
-                    case .adopted:
-                        let read = try Heads(&cursor, bytes)
-                        try engine.cluster.restore(read, hasHoles: isLossy)
-                        heads = read.heads
-                        stateHashes.removeAll()
-                        for _ in heads.entries { stateHashes.append(try cursor.u64(bytes)) }
+                    case .head: enter(try SegmentHead(&cursor, bytes))
                     case .members: try readMembers(bytes.extracting(body))
-                    case .part: try readPart(bytes.extracting(body), isFromOwnDisk: true)
+                    case .part:
+                        merge.parts = [try SnapshotPart(bytes.extracting(body))]
+                        _ = try engine.step(&merge, now: now) { _ in }
+                    case .merged:
+                        _ = try cursor.varint(bytes)
+                        try engine.cluster.cover(try Heads(&cursor, bytes), now: now)
                     case .snapshotEnd:
                         guard try cursor.varint(bytes) == UInt64(records) else { return "records are missing" }
-                        state = heads
-                        engine.snapshotVector = heads
+                        isBeforeSnapshot = true
                         return nil
-                    case .entry, .commit, .pendingPart, .abandoned, .collected, .reset, .keptEvent, .keptWrite,
-                        .resumed, .renewed, .epoch, .sealed:
+                    case .entry, .commit, .closingGaps, .settled, .forked, .renewed, .epoch, .sealed:
                         return "a \(kind) record does not belong there"
                     }
                 } catch {
@@ -229,11 +231,11 @@ struct Recovery: ~Copyable {
     }
 
     /// The segments were read that came before the snapshot.
-    private mutating func endState() {
-        guard let heads = state else { return }
-        state = nil
-        engine.snapshotVector = nil
-        if !engine.cluster.endState(heads, hashes: stateHashes), !isBlind {
+    private mutating func endHistory() {
+        guard exchange(&isBeforeSnapshot, with: false) else { return }
+        if !engine.cluster.log.lacksHistory {
+            engine.settleHistory()
+        } else if !isBlind {
             lose("entries that came before the newest snapshot are missing", nil)
         }
     }
@@ -247,8 +249,7 @@ struct Recovery: ~Copyable {
         let limit = segments[(at + 1)...].lazy.compactMap(\.head?.follows).first
         if let head = segment.head {
             if lastCommit == nil { lastCommit = head.follows }
-            found.resets = head.resets
-            if state == nil { enter(head) }
+            if !isBeforeSnapshot { enter(head) }
         }
         var reader = RecordReader(segment.file, size: segment.size)
         let preamble = try reader.preamble(&directory)
@@ -302,23 +303,16 @@ struct Recovery: ~Copyable {
         }
         done += segment.size
         found.bytesSinceSnapshot += Int(reader.offset)
-        if state != nil { found.bytesSinceSnapshot = 0 }
+        if isBeforeSnapshot { found.bytesSinceSnapshot = 0 }
         progress(done, total)
     }
 
     private mutating func enter(_ head: SegmentHead) {
-        if head.replica != engine.cluster.log.me { engine.cluster.beginLog(head.replica) }
-        engine.settings.replica = head.replica
-        engine.cluster.observe(head.lastTime)
-        epoch = head.epoch
-        guard head.isLossy else { return }
-        // What is lost before this is known.
-        damage.removeAll()
-        (isLossy, isLossAccepted) = (true, head.isLossAccepted)
+        (node, epoch) = (head.replica, head.epoch)
+        engine.cluster.observe(head.lastTime, now: now)
     }
 
     private mutating func tear(_ file: DataFile, _ offset: UInt64) {
-        isTorn = true
         notes.append(
             (
                 file,
@@ -330,8 +324,6 @@ struct Recovery: ~Copyable {
     /// Notes that something is lost.
     private mutating func lose(_ what: String, _ file: DataFile?) {
         if let file { damagedFiles.insert(file) }
-        isLossy = true
-        isLossAccepted = false
         guard damage.count < Self.maximumDamage else { return }
         damage.append(what)
     }
@@ -351,7 +343,7 @@ struct Recovery: ~Copyable {
             lose("\(file) is damaged at offset \(offset), within commit \(commit.number)", file)
         }
         lastCommit = commit.number
-        engine.cluster.observe(commit.lastTime)
+        engine.cluster.observe(commit.lastTime, now: now)
         let window = reader.window
         let broken = batch.holes.map { incompleteRequests(around: $0, in: batch, reader) }
         for (index, (kind, body)) in batch.records.enumerated() where !broken.contains(where: { $0.contains(index) }) {
@@ -397,78 +389,39 @@ struct Recovery: ~Copyable {
 
     private mutating func apply(_ kind: Record.Kind, _ bytes: RawSpan) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
-        if state != nil {
-            // The snapshot holds what these led to; only the entries themselves are wanted, unless they are void.
-            if kind == .reset { found.resets += 1 }
-            guard kind == .entry, found.resets == stateResets else { return }
-        }
+        // The snapshot holds the effects of all records before it.
+        guard !isBeforeSnapshot || kind == .entry || kind == .settled else { return }
         switch kind {
         case .entry:
-            let replica = try cursor.replica(bytes)
-            let sequence = try cursor.varint(bytes)
+            let (replica, sequence) = (try cursor.replica(bytes), try cursor.varint(bytes))
             let entry = bytes.extracting(cursor.offset..<cursor.end)
-            switch try engine.cluster.restore(replica, sequence, entry, state: state) {
-            case .known: break
-            case .at(let position): engine.readAgain(position)
-            case .afterHole(let position):
-                if !isBlind { lose("entries of log \(replica) before its number \(sequence) are missing", nil) }
-                engine.readAgain(position)
+            guard !isBeforeSnapshot || engine.cluster.log.isHistory(replica, sequence) else { return }
+            engine.cluster.makeRoom()
+            if try engine.cluster.restore(replica, sequence, entry, gaps: gaps, now: now) == .blocked {
+                blocked.append((replica, sequence, entry.array))
             }
+            engine.replayNewEntries()
         case .head, .commit: break
-        case .part: try readPart(bytes)
-        case .pendingPart:
-            guard let part = Engine.StatePart(rawValue: try cursor.u8(bytes)) else {
-                throw .badValue(field: "part of a state")
-            }
-            let body = bytes.extracting(cursor.offset..<cursor.end).withUnsafeBytes { Array($0) }
-            pendingParts.append(Engine.Part(part: part, bytes: body))
-        case .adopted:
-            let heads = try Heads(&cursor, bytes)
-            try engine.restoreAdoption(pendingParts, heads)
-            pendingParts.removeAll()
-        case .abandoned: pendingParts.removeAll()
-        case .collected: engine.cluster.restoreCollected(try VersionVector(&cursor, bytes))
-        case .reset:
-            let replica = try cursor.replica(bytes)
-            let known = try VersionVector(&cursor, bytes)
-            engine.restoreReset(replica, known: known, remembered: remembered, now: now)
-            pendingParts.removeAll()
-            found.sealed = found.sealed.map { Journal.Sealed(number: $0.number, end: 0) }
-            // Nothing of what came before counts any more.
-            found.resets += 1
-            damage.removeAll()
-            (isLossy, isLossAccepted) = (false, false)
-        case .keptEvent:
-            let stamp = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
-            let backup = try cursor.varint(bytes)
-            let json = bytes.extracting(cursor.offset..<cursor.end).withUnsafeBytes { Array($0) }
-            engine.rejoin?.entries.append(.event(json: json, stamp: stamp, backup: backup > 0 ? backup : nil))
-        case .keptWrite:
-            let stamp = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
-            let (document, changes) = try DocumentMap.decode(bytes.extracting(cursor.offset..<cursor.end))
-            for change in changes {
-                engine.rejoin?.entries.append(
-                    .write(DocumentMap.Write(document: document, change: change, stamp: stamp)))
-            }
-        case .resumed: engine.rejoin = nil
-        case .renewed:
-            let replica = try cursor.replica(bytes)
-            engine.cluster.beginLog(replica)
-            engine.settings.replica = replica
-            epoch = 1
+        case .part:
+            let part = try SnapshotPart(bytes)
+            parts = part.kind == .begin ? [] : parts
+            parts.append(part)
+        case .merged:
+            // A snapshot that has lost a part would delete what that part held.
+            guard try cursor.varint(bytes) == UInt64(parts.count) else { throw .badValue(field: "number of parts") }
+            var merge = Merge(exchange(&parts, with: []), try Heads(&cursor, bytes), into: engine.cluster.log)
+            // A malformed part was left out the first time, too.
+            while (try? engine.step(&merge, now: now) { _ in }) != true {}
+        case .closingGaps: gaps = .close
+        case .settled:
+            (gaps, damage) = (.block, [])
+            if !isBeforeSnapshot { engine.settleHistory() }
+        case .forked: engine.cluster.restoreFork(of: try cursor.replica(bytes))
+        case .renewed: (node, epoch) = (try cursor.replica(bytes), 1)
         case .epoch: epoch = max(epoch, try cursor.varint(bytes))
         case .members: try readMembers(bytes)
         case .snapshotEnd, .sealed: throw .badValue(field: "record in a segment")
         }
-    }
-
-    private mutating func readPart(_ bytes: RawSpan, isFromOwnDisk: Bool = false) throws(DecodeError) {
-        var cursor = ByteCursor(bytes)
-        guard let part = Engine.StatePart(rawValue: try cursor.u8(bytes)) else {
-            throw .badValue(field: "part of a state")
-        }
-        try engine.merge(
-            part, bytes.extracting(cursor.offset..<cursor.end), latest: .max, isFromOwnDisk: isFromOwnDisk)
     }
 
     private mutating func readMembers(_ bytes: RawSpan) throws(DecodeError) {
@@ -495,19 +448,17 @@ struct Recovery: ~Copyable {
         }
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
         let isAlone = !engine.settings.joins && remembered.isEmpty
-        let isAccepted = opening.acceptsLoss || isLossAccepted
-        if isLossy, isAlone, !isAccepted {
+        let isDamaged = !damage.isEmpty
+        if isDamaged, isAlone, !opening.acceptsLoss {
             throw StoreError(
                 .damaged,
                 "part of the data is damaged, and no peer is known that could have it: "
-                    + (damage.isEmpty ? "as found at an earlier start" : damage.joined(separator: "; "))
+                    + damage.joined(separator: "; ")
                     + ". Start the node with --join and the address of a peer that has the data; or go on with what is "
                     + "left: \(opening.commandToAcceptLoss)")
         }
-        let isNew = lastCommit == nil && segments.isEmpty
-        // A log of which the end or something in the middle may be lost is closed, unless a peer says how far it went.
-        let isRenewed = opening.renewsReplica && !isNew || !damage.isEmpty || isTorn && isAlone
-        if isRenewed { epoch = 0 }
+        // A node that may have lost writes of its own must not spend its shares of credits again.
+        if opening.renewsReplica || isDamaged { (node, epoch) = (opening.freshReplica, 0) }
         found.commits = lastCommit ?? 0
         var limits = Journal.Limits()
         limits.segmentBytes =
@@ -515,18 +466,18 @@ struct Recovery: ~Copyable {
             ?? min(max(engine.settings.replication.retention.bytes / 8, Self.leastSegmentBytes), limits.segmentBytes)
         limits.snapshotEveryBytes = limits.segmentBytes
         engine.leftovers = damagedFiles.filter { $0.kind == .snapshot }.sorted()
-        engine.cluster.setLossy(isLossy, isWaiting: isLossy && !isAccepted)
-        engine.isLossAccepted = isLossy && isAccepted
-        engine.hasHoles = engine.isLossAccepted
-        engine.waitsForLost = isLossy && !isAccepted
-        if !isRenewed, !isAlone, !isNew {
-            engine.isTorn = isTorn
-            let delays = isTorn ? Engine.tornPatience : Engine.startPatience
-            engine.doubtfulUntil = now.advanced(milliseconds: engine.settings.profile.repairDelayMs * delays)
+        let needsPeer = isDamaged && !opening.acceptsLoss
+        if isDamaged || engine.cluster.log.lacksHistory {
+            let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryPatience
+            engine.recovering = Recovering(
+                blocked: blockedParts(), needsPeer: needsPeer,
+                until: now.advanced(milliseconds: engine.settings.profile.repairDelayMs * delays))
+        } else {
+            engine.settleHistory()
         }
         for note in notes { engine.opened.append((.warning, note.text)) }
         for what in damage { engine.opened.append((.error, "damaged: \(what)")) }
-        if engine.waitsForLost {
+        if needsPeer {
             engine.opened.append(
                 (
                     .error,
@@ -535,10 +486,20 @@ struct Recovery: ~Copyable {
                 ))
         }
         engine.begin(
-            Journal(found, cluster: engine.settings.cluster, limits: limits),
-            replica: isRenewed ? opening.freshReplica : engine.settings.replica, epoch: epoch + 1,
-            remembered: remembered,
-            now: now)
-        if !pendingParts.isEmpty { engine.journal?.note(.abandoned) { _ in } }
+            Journal(found, cluster: engine.settings.cluster, limits: limits), node: node, epoch: epoch + 1,
+            remembered: remembered, now: now)
+    }
+
+    /// The blocked entries, in the order of the disk.
+    private mutating func blockedParts() -> [SnapshotPart] {
+        var (found, out, writer) = ([SnapshotPart](), [UInt8](), EntryWriter())
+        for (log, sequence, bytes) in exchange(&blocked, with: []) {
+            if out.count >= SnapshotPart.byteCount {
+                found.append(SnapshotPart(kind: .entries, bytes: exchange(&out, with: [])))
+                writer = EntryWriter()
+            }
+            writer.append(log, sequence, bytes.span.bytes, into: &out)
+        }
+        return found + [SnapshotPart(kind: .entries, bytes: out)]
     }
 }

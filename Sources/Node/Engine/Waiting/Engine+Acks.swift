@@ -16,7 +16,7 @@ extension Engine {
     package enum AckRelease {
         case timeout
         case leaving
-        case rejoined
+        case renamed
     }
 
     // MARK: - Before the write
@@ -260,10 +260,9 @@ extension Engine {
             return
                 "written, but not acknowledged by ack=\(goal.level): this node leaves the cluster, and \(reached) so "
                 + "far. Do not send it again under another id; under the same id it can be sent to another node"
-        case .rejoined:
-            return "written, but not acknowledged by ack=\(goal.level): this node rejoined under a new id, and "
-                + "\(reached) until then. What the others lack of it is submitted again here by itself: do not send it "
-                + "again under another id"
+        case .renamed:
+            return "written, but not acknowledged by ack=\(goal.level): this node has taken a new id, and \(reached) "
+                + "until then. It still passes the write on: do not send it again under another id"
         }
     }
 

@@ -70,7 +70,7 @@ extension Engine {
             return .answer(UnmetToken())
         }
         refreshReading()
-        let missing = token.missing(from: reading.vector)
+        let missing = unread(of: token)
         guard !missing.isEmpty else { return .answer(UnmetToken()) }
         // A level that cannot be reached is refused at once.
         do throws(NodeError) { _ = try goal(of: ack) } catch {
@@ -103,14 +103,13 @@ extension Engine {
         guard !waits.isEmpty else { return nil }
         while reaction.bytes.count < Self.maximumTurnBytes {
             if waits.isNews(cluster.log.digest) {
-                refreshReading()
-                waits.look(at: reading.vector, hash: cluster.log.digest)
+                waits.look(at: cluster.log.everKnown, hash: cluster.log.digest)
             }
             waits.expire(isLeaving ? nil : reaction.now)
             guard let waiter = waits.next() else { return nil }
             counters.clockWait.observe(from: waiter.since, to: reaction.now)
             refreshReading()
-            let missing = waiter.token.missing(from: reading.vector)
+            let missing = unread(of: waiter.token)
             if missing.isEmpty { return (waiter.id, UnmetToken()) }
             if let unmet = release(waiter.id, waiter.traits, missing, peerKnowledge(now: reaction.now), &reaction) {
                 return (waiter.id, unmet)
@@ -248,6 +247,12 @@ extension Engine {
         return reading.text
     }
 
+    /// The part of a token that this node has not read. Tokens may name logs that were retired since.
+    private func unread(of token: CompactVector) -> CompactVector {
+        let missing = token.missing(from: reading.vector)
+        return missing.isEmpty ? missing : missing.missing(from: cluster.log.everKnown)
+    }
+
     /// Brings `reading` up to date.
     private mutating func refreshReading() {
         let hash = cluster.log.digest
@@ -257,8 +262,8 @@ extension Engine {
         var compact = CompactVector(reading.vector)
         if compact.isTooLong {
             // A client gains most from what may still grow.
-            let present = cluster.membership.members.filter(\.isPresent)
-            counters.clockShortened += compact.shorten { entry in present.contains { entry.matches($0.replica) } }
+            let present = reading.vector.entries.map(\.replica).filter { isPresent(cluster.log.node(of: $0)) }
+            counters.clockShortened += compact.shorten { entry in present.contains { entry.matches($0) } }
         }
         reading.text.removeAll(keepingCapacity: true)
         compact.encode(into: &reading.text)

@@ -29,7 +29,7 @@ extension Access {
             }
             let id = name + String(creation.name.dropFirst(creationField.count))
             let isReused = documents.exists(removalDocument(name))
-            found.append(TenantIdentity(name: name, id: id, notBeforeMs: isReused ? creation.stamp.milliseconds : 0))
+            found.append(TenantIdentity(name: name, id: id, notBeforeMs: isReused ? creation.wallMs : 0))
         }
         return found
     }

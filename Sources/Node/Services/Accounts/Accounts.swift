@@ -162,11 +162,11 @@ package struct Accounts: Service {
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         let name = DocumentKind.account.name(agent)
-        var changes = [counter.change("credits", of: engine.replica)]
+        var changes = [counter.change("credits", in: name, engine)]
         if reason.kind == .grant {
             var granted = engine.documents.counter(grantedName, of: name) ?? BoundedCounter()
             granted.add(UInt64(amount), by: engine.replica)
-            changes.append(granted.change(grantedName, of: engine.replica))
+            changes.append(granted.change(grantedName, in: name, engine))
         }
         try engine.putOrCreate(name, changes, &reaction)
         var fields: [(key: String, value: JSONValue)] = [
@@ -299,7 +299,8 @@ package struct Accounts: Service {
             guard var counter = engine.counter("credits", of: document), counter.share(of: engine.replica) > 0,
                 counter.give(counter.share(of: engine.replica), from: engine.replica, to: peer)
             else { continue }
-            _ = try? engine.put(document, [counter.change("credits", of: engine.replica)], &reaction)
+            let change = counter.change("credits", in: document, engine)
+            _ = try? engine.put(document, [change], &reaction)
         }
     }
 

@@ -13,7 +13,7 @@ package struct AgentView {
     static let isMember = Array("true".utf8)
 
     package let id: String
-    private let created: HybridTimestamp
+    private let createdMs: UInt64
     /// When somebody last changed the agent, in milliseconds since the Unix epoch. Signs of life do not count.
     private let updatedMs: UInt64
     private let values: [AgentField: [UInt8]]
@@ -23,6 +23,7 @@ package struct AgentView {
     package init?(_ id: String, _ documents: borrowing DocumentMap) {
         var (updatedMs, values, members) = (UInt64(0), [AgentField: [UInt8]](), [AgentField: [Member]]())
         let name = Array(DocumentKind.agent.name(id).utf8)
+        let leads = documents.leads
         let created = documents.readFields(of: name.span.bytes) { name, value, stamp in
             guard let field = AgentField(name) else { return }
             if field.hasMembers {
@@ -31,10 +32,11 @@ package struct AgentView {
             } else {
                 values[field] = value.array
             }
-            if field != .heartbeat, field != .lastSeen { updatedMs = max(updatedMs, stamp.milliseconds) }
+            if field != .heartbeat, field != .lastSeen { updatedMs = max(updatedMs, leads.wallMs(of: stamp)) }
         }
         guard let created else { return nil }
-        (self.id, self.created, self.updatedMs) = (id, created, max(updatedMs, created.milliseconds))
+        (self.id, createdMs) = (id, leads.wallMs(of: created))
+        self.updatedMs = max(updatedMs, createdMs)
         (self.values, self.members) = (values, members)
     }
 
@@ -55,7 +57,7 @@ package struct AgentView {
 
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent last gave a sign of life: its introduction, registration or heartbeat.
-    var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, created.milliseconds) }
+    var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
 
     // MARK: - Showing
 
@@ -102,7 +104,7 @@ package struct AgentView {
         object.add("status", isOffline ? "offline" : status, into: &out)
         if let description = value(.description) { object.add("description", json: description, into: &out) }
         object.add("metadata", json: Self.object(self[.metadata]), into: &out)
-        object.add("registered_at", time: number(.registered) ?? created.milliseconds, into: &out)
+        object.add("registered_at", time: number(.registered) ?? createdMs, into: &out)
         object.add("last_heartbeat", time: aliveMs, into: &out)
         object.add("message_count", messages, into: &out)
         if let load {

@@ -80,7 +80,7 @@ struct AttentionQueue {
 
     init(of agent: String, _ engine: borrowing Engine) {
         for field in engine.documents.fields(of: DocumentKind.attention.name(agent)) {
-            updatedMs = max(updatedMs ?? 0, field.stamp.milliseconds)
+            updatedMs = max(updatedMs ?? 0, field.wallMs)
             guard field.name.utf8.starts(with: Self.dialoguePrefix.utf8), let value = try? JSONValue(field.value) else {
                 continue
             }

@@ -23,7 +23,7 @@ struct ChatIndex: Sendable {
     private(set) var unfiled = 0
     /// Messages before this position of the log are filed.
     private var filedThrough = 0
-    /// The node's id when it read them: a node that rejoins begins another log.
+    /// The node's id when it read them: a copy of a node takes another one.
     private var replica = ReplicaID(0)
     /// Messages delivered to participants that no receipt covers yet: packed times by chat and participant.
     var pendingReceipts: [Int: [Int: UInt64]] = [:]

@@ -46,7 +46,7 @@ extension Chats {
         chat.timeline.descending(from: nil) { entry in
             guard chat.includes(entry) else { return false }
             let counts = !entry.isCopy && engine.cluster.log.holds(entry.position) && !chat.isAfterRemoval(entry)
-            if counts { lastActivityMs = max(lastActivityMs, entry.time >> 16) }
+            if counts { lastActivityMs = max(lastActivityMs, engine.documents.leads.wallMs(atStampMs: entry.time >> 16)) }
             return !counts
         }
         var fields: [(key: String, value: JSONValue)] = [
@@ -168,7 +168,7 @@ extension Chats {
         guard type == .group || join != .open else { throw .invalid(field: "join", "nobody else joins a private chat") }
         // Nothing that is written in the same put is older.
         var createdAt: [UInt8] = []
-        createdAt.append(littleEndian: max(nowMs << 16, engine.cluster.hybrid.last))
+        createdAt.append(littleEndian: max((nowMs + engine.cluster.leadMs) << 16, engine.cluster.hybrid.last))
         var changes: [DocumentMap.Change] = [
             .create, json("chat_type", .string(type.rawValue)), json("created_by", .string(creator)),
             json("created", .number("\(nowMs)")), json("join", .string(join.rawValue)),

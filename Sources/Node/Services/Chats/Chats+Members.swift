@@ -85,7 +85,7 @@ extension Chats {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
         if let before, before.membership?.isIn == false {
-            away.append((before.changed.time, engine.cluster.nextStamp(now: reaction.now).time))
+            away.append((before.changed.time, engine.nextStamp(now: reaction.now).time))
         }
         let membership = Participant.Membership(isIn: true, sinceMs: engine.nowMs(reaction), by: by, away: away)
         let id = index.id(of: chat)

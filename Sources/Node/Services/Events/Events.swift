@@ -132,10 +132,11 @@ package struct Events: Service {
     private static func moment(
         _ at: UInt64?, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) -> UInt64 {
-        let atMs = at ?? engine.nowMs(reaction)
+        let leads = engine.documents.leads
+        let atMs = at.map(leads.stampMs(atWallMs:)) ?? engine.cluster.stampMs(reaction.now)
         guard atMs >= engine.signals.oldestReadableMs else {
             throw .gone(
-                "signals can be read back to \(engine.signals.oldestReadableMs) ms since the Unix epoch; ask for a later "
+                "signals can be read back to \(leads.wallMs(atStampMs: engine.signals.oldestReadableMs)) ms since the Unix epoch; ask for a later "
                     + "moment")
         }
         return atMs

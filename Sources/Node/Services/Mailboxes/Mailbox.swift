@@ -1,4 +1,5 @@
 import CRDT
+import Deciding
 import Engine
 import Gossip
 import JSON
@@ -93,7 +94,7 @@ struct Mailbox: Sendable {
     func isSettled(_ entry: Entry, _ engine: borrowing Engine) -> Bool {
         func isSettled(_ position: Int) -> Bool {
             let name = engine.name(ofEntryAt: position)
-            return settled[name.log]?.isSettled(name.sequence) ?? false
+            return settled[name.log]?.isSettled(name.sequence) == true || engine.isExpired(name.log, name.sequence)
         }
         return isSettled(entry.position)
             || entry.hasCopies && engine.copies(of: entry.position).contains(where: isSettled)

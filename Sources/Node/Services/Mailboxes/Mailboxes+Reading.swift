@@ -55,7 +55,7 @@ extension Mailboxes {
             else { throw .badQuery("since", "no message \(text) is stored here; use its stamp or timestamp instead") }
             return engine.cluster.log.stamp(at: position)
         }
-        guard let stamp = HybridTimestamp(stampOrTime: text) else {
+        guard let stamp = HybridTimestamp(stampOrTime: text, engine.documents.leads) else {
             throw .badQuery("since", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
         }
         return stamp

@@ -198,7 +198,7 @@ extension Mailboxes {
         }
     }
 
-    /// This node leaves or rejoins: all clients that wait are told.
+    /// This node leaves or takes a new id: all clients that wait are told.
     mutating func giveUpAll(_ why: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         for (id, _) in waits.takeAll() {
             let error = NodeError(status: 503, message: "\(why), and nothing was taken; take again at another node")
@@ -423,7 +423,7 @@ extension Mailboxes {
                 settled.merge(known)
                 changes.append(.set(field: field) { settled.encode(into: &$0) })
             }
-            changes += engine.forgettable(name, prefix: Mailbox.settledPrefix)
+            changes += engine.expireReceipts(in: name, prefix: Mailbox.settledPrefix, &reaction).changes
         }
         if !dropped.isEmpty {
             let field = Mailbox.droppedPrefix + me

@@ -188,7 +188,7 @@ package struct Mailboxes: Service {
                 message: "there are \(MailboxIndex.maximum) mailboxes already; close one that nobody needs with DELETE "
                     + "/api/bus/mailbox/{agent}")
         }
-        let time = engine.cluster.nextStamp(now: reaction.now).time
+        let time = engine.nextStamp(now: reaction.now).time
         var changes: [DocumentMap.Change] = [
             .create, .set(field: Mailbox.openedPrefix + engine.replica.description) { $0.append(littleEndian: time) },
         ]

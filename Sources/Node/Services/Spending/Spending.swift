@@ -123,7 +123,7 @@ package struct Spending: Service {
             else { return nil }
             // Refunded reservations stay in this total. From 2⁵³ on it would be read as zero, which renews the budget.
             guard counter[engine.replica].spent <= UInt64(Usage.maximum) else { return nil }
-            changes.append(counter.change(name, of: engine.replica))
+            changes.append(counter.change(name, in: wanted.document, engine))
         }
         try engine.put(wanted.document, changes, &reaction)
         number += 1
@@ -140,7 +140,7 @@ package struct Spending: Service {
     /// Makes the first shares of this period and the next one, if this node has to. Half is for it, and half for all others, who
     /// may be cut off later.
     private func open(_ budget: Budget, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) {
-        guard budget.owner == engine.replica else { return }
+        guard engine.cluster.log.node(of: budget.owner) == engine.replica else { return }
         let nowMs = engine.nowMs(reaction)
         let others = engine.presentNodes.filter { $0 != engine.replica }.sorted()
         for document in budget.documents(nowMs) where !engine.documents.exists(document) {
@@ -150,14 +150,13 @@ package struct Spending: Service {
                 for other in others {
                     _ = counter.give(limit / 2 / UInt64(others.count), from: engine.replica, to: other)
                 }
-                return counter.change(unit.rawValue, of: engine.replica)
+                return counter.change(unit.rawValue, in: document, engine)
             }
             try engine.create(document, changes + [BoundedCounter.noTakeOver], &reaction)
         }
     }
 
-    /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards. A node that
-    /// rejoins gives nothing, because it has forgotten its state by now.
+    /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards.
     private func handOver(_ engine: inout Engine, _ reaction: inout Reaction) {
         guard let peer = engine.presentNodes.subtracting([engine.replica]).min() else { return }
         let nowMs = engine.nowMs(reaction)
@@ -270,7 +269,7 @@ package struct Spending: Service {
                 // The provider has given more than was asked for.
                 _ = counter.spend(min(used - amount, counter.share(of: engine.replica)), by: engine.replica)
             }
-            changes.append(counter.change(unit.rawValue, of: engine.replica))
+            changes.append(counter.change(unit.rawValue, in: reservation.document, engine))
         }
         if !changes.isEmpty { try engine.put(reservation.document, changes, &reaction) }
     }

@@ -282,7 +282,7 @@ extension Subjects {
         let bytes = event.bytes.span.bytes
         var route = route(bytes.extracting(event.parts.subject), engine.meter)
         route.peers = []
-        if engine.name(ofEntryAt: position).log != engine.replica { (route.queues, route.peerQueues) = ([], []) }
+        if engine.name(ofEntryAt: position).log != engine.cluster.log.me { (route.queues, route.peerQueues) = ([], []) }
         guard !route.isEmpty else { return }
         if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, engine) }
         var written = WrittenMessage(event.parts)

@@ -370,7 +370,7 @@ struct TaskDecider: Sendable {
     private var nextToken: FencingToken {
         if let highest = state.highest { return .next(after: (highest.token, highest.node), by: cluster.me) }
         // Only the node in whose log the task stands begins with the first term: whoever follows it is higher.
-        let creator = state.created.replica
+        let creator = state.created.replica == cluster.log ? cluster.me : state.created.replica
         let first = FencingToken.next(after: nil, by: creator)
         return cluster.me == creator ? first : .next(after: (first, creator), by: cluster.me)
     }

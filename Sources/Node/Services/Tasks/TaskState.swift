@@ -322,6 +322,8 @@ package struct TaskState: Equatable, Sendable {
     package let terms: TaskTerms
     /// When it was posted, and in whose log.
     let created: HybridTimestamp
+    /// The wall time of `created`.
+    let createdMs: UInt64
     private(set) var claims: [TaskClaim] = []
     private(set) var results: [TaskResult] = []
     var rating: JSONValue?
@@ -336,9 +338,10 @@ package struct TaskState: Equatable, Sendable {
     private var returned: [FencingToken] = []
     var updatedMs: UInt64 = 0
 
-    init(_ terms: TaskTerms, created: HybridTimestamp) {
+    init(_ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil) {
+        createdMs = atMs ?? created.milliseconds
         (self.terms, self.created) = (terms, created)
-        updatedMs = created.milliseconds
+        updatedMs = createdMs
     }
 
     /// Nil for a document that holds no task.
@@ -346,9 +349,9 @@ package struct TaskState: Equatable, Sendable {
         guard let value = fields.first(where: { $0.name == Self.termsField })?.value,
             let terms = TaskTerms(document: value)
         else { return nil }
-        self.init(terms, created: created)
+        self.init(terms, created: created, atMs: fields.wallMs(of: created))
         for field in fields {
-            updatedMs = max(updatedMs, field.stamp.milliseconds)
+            updatedMs = max(updatedMs, field.wallMs)
             func node(_ prefix: String) -> ReplicaID? {
                 guard field.name.utf8.starts(with: prefix.utf8) else { return nil }
                 return ReplicaID(text: field.name.dropping(bytes: prefix.utf8.count))
@@ -365,11 +368,11 @@ package struct TaskState: Equatable, Sendable {
             if field.name == Self.questionField { asked = value }
             if node(Self.backPrefix) != nil, let token = FencingToken(value) { returned.append(token) }
             if var claim = node(Self.claimPrefix).flatMap({ TaskClaim(node: $0, value) }) {
-                claim.writtenMs = field.stamp.milliseconds
+                claim.writtenMs = field.wallMs
                 claims.append(claim)
             }
             if var result = node(Self.donePrefix).flatMap({ TaskResult(node: $0, value) }) {
-                result.writtenMs = field.stamp.milliseconds
+                result.writtenMs = field.wallMs
                 results.append(result)
             }
         }
@@ -389,7 +392,7 @@ package struct TaskState: Equatable, Sendable {
     }
     /// Until when agents may bid, in milliseconds since the Unix epoch; nil for a task that takes no bids, or no more.
     package var bidsUntilMs: UInt64? {
-        terms.choice == .bids && highest == nil && result == nil ? created.milliseconds + terms.bidMs : nil
+        terms.choice == .bids && highest == nil && result == nil ? createdMs + terms.bidMs : nil
     }
     /// What an agent is paid that has done it.
     func price(of agent: String) -> Int {

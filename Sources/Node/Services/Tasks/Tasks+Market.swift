@@ -72,7 +72,7 @@ extension Tasks {
         guard worker != nil || !engine.partitions.isWatching else { return nowMs + Self.paysLaterMs }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
-        var changes = [reward.change(TaskState.rewardName, of: me)]
+        var changes = [reward.change(TaskState.rewardName, in: DocumentKind.task.name(state.terms.id), engine)]
         if let worker {
             let paid = JSONValue.object([("agent_id", .string(worker)), ("amount", .number(price))])
             changes.append(.set(field: "\(TaskState.paidPrefix)\(me)", value: paid.encoded()))
@@ -157,7 +157,7 @@ extension Tasks {
         return terms.skills.map { skill in
             let scope = JSONText.canonical(scope(skill))
             let reading = engine.signals.reading(
-                scope: scope.span.bytes, pattern: agent.span.bytes, atMs: engine.nowMs(reaction))
+                scope: scope.span.bytes, pattern: agent.span.bytes, atMs: engine.cluster.stampMs(reaction.now))
             return reading?.strength ?? unknownStrength
         }.min() ?? 1
     }
@@ -170,7 +170,7 @@ extension Tasks {
         for skill in terms.skills {
             let (scope, pattern) = (JSONText.canonical(scope(skill)), JSONText.canonical(agent))
             let known = engine.signals.reading(
-                scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: engine.nowMs(reaction))
+                scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: engine.cluster.stampMs(reaction.now))
             let strength = known?.strength ?? unknownStrength
             let wanted = merit == .completed ? min(1, strength + reward) : max(weakest, strength * punishment)
             try engine.judge(

@@ -162,7 +162,7 @@ package struct Tasks: DecidingService {
             guard try Accounts.take(terms.reward, from: creator, reason, &engine, &reaction) else { return nil }
             var reward = BoundedCounter()
             reward.add(UInt64(terms.reward), by: engine.replica)
-            changes.append(reward.change(TaskState.rewardName, of: engine.replica))
+            changes.append(reward.change(TaskState.rewardName, in: DocumentKind.task.name(terms.id), engine))
         }
         let stamp = try engine.put(DocumentKind.task.name(terms.id), changes, &reaction)
         var fields: [(key: String, value: JSONValue)] = [
@@ -173,7 +173,7 @@ package struct Tasks: DecidingService {
         if let deadline = terms.deadlineMs { fields.append(("deadline", .time(deadline))) }
         if terms.reward > 0 { fields.append(("reward", .number(terms.reward))) }
         try publish("TaskPosted", terms.id, source: creator, fields, &engine, &reaction)
-        return (Reply(status: 201, stamp: stamp), Self.view(of: TaskState(terms, created: stamp), engine))
+        return (Reply(status: 201, stamp: stamp), Self.view(of: TaskState(terms, created: stamp, atMs: engine.wallMs(of: stamp)), engine))
     }
 
     private func find(
@@ -185,7 +185,7 @@ package struct Tasks: DecidingService {
             let words = TaskState.Status.allCases.map(\.rawValue).joined(separator: ", ")
             throw .badQuery("status", "expected one of \(words), found \"\(status.shown)\"")
         }
-        let end = before.flatMap { index.all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0) }
+        let end = before.flatMap { index.all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads) }
         if let before, end == nil {
             throw .badQuery(
                 "before", "expected the id of a task that is known here, a stamp or a time, found \"\(before.shown)\"")
@@ -235,7 +235,7 @@ package struct Tasks: DecidingService {
         let members: [(key: String, value: JSONValue)] = [
             ("id", .string(terms.id)), ("created_by", .string(terms.createdBy)), ("assigned_to", .texts(assigned)),
             ("status", .string(state.status.rawValue)), ("description", .string(terms.description)),
-            ("skills_required", .texts(terms.skills)), ("created_at", .time(state.created.milliseconds)),
+            ("skills_required", .texts(terms.skills)), ("created_at", .time(state.createdMs)),
             ("deadline", terms.deadlineMs.map { .time($0) } ?? .null), ("lease_ms", .number(Int(terms.leaseMs))),
             ("retry_ms", .number(Int(terms.retryMs))), ("max_attempts", .number(terms.maxAttempts)),
             ("strict", .bool(terms.strict)), ("attempt", .number(result?.attempt ?? highest?.attempt ?? 0)),
@@ -329,7 +329,7 @@ package struct Tasks: DecidingService {
         let stamp = try engine.put(name, fields.changes(of: name, in: engine.documents), &reaction)
         // What was written need not be read again.
         var state = decider.state
-        state.noteWritten(at: stamp.milliseconds)
+        state.noteWritten(at: engine.wallMs(of: stamp))
         note(state, bytes: 0, engine)
         for effect in effects {
             switch effect {

@@ -121,6 +121,7 @@ struct VoteState: Sendable {
 
     let terms: VoteTerms
     let created: HybridTimestamp
+    private let createdMs: UInt64
     /// By agent.
     private(set) var ballots: [Ballot] = []
     private(set) var results: [VoteResult] = []
@@ -128,21 +129,23 @@ struct VoteState: Sendable {
     private var cancelledMs: UInt64?
     private(set) var told: ReplicaID?
 
-    init(_ terms: VoteTerms, created: HybridTimestamp) { (self.terms, self.created) = (terms, created) }
+    init(_ terms: VoteTerms, created: HybridTimestamp, _ leads: Leads) {
+        (self.terms, self.created, createdMs) = (terms, created, leads.wallMs(of: created))
+    }
 
     init?(_ id: String, _ documents: borrowing DocumentMap) {
         let name = DocumentKind.vote.name(id)
         guard let created = documents.created(name), let value = documents.value(of: Self.termsField, in: name),
             let terms = VoteTerms(document: value)
         else { return nil }
-        self.init(terms, created: created)
+        self.init(terms, created: created, documents.leads)
         // Hashing the bytes is much faster than hashing a string that is not ASCII.
         let options = Dictionary(terms.options.indices.map { (Array(terms.options[$0].utf8), $0) }) { first, _ in first
         }
         for field in documents.fields(of: name) {
             guard field.name != Self.termsField, let value = try? JSONValue(field.value) else { continue }
             if field.name == Self.cancelledField {
-                (cancelledBy, cancelledMs) = (value.string, field.stamp.milliseconds)
+                (cancelledBy, cancelledMs) = (value.string, field.wallMs)
             }
             if field.name == Self.toldField { told = value.string.flatMap { ReplicaID(text: $0) } }
             if field.name.hasPrefix(Self.ballotPrefix), let text = value.string, let option = options[Array(text.utf8)]
@@ -202,7 +205,7 @@ struct VoteState: Sendable {
         let why = status == .undecided ? counted.count < terms.quorum ? "quorum" : "tie" : nil
         return .object(
             terms.fields + [
-                ("created_at", .time(created.milliseconds)), ("status", .string(status.rawValue)),
+                ("created_at", .time(createdMs)), ("status", .string(status.rawValue)),
                 ("outcome", .optional(outcome)), ("undecided_by", .optional(why)),
                 ("counts", .object(counts.map { ($0.key, .number($0.value)) })),
                 ("voted", .texts(counted.map(\.agent))),

@@ -43,7 +43,7 @@ package struct Votes: Service {
         switch request {
         case .open: try open(call, body, &engine, &reaction)
         case .votes(let chat, let before, let limit):
-            let end = before.flatMap { all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0) }
+            let end = before.flatMap { all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads) }
             if let before, end == nil {
                 throw .badQuery(
                     "before", "expected the id of a vote that is known here, a stamp or a time, found \(before.shown)")
@@ -154,7 +154,7 @@ package struct Votes: Service {
         let value = JSONValue.object(terms.fields).encoded()
         let stamp = try engine.create(
             DocumentKind.vote.name(terms.id), [.set(field: VoteState.termsField, value: value)], &reaction)
-        let state = VoteState(terms, created: stamp)
+        let state = VoteState(terms, created: stamp, engine.documents.leads)
         try publish("VoteOpened", state, &engine, &reaction)
         reaction.reply(call.id, Reply(status: 201, stamp: stamp), state.json)
     }

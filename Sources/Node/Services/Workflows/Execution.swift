@@ -45,6 +45,8 @@ package struct Execution: Sendable {
     let id: String
     let terms: ExecutionTerms
     let created: HybridTimestamp
+    /// The wall time of `created`.
+    let createdMs: UInt64
     let workflow: Workflow
     private(set) var claims: [String: [PartClaim]] = [:]
     private(set) var results: [String: [PartResult]] = [:]
@@ -73,15 +75,17 @@ package struct Execution: Sendable {
         _ fields: [DocumentMap.Field]
     ) {
         (self.id, self.terms, self.workflow, self.created) = (id, terms, workflow, created)
-        (updatedMs, byteCount, weight) = (created.milliseconds, fields.byteCount, fields.parseSteps)
+        createdMs = fields.wallMs(of: created)
+        (updatedMs, byteCount, weight) = (createdMs, fields.byteCount, fields.parseSteps)
         steps = .init(repeating: StepView(), count: workflow.steps.count)
         for field in fields where field.name != ExecutionField.terms {
             guard let value = try? JSONValue(field.value) else { continue }
-            updatedMs = max(updatedMs, field.stamp.milliseconds)
+            updatedMs = max(updatedMs, field.wallMs)
             if let (node, part) = ExecutionField.split(field.name, ExecutionField.claim) {
                 if let claim = PartClaim(node: node, value) { claims[part, default: []].append(claim) }
             } else if let (node, part) = ExecutionField.split(field.name, ExecutionField.result) {
-                if let result = PartResult(node: node, value, at: field.stamp) {
+                if var result = PartResult(node: node, value, at: field.stamp) {
+                    result.atMs = field.wallMs
                     results[part, default: []].append(result)
                 }
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.usage) {
@@ -98,7 +102,7 @@ package struct Execution: Sendable {
                 let status = value["status"]?.string.flatMap({ Status(rawValue: $0) }),
                 end == nil || field.stamp < endStamp
             {
-                let atMs = value["at"]?.whole ?? field.stamp.milliseconds
+                let atMs = value["at"]?.whole ?? field.wallMs
                 end = (status, value["output"] ?? .null, value["error"]?.string, atMs)
                 endStamp = field.stamp
             }
@@ -131,7 +135,7 @@ package struct Execution: Sendable {
         results.keys.sorted().flatMap { part -> [Conflict] in
             guard let kept = result(part) else { return [] }
             return (results[part] ?? []).filter {
-                $0.value != nil && !$0.agent.isEmpty && $0.node != kept.node && $0.stamp.milliseconds >= sinceMs
+                $0.value != nil && !$0.agent.isEmpty && $0.node != kept.node && $0.atMs >= sinceMs
             }.map {
                 Conflict(
                     kind: .doubleExecution, subject: id, detail: part,
@@ -152,7 +156,7 @@ package struct Execution: Sendable {
 
     /// When the attempt that counts began.
     func startMs(_ part: String) -> UInt64 {
-        claim(part)?.atMs ?? result(part)?.stamp.milliseconds ?? created.milliseconds
+        claim(part)?.atMs ?? result(part)?.atMs ?? createdMs
     }
 
     /// The part of this name; nil if the workflow has none.

@@ -178,6 +178,8 @@ struct PartResult: Equatable, Sendable {
     var usage: JSONValue = .null
     /// When it was written.
     var stamp = HybridTimestamp.none
+    /// The wall time of `stamp`.
+    var atMs: UInt64 = 0
 
     init(node: ReplicaID, token: FencingToken, agent: String, value: JSONValue?) {
         (self.node, self.token, self.agent, self.value) = (node, token, agent, value)

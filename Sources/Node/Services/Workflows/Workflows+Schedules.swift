@@ -94,7 +94,7 @@ extension Workflows {
             engine.documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
         }
         (schedule.author, schedule.stopped) = (Author(stored("author")), stored("stopped")?.string)
-        schedule.lastMs = engine.documents.fields(of: document, prefix: "ran/").reduce(plan.stamp.milliseconds) {
+        schedule.lastMs = engine.documents.fields(of: document, prefix: "ran/").reduce(plan.wallMs) {
             last, field in
             max(last, (try? JSONValue(field.value))?.whole ?? 0)
         }

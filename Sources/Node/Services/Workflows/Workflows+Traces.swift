@@ -49,7 +49,7 @@ extension Workflows {
         var events = [
             TracedEvent(
                 "workflow", execution.id, execution.terms.workflow, agent: execution.terms.by,
-                from: execution.created.milliseconds,
+                from: execution.createdMs,
                 to: execution.end?.atMs, below: parent, input: execution.terms.input,
                 output: execution.end?.output ?? .null,
                 error: execution.end?.error)
@@ -67,7 +67,7 @@ extension Workflows {
             events.append(
                 TracedEvent(
                     kind, id, part.name, agent: result?.agent ?? claim?.agent ?? "", from: fromMs,
-                    to: result?.stamp.milliseconds ?? (claim?.state == .failed ? claim?.atMs : nil),
+                    to: result?.atMs ?? (claim?.state == .failed ? claim?.atMs : nil),
                     below: execution.id,
                     input: (try? execution.input(part, engine.meter)) ?? .null, output: result?.value ?? .null,
                     error: error))
@@ -75,7 +75,7 @@ extension Workflows {
                 events.append(
                     TracedEvent(
                         "llm", "\(id)#\(number)", usage.model, agent: result?.agent ?? "", from: fromMs,
-                        to: result?.stamp.milliseconds, below: id, usage: usage))
+                        to: result?.atMs, below: id, usage: usage))
             }
             let child = Self.child(execution.id, part.name)
             if kind == "workflow", let inner = try? self.execution(child, for: reader, engine) {

@@ -9,7 +9,7 @@ import Spending
 extension Workflows {
     /// With `isShort`, what lists show.
     func view(of execution: Execution, _ engine: borrowing Engine, isShort: Bool = false) -> JSONValue {
-        let (end, started) = (execution.end, execution.created.milliseconds)
+        let (end, started) = (execution.end, execution.createdMs)
         var members: [(key: String, value: JSONValue)] = [
             ("executionId", .string(execution.id)), ("workflowName", .string(execution.terms.workflow)),
             ("status", .string(execution.status.rawValue)), ("startedAt", .time(started)),
@@ -45,7 +45,7 @@ extension Workflows {
             ("id", .string(step.id)), ("status", .string(view.status.rawValue)), ("error", .optional(view.error)),
             ("agent", .optional(execution.result(step.id)?.agent ?? claim?.agent)),
             ("attempt", .number(claim?.attempt ?? 0)), ("startedAt", claim.map { .time($0.atMs) } ?? .null),
-            ("completedAt", execution.result(step.id).map { .time($0.stamp.milliseconds) } ?? .null),
+            ("completedAt", execution.result(step.id).map { .time($0.atMs) } ?? .null),
             ("dependsOn", .texts(step.dependsOn.sorted().map { execution.workflow.steps[$0].id })),
         ])
     }

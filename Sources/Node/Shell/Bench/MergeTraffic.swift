@@ -136,7 +136,7 @@ struct MergeWriters: ~Copyable {
         var body: [UInt8] = []
         DocumentMap.encode("agent/\(document)", changes, into: &body)
         let i = Int(dice.next() % 3)
-        clusters[i].observe(lastTime)
+        clusters[i].observe(lastTime, now: moment)
         lastTime = clusters[i].nextStamp(now: moment).time
         let put = body
         _ = clusters[i].write(.put, time: lastTime, body: put.span.bytes, now: moment, into: &effects, &out)

@@ -169,7 +169,7 @@ struct TurnState: Equatable, Sendable {
 
     init(_ fields: [DocumentMap.Field]) {
         for field in fields {
-            updatedMs = max(updatedMs, field.stamp.milliseconds)
+            updatedMs = max(updatedMs, field.wallMs)
             if field.name == Self.coordinatorField {
                 coordinator = ReplicaID(text: String(decoding: field.value, as: UTF8.self))
                 continue
@@ -186,7 +186,7 @@ struct TurnState: Equatable, Sendable {
                 let node = ReplicaID(text: field.name.dropping(bytes: Self.grantPrefix.utf8.count)),
                 var grant = TurnGrant(node: node, value)
             {
-                grant.writtenMs = field.stamp.milliseconds
+                grant.writtenMs = field.wallMs
                 grants.append(grant)
             }
         }

@@ -26,6 +26,7 @@ struct TrackedEvent {
             let id = event["id"]?.string, let topic = event["topic"]?.string
         else { return nil }
         (self.id, self.topic, stamp) = (id, topic, engine.cluster.log.stamp(at: position))
+        ms = engine.wallMs(of: stamp)
         type = event["type"]?.string ?? ""
         source = event["source"]?.string ?? ""
         correlation = event["correlation_id"]?.string ?? ""
@@ -47,7 +48,7 @@ struct TrackedEvent {
         return found.sorted(by: >)
     }
 
-    var ms: UInt64 { stamp.milliseconds }
+    let ms: UInt64
     /// Events of other protocols name no tenant, and all tenants see them. A request without a tenant sees the events
     /// of all: SDK 0.9 names a tenant in its events and, without a token, none in its requests.
     func isShown(to tenancy: Tenancy) -> Bool {

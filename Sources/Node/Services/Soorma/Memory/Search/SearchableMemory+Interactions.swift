@@ -31,7 +31,7 @@ extension SearchableMemory {
                     + "what is said under one that is there")
         }
         // A stamp of its own, so that the name is unique, whichever nodes write at the same time.
-        let stamp = engine.cluster.nextStamp(now: reaction.now)
+        let stamp = engine.nextStamp(now: reaction.now)
         var fields = FieldChanges()
         fields.set("\(Conversations.prefix)\(stamp)", value)
         if let vector { fields.set("\(Conversations.vectorPrefix)\(stamp)", Embedding.encoded(vector, of: content)) }

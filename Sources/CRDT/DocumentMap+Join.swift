@@ -1,0 +1,163 @@
+/// Joins the state of another replica, which may have forgotten its tombstones.
+///
+/// The rule is that of the optimised observed-remove set: a write that the other replica has applied and no longer has
+/// was deleted or overwritten there. So a join takes their writes unless this replica has applied them before, and then
+/// drops each write here that they have applied and did not send. Among the rest the higher stamp wins.
+///
+/// Pass every chunk of one frozen state to `merge(chunk:_:)`, then call `finish` until it returns true. Do not collect
+/// tombstones meanwhile.
+extension DocumentMap {
+    /// A join in progress.
+    public struct Join: Sendable {
+        /// Two different writes to one field, of which neither replica had applied the other's.
+        public struct Conflict: Equatable, Sendable {
+            /// The document's name.
+            public let document: String
+            /// The field's name.
+            public let field: String
+            /// The value that stays and the one that is replaced; nil for a removal.
+            public let kept: [UInt8]?, lost: [UInt8]?
+        }
+
+        /// The most conflicts that are listed.
+        public static let maximumConflicts = 10_000
+
+        let mine: CausalContext
+        let theirs: CausalContext
+        /// The slots whose creation or value the other replica has, too.
+        fileprivate var sharedDocuments = SlotMarks(), sharedRegisters = SlotMarks()
+        /// The next slot that `finish` looks at; registers come before documents.
+        fileprivate var next = 0
+        /// The number of values and creations dropped because the other replica had deleted them.
+        public fileprivate(set) var dropped = 0
+        /// The first `maximumConflicts` conflicts.
+        public fileprivate(set) var conflicts: [Conflict] = []
+
+        /// A join of two replicas with these contexts. Without contexts it is the union of their writes.
+        public init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
+            (self.mine, self.theirs) = (mine, theirs)
+        }
+    }
+
+    /// Joins a chunk of the other replica's state. Changes nothing if the chunk is malformed.
+    public mutating func merge(chunk bytes: RawSpan, _ join: inout Join) throws(DecodeError) {
+        try Self.check(chunk: bytes)
+        var (name, hash, slot) = (0..<0, UInt64(0), noSlot)
+        var cursor = ByteCursor(bytes)
+        while cursor.remaining > 0 {
+            switch try Item(&cursor, bytes) {
+            case .document(let document, let created, let removed, let owner):
+                (name, hash) = (document, XXH64.hash(bytes.extracting(document)))
+                slot = find(bytes.extracting(name), hash)
+                let isNew = [created, removed].map { $0 > .never && !join.mine.covers($0) }
+                if slot == noSlot, isNew.contains(true) { slot = self.slot(ofDocument: bytes.extracting(name), hash) }
+                guard slot != noSlot else { continue }
+                if isNew[0] { _ = create(slot, at: created, by: owner) }
+                if isNew[1] {
+                    noteConflicts(removing: slot, at: removed, &join)
+                    _ = remove(slot, at: removed, by: owner)
+                }
+                if documents[slot].created == created { join.sharedDocuments.insert(slot) }
+            case .field(let range, let stamp, let value, let owner):
+                let field = bytes.extracting(range)
+                if stamp > .never, !join.mine.covers(stamp) {
+                    if slot == noSlot { slot = self.slot(ofDocument: bytes.extracting(name), hash) }
+                    let lent: RawSpan? = if let value { bytes.extracting(value) } else { nil }
+                    noteConflict(writing: field, lent, at: stamp, to: slot, &join)
+                    _ = write(slot, hash, field, lent, at: stamp, by: owner)
+                }
+                guard slot != noSlot else { continue }
+                let at = find(field, XXH64.hash(field, seed: hash), in: slot)
+                if at != noSlot, registers[at].stamp == stamp { join.sharedRegisters.insert(at) }
+            }
+        }
+    }
+
+    /// Drops the writes that the other replica has deleted, looking at no more than `limit` fields and documents.
+    /// Returns whether the join is complete. Tombstones stay, because other replicas may still need them.
+    public mutating func finish(_ join: inout Join, atMost limit: Int = .max) -> Bool {
+        let end = registers.end + documents.end
+        for _ in 0..<min(limit, max(0, end - join.next)) {
+            defer { join.next += 1 }
+            if join.next < registers.end {
+                let at = UInt32(join.next)
+                let register = registers[at]
+                guard !register.isFree, !register.isRemoved, !join.sharedRegisters.contains(at),
+                    join.theirs.covers(register.stamp)
+                else { continue }
+                drop(from: register.document) { $0.forget(at) }
+            } else {
+                let slot = UInt32(join.next - registers.end)
+                let document = documents[slot]
+                guard document.text != noSlot, document.exists, !join.sharedDocuments.contains(slot),
+                    join.theirs.covers(document.created)
+                else { continue }
+                drop(from: slot) { $0.documents[slot].created = .never }
+            }
+            join.dropped += 1
+        }
+        return join.next >= end
+    }
+
+    private mutating func drop(from slot: UInt32, _ change: (inout DocumentMap) -> Void) {
+        let before = documents[slot]
+        change(&self)
+        note(before, documents[slot])
+        freeIfUnknown(slot)
+    }
+
+    // MARK: - Conflicts
+
+    private func noteConflict(
+        writing field: RawSpan, _ value: RawSpan?, at stamp: HybridTimestamp, to slot: UInt32, _ join: inout Join
+    ) {
+        let at = find(field, XXH64.hash(field, seed: documents[slot].hash), in: slot)
+        let own = at == noSlot ? documents[slot].removed : registers[at].stamp
+        guard own > .never, !join.theirs.covers(own) else { return }
+        var theirs: [UInt8]?
+        if let value { theirs = value.withUnsafeBytes { Array($0) } }
+        let mine = at == noSlot ? nil : self.value(at)
+        note(slot, field.withUnsafeBytes { Array($0) }, mine, theirs, isMineKept: stamp < own, &join)
+    }
+
+    private func noteConflicts(removing slot: UInt32, at stamp: HybridTimestamp, _ join: inout Join) {
+        var at = documents[slot].first
+        while at != noSlot {
+            let register = registers[at]
+            if register.stamp < stamp, !join.theirs.covers(register.stamp) {
+                note(slot, bytes(of: register.text), value(at), nil, isMineKept: false, &join)
+            }
+            at = register.following
+        }
+    }
+
+    private func note(
+        _ slot: UInt32, _ field: [UInt8], _ mine: [UInt8]?, _ theirs: [UInt8]?, isMineKept: Bool, _ join: inout Join
+    ) {
+        guard mine != theirs, join.conflicts.count < Join.maximumConflicts else { return }
+        join.conflicts.append(
+            Join.Conflict(
+                document: String(decoding: bytes(of: documents[slot].text), as: UTF8.self),
+                field: String(decoding: field, as: UTF8.self), kept: isMineKept ? mine : theirs,
+                lost: isMineKept ? theirs : mine))
+    }
+
+    private func value(_ at: UInt32) -> [UInt8]? {
+        registers[at].isRemoved ? nil : texts.value(registers[at].text) { $0.withUnsafeBytes { Array($0) } }
+    }
+}
+
+/// A set of slots, one bit for each.
+private struct SlotMarks: Sendable {
+    private var words: [UInt64] = []
+
+    mutating func insert(_ slot: UInt32) {
+        let at = Int(slot >> 6)
+        if at >= words.count { words += repeatElement(0, count: at + 1 - words.count) }
+        words[at] |= 1 << UInt64(slot & 63)
+    }
+
+    func contains(_ slot: UInt32) -> Bool {
+        Int(slot >> 6) < words.count && words[Int(slot >> 6)] & 1 << UInt64(slot & 63) != 0
+    }
+}

@@ -1,0 +1,80 @@
+import CRDT
+
+/// The two clocks of a node. The wall clock dates events and ends leases. The stamp clock orders writes; it runs ahead
+/// of the wall clock by this node's lead (`Leads`), which is zero unless some writer's clock was far ahead.
+extension Cluster {
+    /// The stamp time at which signals are read, in milliseconds. It is never before a stamp that this node has applied.
+    public func stampMs(_ now: Instant) -> UInt64 { hybrid.milliseconds(physicalMilliseconds: stampClockMs(now)) }
+
+    /// The wall time, in milliseconds since the Unix epoch. It may run up to `--max-skew` ahead of the wall clock, so that
+    /// a write is not dated before one that it follows.
+    public func nowMs(_ now: Instant) -> UInt64 { stampMs(now) - replication.log.leadMs }
+
+    /// How far the stamp clock runs ahead of the wall clock, in milliseconds.
+    public var leadMs: UInt64 { replication.log.leadMs }
+
+    /// Returns the stamp for the next entry of this node. First writes the entries that must precede it, so the caller
+    /// has to read on in `log` afterwards.
+    public mutating func nextStamp(now: Instant) -> HybridTimestamp {
+        let clockMs = stampClockMs(now)
+        if owesWriterEntry { writePreamble(clockMs: clockMs) }
+        return HybridTimestamp(time: hybrid.next(physicalMilliseconds: clockMs), replica: replication.log.me)
+    }
+
+    /// Names this node and its lead. A new log also retires the node's earlier logs, so that vectors stay short.
+    private mutating func writePreamble(clockMs: UInt64) {
+        owesWriterEntry = false
+        let (node, earlier) = (replication.node, log.namedLogs(of: replication.node).filter { $0 != log.me })
+        var body: [UInt8] = []
+        body.append(replica: node)
+        body.append(varint: leadMs)
+        replication.write(own: .writer, time: hybrid.next(physicalMilliseconds: clockMs), body: body)
+        for replica in earlier {
+            let body = Retirement.body(replica, last: log.head(of: replica))
+            replication.write(own: .retirement, time: hybrid.next(physicalMilliseconds: clockMs), body: body)
+        }
+    }
+
+    /// Makes all later stamps of this node higher than a packed time. If that is more than `--max-skew` ahead of the
+    /// stamp clock, the lead grows, so that stamps jump once and then continue at real speed.
+    public mutating func observe(_ time: UInt64, now: Instant) {
+        hybrid.observe(time)
+        let (lastMs, clockMs) = (hybrid.last >> 16, stampClockMs(now))
+        if lastMs > clockMs + maxSkewMs { setLead(leadMs + lastMs - clockMs) }
+    }
+
+    mutating func setLead(_ leadMs: UInt64) {
+        replication.log.leadMs = leadMs
+        owesWriterEntry = log.node(of: log.me) != replication.node || log.leads.leadMs(of: log.me) != leadMs
+    }
+
+    private func stampClockMs(_ now: Instant) -> UInt64 {
+        min(clock.milliseconds(monotonicMs: now.milliseconds) + replication.log.leadMs, 1 << 48 - 1)
+    }
+
+    /// A lower bound for all stamps that this node will give out from now on.
+    func stampFloor(_ now: Instant) -> StampFloor {
+        StampFloor(last: hybrid.last, clockMs: stampClockMs(now), maxSkewMs: maxSkewMs)
+    }
+}
+
+/// A lower bound for a node's own stamps: all it writes from now on is stamped later than `time`.
+public struct StampFloor: Sendable {
+    /// A packed time.
+    public let time: UInt64
+    /// The stamp clock, in milliseconds.
+    public let clockMs: UInt64
+
+    /// The bound from the highest packed time that the node has given out or seen, and its stamp clock. The node may
+    /// set its clock back by a few skews if its peers agree that it is wrong. A clock that is wrong by more is ahead of
+    /// the peers' clocks, and they limit the bound to their own (`believable`).
+    public init(last: UInt64, clockMs: UInt64, maxSkewMs: UInt64) {
+        self.clockMs = clockMs
+        time = max(last, (clockMs - min(clockMs, 4 * maxSkewMs)) << 16)
+    }
+}
+
+extension Replication {
+    /// Limits a peer's stamp floor to this node's own clock.
+    func believable(_ time: UInt64, clockMs: UInt64) -> UInt64 { min(time, clockMs << 16) }
+}

@@ -1,0 +1,163 @@
+import CRDT
+
+/// The causal context: for every log that ever existed, its node and how far the state includes it. It is never pruned.
+///
+/// After a snapshot was merged, the context is ahead of the logs for a while. The entries in between are *history*: they
+/// are appended, so that clients can read them, but their effects are in the state already.
+extension ReplicatedLog {
+    /// The end of a log.
+    struct Tip: Equatable, Sendable {
+        var sequence: UInt64
+        /// The packed time up to which the state includes every entry. It is the time of the last entry while `hash` is
+        /// intact. After a hole it stays behind, so a join never mistakes a lost write for a deleted one.
+        var time: UInt64
+        var hash: UInt64
+
+        /// The tip of a state that joins two states.
+        func joined(_ other: Tip) -> Tip {
+            let last = [self, other].max { ($0.sequence, $0.hash) < ($1.sequence, $1.hash) } ?? self
+            let isForked =
+                hash == RunningHash.forked || other.hash == RunningHash.forked
+                || sequence == other.sequence && hash != other.hash && RunningHash.isIntact(min(hash, other.hash))
+            return isForked
+                ? Tip(sequence: last.sequence, time: 0, hash: RunningHash.forked)
+                : Tip(sequence: last.sequence, time: max(time, other.time), hash: last.hash)
+        }
+    }
+
+    // MARK: - Nodes
+
+    /// The node that wrote a log.
+    public func node(of log: ReplicaID) -> ReplicaID { nodes.isEmpty ? log : nodes[log] ?? log }
+
+    /// The logs of a node that vectors name.
+    public func namedLogs(of node: ReplicaID) -> [ReplicaID] {
+        vector.entries.map(\.replica).filter { self.node(of: $0) == node }
+    }
+
+    /// All logs of a node, in no particular order.
+    public func allLogs(of node: ReplicaID) -> [ReplicaID] { [node] + nodes.filter { $0.value == node }.keys }
+
+    /// Whether a node has written something, and all its logs are retired.
+    public func hasEnded(node: ReplicaID) -> Bool {
+        (retirements.last(of: node) > 0 || nodes.values.contains(node)) && namedLogs(of: node).isEmpty
+    }
+
+    /// Whether a log was ever retired.
+    public func isRetired(_ log: ReplicaID) -> Bool { retirements.logCount > 0 && retirements.last(of: log) > 0 }
+
+    /// Whether a log has ended, and none of its entries is held or remembered any more.
+    public func isFreed(_ log: ReplicaID) -> Bool { ended[log] != nil }
+    /// Whether that is true of any log.
+    public var hasFreedLogs: Bool { !ended.isEmpty }
+
+    /// Applies the body of an `EntryKind.writer`.
+    mutating func noteWriter(_ body: RawSpan, of log: ReplicaID, from time: UInt64) throws(DecodeError) {
+        var cursor = ByteCursor(body)
+        let (node, leadMs) = (try cursor.replica(body), try cursor.varint(body))
+        if node != log { nodes[log] = node }
+        leads.set(min(leadMs, time >> 16), of: log, from: time)
+    }
+
+    // MARK: - Snapshots
+
+    private func tip(of slot: Int) -> Tip {
+        Tip(sequence: logs[slot].head, time: logs[slot].time, hash: logs[slot].hash)
+    }
+
+    /// The context of the present state, with the floors of the logs.
+    public var heads: Heads {
+        var found = ended.mapValues { (tip: $0, floor: $0.sequence + 1, hash: $0.hash) }
+        for slot in logs.indices where logs[slot].head > 0 {
+            found[logs[slot].replica] = (tip(of: slot), floor(of: slot), logs[slot].floorHash)
+        }
+        for (replica, tip) in covered {
+            found[replica, default: (tip, 1, RunningHash.empty)].tip = found[replica]?.tip.joined(tip) ?? tip
+        }
+        var heads = Heads()
+        (heads.leads, heads.retirements) = (leads, retirements.all)
+        heads.logs = found.sorted { $0.key < $1.key }.map { replica, log in
+            Heads.Log(replica: replica, node: node(of: replica), tip: log.tip, floor: log.floor, floorHash: log.hash)
+        }
+        return heads
+    }
+
+    /// Whether the state includes entries that were not appended yet.
+    public var lacksHistory: Bool { covered.contains { head(of: $0.key) < $0.value.sequence } }
+
+    /// Whether the effects of an entry came with a snapshot.
+    public func isHistory(_ replica: ReplicaID, _ sequence: UInt64) -> Bool {
+        !covered.isEmpty && sequence <= covered[replica]?.sequence ?? 0
+    }
+
+    /// Restores the running hash of a log with holes when it reaches the end of a snapshot that fills them.
+    mutating func repairHash(_ slot: Int) {
+        if let theirs = covered[logs[slot].replica], theirs.sequence == logs[slot].head { advance(slot, to: theirs) }
+    }
+
+    /// Counts a log as read up to the tip of a snapshot.
+    mutating func advance(_ slot: Int, to theirs: Tip) {
+        let (mine, joined) = (tip(of: slot), tip(of: slot).joined(theirs))
+        if joined.hash == RunningHash.forked { markForked(slot) }
+        if mine.sequence < joined.sequence {
+            skip(slot: slot, to: joined.sequence + 1, hash: joined.hash)
+        } else if logs[slot].hash != joined.hash {
+            logs[slot].hash = joined.hash
+            updateVector(slot)
+        }
+        logs[slot].time = joined.time
+    }
+}
+
+extension Replication {
+    /// Takes over the context of a snapshot whose state was merged. The logs skip the entries that its sender no longer
+    /// holds. Throws if it names too many logs.
+    mutating func cover(_ heads: Heads) throws(DecodeError) {
+        for retirement in heads.retirements { log.retire(retirement) }
+        for other in heads.logs where other.replica != log.me {
+            let (replica, tip) = (other.replica, other.tip)
+            if other.node != replica { log.nodes[replica] = other.node }
+            for change in heads.leads.changes[replica] ?? [] {
+                log.leads.set(change.leadMs, of: replica, from: change.from)
+            }
+            let joined = log.ended[replica]?.joined(tip) ?? tip
+            let hasNoEntries = other.floor > tip.sequence || log.hasRead(replica, tip.sequence)
+            if log.knownSlot(of: replica) == nil, hasNoEntries, joined.sequence == log.retirements.last(of: replica) {
+                log.ended[replica] = joined
+                continue
+            }
+            let slot = try slot(ofPeers: replica)
+            if log.head(of: slot) + 1 < other.floor { skip(slot, to: other.floor, hash: other.floorHash) }
+            log.covered[replica] = log.covered[replica]?.joined(tip) ?? tip
+            log.repairHash(slot)
+        }
+        isReportDue = true
+    }
+
+    /// Counts all history as read. The floor of a log moves up if no peer has supplied its entries.
+    mutating func settleHistory() {
+        for (replica, tip) in exchange(&log.covered, with: [:]).sorted(by: { $0.key < $1.key }) {
+            guard let slot = log.knownSlot(of: replica) else { continue }
+            log.advance(slot, to: tip)
+            reorderBuffer.remove(slot: slot, through: tip.sequence)
+            log.free(slot)
+        }
+        isReportDue = true
+    }
+
+    /// Counts a log as read up to an entry although entries are lost, as far as no snapshot has brought their effects.
+    mutating func closeGap(in replica: ReplicaID, through sequence: UInt64) throws(DecodeError) {
+        guard !log.hasRead(replica, sequence), replica != log.me, VersionVector.sequences.contains(sequence) else {
+            return
+        }
+        let slot = try slot(ofPeers: replica)
+        if let tip = log.covered[replica], tip.sequence <= sequence { log.advance(slot, to: tip) }
+        if log.head(of: slot) < sequence { skip(slot, to: sequence + 1, hash: RunningHash.unknown) }
+        reorderBuffer.remove(slot: slot, through: sequence)
+    }
+
+    private mutating func skip(_ slot: Int, to floor: UInt64, hash: UInt64) {
+        log.skip(slot: slot, to: floor, hash: hash)
+        reorderBuffer.remove(slot: slot, through: floor - 1)
+    }
+}

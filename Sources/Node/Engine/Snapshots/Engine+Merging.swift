@@ -1,0 +1,187 @@
+import CRDT
+import Gossip
+import JSON
+
+/// A complete snapshot that is being joined with this node's state (docs/internals/replication.md, "Merging states").
+///
+/// It needs nothing more from its sender, so it always ends. A large one takes several turns, during which requests and
+/// entries of peers wait. The state comes first, then the context, then the history.
+struct Merge: Sendable {
+    /// The parts that were not applied yet, the next one last.
+    var parts: [SnapshotPart]
+    /// Nil once the context was taken over, and for parts from this node's own disk.
+    var heads: Heads?
+    var documents: DocumentMap.Join
+    let contexts: (mine: CausalContext, theirs: CausalContext)
+    let gaps: Cluster.Gaps
+
+    /// The merge of a snapshot into the state that these logs have led to.
+    init(_ parts: [SnapshotPart], _ heads: Heads, into log: ReplicatedLog) {
+        (self.parts, self.heads, gaps) = (parts.reversed(), heads, .block)
+        contexts = (log.heads.context, heads.context)
+        documents = DocumentMap.Join(mine: contexts.mine, theirs: contexts.theirs)
+    }
+
+    /// The application of parts from this node's own disk, which drops nothing.
+    init(own parts: [SnapshotPart], gaps: Cluster.Gaps) {
+        (self.parts, self.gaps) = (parts.reversed(), gaps)
+        (contexts, documents) = ((CausalContext(), CausalContext()), DocumentMap.Join())
+    }
+}
+
+extension Engine {
+    /// The most fields that one step of a merge looks at for deletions.
+    private static let fieldsPerStep = 16_384
+
+    /// Continues the merge for a share of a turn.
+    mutating func advanceMerge(_ reaction: inout Reaction) {
+        let slice = meter.slice(steps: Meter.stepsPerPage / 2)
+        while !meter.isOver(slice), journal?.takesMore ?? true, var current = merge.take() {
+            var isDone = false
+            do throws(DecodeError) {
+                isDone = try step(&current, now: reaction.now) { engine in
+                    engine.noteEntries()
+                    engine.applyNewEntries(&reaction)
+                }
+            } catch {
+                counters.malformedStates += 1
+                reaction.log(.warning, "a part of a snapshot is malformed (\(error)); it is left out")
+            }
+            if isDone { finish(current, &reaction) } else { merge = current }
+        }
+    }
+
+    /// Does the next step of a merge. `read` must apply the entries that were appended. Returns true if nothing is left.
+    mutating func step(_ merge: inout Merge, now: Instant, read: (inout Engine) -> Void) throws(DecodeError) -> Bool {
+        if let kind = merge.parts.last?.kind, kind != .entries || merge.heads == nil, let part = merge.parts.popLast() {
+            meter.charge(steps: 16, bytes: 8 * part.bytes.count)
+            defer { read(&self) }
+            try apply(part, &merge, now: now)
+            return false
+        }
+        guard let heads = merge.heads else { return true }
+        meter.charge(steps: min(Self.fieldsPerStep, documents.byteCount / 64))
+        guard documents.finish(&merge.documents, atMost: Self.fieldsPerStep) else { return false }
+        merge.heads = nil
+        noteEverything()
+        try cluster.cover(heads, now: now)
+        return false
+    }
+
+    private mutating func apply(_ part: SnapshotPart, _ merge: inout Merge, now: Instant) throws(DecodeError) {
+        let bytes = part.bytes.span.bytes
+        var cursor = ByteCursor(bytes)
+        switch part.kind {
+        case .begin: break
+        case .documents: try documents.merge(chunk: bytes, &merge.documents)
+        case .signals: try signals.merge(chunk: bytes, contexts: merge.contexts)
+        case .ids:
+            while cursor.remaining > 0 {
+                let id = UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes))
+                let (replica, sequence) = (try cursor.replica(bytes), try cursor.varint(bytes))
+                let stamp = HybridTimestamp(time: try cursor.u64(bytes), replica: replica)
+                guard !index.positions(of: id).contains(where: { cluster.log.stamp(at: $0) == stamp }),
+                    try cluster.remember(replica, sequence: sequence, time: stamp.time)
+                else { continue }
+                index.remember(id, stamp: stamp, log: cluster.log)
+            }
+        case .entries:
+            cluster.makeRoom()
+            var reader = EntryReader()
+            while let (replica, sequence, range) = try reader.next(&cursor, bytes) {
+                _ = try cluster.restore(replica, sequence, bytes.extracting(range), gaps: merge.gaps, now: now)
+            }
+        }
+    }
+
+    /// Counts all history as read, and lets the services read the new state.
+    mutating func settleHistory() {
+        cluster.settleHistory()
+        documents.leads = cluster.log.leads
+        retractCopies()
+        noteEverything()
+    }
+
+    private mutating func finish(_ done: Merge, _ reaction: inout Reaction) {
+        // A damaged node may still have a part of the missing history among its blocked entries.
+        if recovering == nil {
+            journal?.note(.settled) { _ in }
+            settleHistory()
+        }
+        counters.droppedByMerges += done.documents.dropped
+        noteConflicts(done.documents.conflicts)
+        dismissReaders(&reaction)
+        reaction.log(.info, "the state is merged; \(done.documents.dropped) fields had been deleted elsewhere")
+        cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        flushCluster(RawSpan(), &reaction)
+        applyNewEntries(&reaction)
+    }
+
+    // MARK: - New logs and ids
+
+    /// A clone of a running process has written other entries into a log.
+    mutating func noteFork(of log: ReplicaID, _ reaction: inout Reaction) {
+        applyNewEntries(&reaction)
+        noteEntries()
+        journal?.note(.forked) { $0.append(replica: log) }
+        guard log == cluster.log.me else { return }
+        // The clone has the same random generator, but hardly the same clock.
+        cluster.beginLog(ReplicaID(dice.next() ^ reaction.now.microseconds << 1 | 1))
+        occurrences.append(.membersChanged)
+    }
+
+    /// Continues with the whole state as a new node, because an older process at this address has this node's id.
+    mutating func takeNewID(besides other: Address, _ reaction: inout Reaction) {
+        guard !isLeaving else { return }
+        releaseAcks(.renamed, &reaction)
+        occurrences.append(.stopping(why: "this node takes a new id"))
+        deferrals.removeAll()
+        endSessions(code: 1_012, reason: "this node takes a new id; connect again", &reaction)
+        let (old, replica) = (settings.replica, ReplicaID(dice.next() | 1))
+        (settings.replica, settings.epoch) = (replica, 1)
+        journal?.note(.renewed) { $0.append(replica: replica) }
+        if !settings.seeds.contains(other) { settings.seeds.append(other) }
+        var remembered: [UInt8] = []
+        cluster.membership.encodeRemembered(into: &remembered)
+        let links = cluster.assume(
+            Cluster.Settings(
+                settings, nonce: dice.next(), remembered: (try? Membership.remembered(remembered.span.bytes)) ?? []),
+            now: reaction.now, dice: Dice(seed: dice.next()))
+        cluster.beginLog(replica)
+        for link in links {
+            reaction.effects.append(.hangUp(link, flush: false))
+            lost(link, &reaction)
+        }
+        noteEverything()
+        reaction.log(
+            .error,
+            "\(other) has run under the id \(old) since before this start, so this data directory is a copy; this node "
+                + "keeps its data and continues as \(replica)")
+        receive(.tick, RawSpan(), &reaction)
+    }
+}
+
+extension Cluster {
+    /// The cluster layer of a node with these settings. `nonce` names this start of the node.
+    package init(
+        _ settings: NodeSettings, nonce: UInt64, remembered: [Member] = [], wallMs: UInt64, now: Instant, dice: Dice
+    ) {
+        self.init(
+            Cluster.Settings(settings, nonce: nonce, remembered: remembered), wallMs: wallMs, now: now, dice: dice)
+    }
+}
+
+extension Cluster.Settings {
+    /// The settings of the cluster layer for a node with these settings.
+    package init(_ settings: NodeSettings, nonce: UInt64, remembered: [Member] = []) {
+        let me = Member(
+            replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
+            incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
+        self.init(
+            me: me, name: settings.cluster, seeds: settings.seeds, profile: settings.profile,
+            replication: settings.replication, limits: settings.limits)
+        self.remembered = remembered
+        (secrets, searchesNetwork) = (settings.secrets, settings.searchesNetwork)
+        meshLimit = settings.meshLimit
+    }
+}
