@@ -92,7 +92,7 @@ final class CostPeer {
         with { cluster in
             cluster.handle(input, bytes.span.bytes, now: Self.instant(now), into: &effects, &out)
             while absorbed < cluster.log.end {
-                cluster.observe(cluster.log.record(at: absorbed).time)
+                cluster.observe(cluster.log.record(at: absorbed).time, now: Self.instant(now))
                 absorbed += 1
             }
         }

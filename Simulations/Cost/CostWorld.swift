@@ -171,9 +171,9 @@ final class CostWorld {
             schedule(peer)
         // Every change of a belief is worth a line; the beliefs themselves are looked up, since no effect names them.
         case .log: believesAnew = hasBeliefs
-        case .reset: preconditionFailure("peer \(peer.index) lost its place, and a light world collects nothing")
+        case .forked, .cloned: preconditionFailure("peer \(peer.index) has a clone, which a light world never makes")
         // Documents and their snapshots belong to the node core; here are none.
-        case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .adopted, .caughtUp, .gaveUp, .linkLost, .compare,
+        case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .linked, .unlinked, .told, .frame, .keys, .seek, .left:
             break
         }

@@ -24,7 +24,7 @@ extension Queues {
         let counters = decider.counters
         let logs = decider.knownLogs.filter { decider.mine[$0] != nil || decider.others[$0] != nil }
         var members = [(key: "group", value: JSONValue.string(name))] + group.options.members
-        if let created = group.created { members.append(("created", .time(leads.wallMs(of: created)))) }
+        if let created = group.created { members.append(("created", .time(engine.wallMs(of: created)))) }
         members += [
             ("consumers", .number(decider.consumers.count)),
             ("open", .number(logs.reduce(0) { $0 + decider.joined($1).open.count })),

@@ -126,10 +126,7 @@ extension Chats {
             }
             return engine.cluster.log.stamp(at: entry.position)
         }
-        if let stamp = HybridTimestamp(text: text) { return stamp }
-        if let milliseconds = ISOTime.milliseconds(text) {
-            return HybridTimestamp(milliseconds: milliseconds, replica: ReplicaID(0))
-        }
+        if let stamp = HybridTimestamp(stampOrTime: text, engine.documents.leads) { return stamp }
         throw .badQuery(parameter, "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
     }
 

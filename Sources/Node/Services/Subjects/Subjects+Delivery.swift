@@ -270,7 +270,7 @@ extension Subjects {
         guard let event = engine.readEvent(at: position, for: .node, { EventMessage($0) }) else { return }
         show(event, position, &engine, &reaction)
         guard event.kind == .semp else { return }
-        for signal in engine.readSignals(at: position, atMs: engine.nowMs(reaction)) {
+        for signal in engine.readSignals(at: position, atMs: engine.cluster.stampMs(reaction.now)) {
             guard let message = EventMessage(signal) else { continue }
             show(message, position, &engine, &reaction)
         }

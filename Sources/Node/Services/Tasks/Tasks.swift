@@ -66,7 +66,8 @@ package struct Tasks: DecidingService {
         case .post: try post(call, body, &engine, &reaction)
         case .tasks(let status, let skill, let agent, let person, let before, let limit):
             let found = try find(
-                status: status, skill: skill, agent: agent, for: person, before: before, limit: limit, call.caller)
+                status: status, skill: skill, agent: agent, for: person, before: before, limit: limit, call.caller,
+                engine.documents.leads)
             var last: [UInt8]?
             reaction.reply(call.id, list: found, within: engine.meter) { key, out in
                 last = key
@@ -178,14 +179,14 @@ package struct Tasks: DecidingService {
 
     private func find(
         status: String?, skill: String?, agent: String?, for person: String?, before: String?, limit: Int,
-        _ reader: Caller
+        _ reader: Caller, _ leads: Leads
     ) throws(NodeError) -> [[UInt8]] {
         let wanted = status.flatMap { TaskState.Status(rawValue: $0) }
         if let status, wanted == nil {
             let words = TaskState.Status.allCases.map(\.rawValue).joined(separator: ", ")
             throw .badQuery("status", "expected one of \(words), found \"\(status.shown)\"")
         }
-        let end = before.flatMap { index.all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads) }
+        let end = before.flatMap { index.all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, leads) }
         if let before, end == nil {
             throw .badQuery(
                 "before", "expected the id of a task that is known here, a stamp or a time, found \"\(before.shown)\"")

@@ -23,11 +23,17 @@ package struct MemoryDocument: Sendable {
     package let created: HybridTimestamp
     /// When a field was last written.
     package let updated: HybridTimestamp
+    private let leads: Leads
+
+    /// The wall time of a stamp, in milliseconds since the Unix epoch.
+    package func wallMs(_ stamp: HybridTimestamp) -> UInt64 { leads.wallMs(of: stamp) }
+    /// The same as JSON.
+    func time(_ stamp: HybridTimestamp) -> [UInt8] { JSONValue.time(wallMs(stamp)).encoded() }
 
     /// Reads the document of a name; nil if it does not exist.
     package init?(_ name: String, _ documents: borrowing DocumentMap) {
         guard let created = documents.created(name) else { return nil }
-        self.created = created
+        (self.created, leads) = (created, documents.leads)
         fields = documents.fields(of: name)
         updated = fields.reduce(created) { max($0, $1.stamp) }
     }
@@ -130,11 +136,6 @@ struct MemoryChanges {
 extension String {
     /// The text as JSON.
     var json: [UInt8] { JSONValue.string(self).encoded() }
-}
-
-extension HybridTimestamp {
-    /// The moment as JSON.
-    var json: [UInt8] { JSONValue.time(milliseconds).encoded() }
 }
 
 extension [UInt8] {

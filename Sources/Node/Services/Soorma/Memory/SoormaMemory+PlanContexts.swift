@@ -48,8 +48,8 @@ extension SoormaMemory {
             ("goalEvent", document["goalEvent", default: "\"\""]), ("goalData", document["goalData", default: "{}"]),
             ("responseEvent", document["responseEvent"]), ("state", document["state", default: "{}"]),
             ("currentState", document["currentState"]),
-            ("correlationIds", document["correlationIds", default: "[]"]), ("createdAt", document.created.json),
-            ("updatedAt", document.updated.json),
+            ("correlationIds", document["correlationIds", default: "[]"]), ("createdAt", document.time(document.created)),
+            ("updatedAt", document.time(document.updated)),
         ])
     }
 

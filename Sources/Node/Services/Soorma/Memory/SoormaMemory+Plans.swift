@@ -110,8 +110,8 @@ extension MemoryIndex {
             ("planId", (parts.last ?? "").json), ("sessionId", document["sessionId"]),
             ("goalEvent", document["goalEvent", default: "\"\""]), ("goalData", document["goalData", default: "{}"]),
             ("status", status ?? MemoryChanges.runningPlan.json),
-            ("parentPlanId", document["parentPlanId"]), ("createdAt", document.created.json),
-            ("updatedAt", (updated(plan: key) ?? document.updated).json),
+            ("parentPlanId", document["parentPlanId"]), ("createdAt", document.time(document.created)),
+            ("updatedAt", document.time(updated(plan: key) ?? document.updated)),
         ])
     }
 
@@ -122,8 +122,8 @@ extension MemoryIndex {
         return [UInt8](object: [
             ("tenantId", (parts.first ?? "").json), ("userId", document["userId"] ?? Tenancy.defaultUser.json),
             ("sessionId", (parts.last ?? "").json), ("name", document["name"]),
-            ("metadata", document["metadata", default: "{}"]), ("createdAt", document.created.json),
-            ("lastInteraction", (updated(session: key) ?? document.updated).json),
+            ("metadata", document["metadata", default: "{}"]), ("createdAt", document.time(document.created)),
+            ("lastInteraction", document.time(updated(session: key) ?? document.updated)),
         ])
     }
 }

@@ -57,7 +57,7 @@ extension SoormaMemory {
         }
         return [UInt8](object: [
             ("id", "\(plan)/\(key)".json), ("tenantId", tenancy.tenant.json), ("planId", plan.json), ("key", key.json),
-            ("value", field.value), ("updatedAt", field.stamp.json),
+            ("value", field.value), ("updatedAt", JSONValue.time(field.wallMs).encoded()),
         ])
     }
 

@@ -77,7 +77,7 @@ package struct TaskContextView: Sendable {
             ("responseTopic", document["responseTopic", default: "\"action-results\""]),
             ("data", document["data", default: "{}"]),
             ("subTasks", JSONValue.texts(subTasks.map(\.id)).encoded()), ("state", state),
-            ("createdAt", document.created.json), ("updatedAt", document.updated.json),
+            ("createdAt", document.time(document.created)), ("updatedAt", document.time(document.updated)),
         ])
     }
 

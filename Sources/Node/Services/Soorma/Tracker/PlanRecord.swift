@@ -40,8 +40,8 @@ struct PlanRecord {
         correlationIDs = context?.value("correlationIds")?.elements?.compactMap(\.string) ?? []
         declaredTasks = own?.value("goalData")?["tasks"]?.elements?.count ?? 0
         hasContext = context != nil
-        createdMs = both.map(\.created.milliseconds).min() ?? 0
-        updatedMs = both.map(\.updated.milliseconds).max() ?? 0
+        createdMs = both.map { $0.wallMs($0.created) }.min() ?? 0
+        updatedMs = both.map { $0.wallMs($0.updated) }.max() ?? 0
     }
 
     /// The plan in a list.
@@ -74,7 +74,7 @@ struct TaskRecord {
         taskID = task
         planID = view.document.text("planId")
         eventType = view.document.text("eventType") ?? ""
-        createdMs = view.document.created.milliseconds
+        createdMs = view.document.wallMs(view.document.created)
         subTasks = view.subTasks.map { subTask in
             let groups = [subTask.done, subTask.pending].lazy.compactMap { info in
                 info.flatMap { try? JSONValue($0) }.flatMap { Self.group(of: $0) }

@@ -62,7 +62,7 @@ enum Knowledge {
             ("content", document["content"]), ("externalId", document["externalId"]),
             ("isPublic", document["isPublic", default: "false"]), ("metadata", document["metadata", default: "{}"]),
             ("tags", document["tags"]), ("source", document["source"]),
-            ("createdAt", document.created.json), ("updatedAt", document.updated.json),
+            ("createdAt", document.time(document.created)), ("updatedAt", document.time(document.updated)),
             ("score", score.map { Array("\($0)".utf8) }), ("searchedBy", by?.json),
         ])
     }

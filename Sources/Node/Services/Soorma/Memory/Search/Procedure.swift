@@ -68,7 +68,7 @@ enum Procedure {
             ("agentId", document["agentId"]),
             ("triggerCondition", document["triggerCondition"]),
             ("procedureType", document["procedureType"]), ("content", document["content"]),
-            ("createdAt", document.created.json), ("score", score.map { Array("\($0)".utf8) }),
+            ("createdAt", document.time(document.created)), ("score", score.map { Array("\($0)".utf8) }),
         ])
     }
 }
