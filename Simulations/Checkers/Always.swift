@@ -7,8 +7,6 @@ struct Always {
     var origins: [UInt64: Session] = [:]
     /// How many events each log's writer took as new.
     private(set) var taken: [UInt64: Int] = [:]
-    /// Logs whose writer may write a number twice: it runs twice, or was set back to an earlier state and cannot know.
-    var forgetful: Set<UInt64> = []
     /// Entries that their writers told an agent of.
     private var answered: Set<EntryName> = []
     /// Which event each entry was, as anybody was ever shown it.
@@ -47,7 +45,7 @@ struct Always {
                     + "\(witness.place[cause] == nil ? "lacks" : "has") it")
         }
         let name = EntryName(replica: sighting.replica, sequence: sighting.sequence)
-        if !forgetful.contains(sighting.replica), let entry = entries.updateValue(place, forKey: name), entry != place {
+        if let entry = entries.updateValue(place, forKey: name), entry != place {
             return Violation(
                 "a sequence number names one entry for ever", "\(ledger[entry].key.text) before \(here())")
         }
@@ -91,8 +89,7 @@ struct Always {
     private func missingCause(
         of sighting: Sighting, place: Int, for session: Session, witness: Session, _ ledger: Ledger
     ) -> Int? {
-        // Under a log that forked, one number is two causes.
-        guard forgetful.isEmpty, let origin = origins[sighting.replica], origin !== session,
+        guard let origin = origins[sighting.replica], origin !== session,
             let taken = origin.place[place]
         else { return nil }
         guard !session.missesHistory, !origin.unordered.contains(place) else { return nil }

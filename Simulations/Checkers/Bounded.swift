@@ -6,7 +6,6 @@ struct Bounded {
     /// What is watched, by its name in `/metrics`.
     enum Gauge: String, CaseIterable {
         case vectorEntries = "hypha_vector_entries"
-        case collectedLogs = "hypha_collected_logs"
         case logs = "hypha_logs"
         case logSlots = "hypha_log_slots"
         case retiredLogs = "hypha_retired_logs"

@@ -27,7 +27,7 @@ enum Doors {
     /// The counters and gauges of a node that has come to rest.
     ///
     /// `accepted` is how often this life answered 201 to an event, `readOfOthers` how many entries of peers it has read;
-    /// nil for a node that has read a snapshot or rejoined. `events` is nil where it is not known how many messages of
+    /// nil for a node that has read a snapshot. `events` is nil where it is not known how many messages of
     /// chats are among them.
     static func counted(
         _ testimony: Testimony, events: Int?, nodes: Int, sessions: Int, history: (accepted: Int, readOfOthers: Int)?
@@ -41,7 +41,6 @@ enum Doors {
                 expected.append(("hypha_replicated_total", history.readOfOthers))
             }
         }
-        // A node that rejoined may have said a part of one again that was removed meanwhile: it is there and not shown.
         let documents = testimony.metrics["hypha_documents"] ?? 0
         if documents < nodes { expected.append(("hypha_documents", nodes)) }
         for (name, count) in expected where testimony.metrics[name] != count {
@@ -108,7 +107,7 @@ extension Cluster {
             nodes: graph.count,
             sessions: node.sessions.count(where: \.isOpen),
             // Which node took a message that was posted twice, its answer does not say.
-            history: options.isSocial || node.witness.missesHistory || resets > 0 || sharesIDs || node.hasRecovered
+            history: options.isSocial || node.witness.missesHistory || node.hasRecovered
                 ? nil
                 : (
                     accepted: always.taken[node.replica.rawValue] ?? 0,

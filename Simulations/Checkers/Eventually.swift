@@ -113,20 +113,6 @@ extension Cluster {
             return "node \(first.index) has shown \(first.witness.shown.count) events, node \(node.index) "
                 + "\(node.witness.shown.count), and only one of them \(odd.map { ledger[$0].key.text } ?? "none")"
         }
-        return try forksUnseen()
-    }
-
-    /// Under a copied id nodes may have read as far in all logs, and other entries by the same numbers: they find out
-    /// when they compare, a moment later. Entries stamped in the future wait, so that may be long after the copy ran.
-    private func forksUnseen() throws(Violation) -> String? {
-        guard sharesIDs, options.keptEntries == 0, !hadHoles, let first = running.first else { return nil }
-        for request in [AnyRequest.events(.newest(.init(limit: 500))), .graph(.nodes(limit: 10_000))] {
-            let expected = try ask(first, request).body
-            for node in running.dropFirst() {
-                if try ask(node, request).body == expected { continue }
-                return "nodes \(first.index) and \(node.index) have read as far, and list something else"
-            }
-        }
         return nil
     }
 
@@ -177,10 +163,9 @@ extension Cluster {
     /// Whether some node learns by surveys what everybody has read.
     var hasSurveys: Bool { running.contains { $0.core?.engine.cluster.mesh.isFull == false } }
 
-    /// How long one link needs to carry everything that was posted, twice, and once more for each node that has rejoined and may
-    /// have submitted it again; in milliseconds.
+    /// How long one link needs to carry everything that was posted, twice, in milliseconds.
     private var carryingMs: UInt64 {
-        UInt64(2 + resets) * ledger.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
+        2 * ledger.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
     }
 
     /// Lets the world go on, and looks twice a second whether anybody accuses a living peer.

@@ -31,7 +31,7 @@ enum Finally {
     ///
     /// Where logs are short, nodes may keep different events, but no different copies of one.
     ///
-    /// Where a log was forked or has holes and is short besides, they may keep different copies as well (`mayDiffer`).
+    /// Where a log has holes and is short besides, they may keep different copies as well (`mayDiffer`).
     static func agree(
         _ testimonies: [Testimony], keepAll: Bool, mayDiffer: Bool = false
     ) throws(Violation) {
@@ -100,7 +100,7 @@ enum Finally {
 
     /// Every event that a surviving life acknowledged is there; and every event there says what was posted.
     static func nothingLost(
-        _ events: [JSON], ledger: Ledger, hasClones: Bool = false, survives: (Acknowledgement) -> Bool
+        _ events: [JSON], ledger: Ledger, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
         var found: [EventKey: JSON] = [:]
         for event in events {
@@ -108,9 +108,7 @@ enum Finally {
         }
         for posting in ledger.postings {
             guard let event = found[posting.key] else {
-                // A copy under an id that two nodes shared can take the event's place, and go when one of them yields.
-                let isShared = hasClones && posting.acknowledgements.count > 1
-                if !isShared, let witness = posting.acknowledgements.first(where: survives) {
+                if let witness = posting.acknowledgements.first(where: survives) {
                     throw Violation(
                         "no event is lost that a survivor acknowledged",
                         "\(posting.key.text), acknowledged by node \(witness.node)")
@@ -330,7 +328,7 @@ extension Cluster {
         let keepAll = options.keptEntries == 0
         // Who goes on with what is left still has what stands before a hole; whoever reads from it begins behind it.
         let hasHoles = hadHoles
-        try Finally.agree(testimonies, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles || sharesIDs)
+        try Finally.agree(testimonies, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles)
         let events = try Finally.events(testimonies[0])
         let survives: (Acknowledgement) -> Bool = { self.survives($0, leftInPeace: leftInPeace) }
         if keepAll {
@@ -341,7 +339,7 @@ extension Cluster {
                     _ = announced(sighting, event)
                 }
             }
-            try Finally.nothingLost(all, ledger: ledger, hasClones: sharesIDs, survives: survives)
+            try Finally.nothingLost(all, ledger: ledger, survives: survives)
             // What a node tells in its first moment, its witness may be too late to see.
             let unseen = all.first { event in
                 guard let place = event["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place(of:)) else {
@@ -361,14 +359,9 @@ extension Cluster {
             if tally[.refusedStarts] == 0, !hasHoles, areExact {
                 try Finally.oneBroker(events, testimonies[0], decay: Cluster.decay)
             }
-            // Entries that are submitted again keep the signals that were chosen by what their node knew the first time.
-            if resets == 0 {
-                try Ancestry(events, ledger: ledger, origins: always.origins).check(decay: Cluster.decay)
-            }
+            try Ancestry(events, ledger: ledger, origins: always.origins).check(decay: Cluster.decay)
         }
-        try Finally.graphKept(
-            testimonies[0].graph, ledger: ledger.graph, lastReset: lastReset
-        ) { self.survives($0, leftInPeace: leftInPeace, inDocuments: true) }
+        try Finally.graphKept(testimonies[0].graph, ledger: ledger.graph, survives: survives)
         try societyAgrees(survivors, survives)
         for (node, testimony) in zip(survivors, testimonies) {
             try doors(of: node, testimony, keepAll && !hasHoles ? events : try Finally.events(testimony))

@@ -55,7 +55,7 @@ extension Cluster {
     }
 
     private func left(_ removals: Bool, _ operations: Bool) throws(Violation) -> String? {
-        let living = Set(running.map(\.replica.description))
+        let living = Set(running.flatMap(\.logs).map { ReplicaID($0).description })
         for node in running {
             let own = try opinions(of: node).first { $0.replica == node.replica.description }
             // What is missing of a damaged log may still be found.
@@ -111,8 +111,8 @@ extension Cluster {
     /// Nobody is believed to have read what it has not. A log that a node does not name it has read to the end, as far
     /// as its own vector tells.
     func nobodyOverestimated() throws(Violation) {
-        // Under one id there may be two, or one that was set back.
-        guard !sharesIDs else { return }
+        // Nobody can know that a machine was started from an image before it has called.
+        guard !startedImages else { return }
         var seen: [String: (node: Int, read: [String: JSON])] = [:]
         var told: [(node: Int, opinions: [Opinion])] = []
         for node in running where !node.isPaused {

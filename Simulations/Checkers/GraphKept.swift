@@ -44,7 +44,7 @@ struct ShownNode {
 extension Finally {
     /// Checks a node's list of graph nodes against what agents asked for and what nodes took.
     static func graphKept(
-        _ graph: [UInt8], ledger: GraphLedger, lastReset: UInt64 = 0, survives: (Acknowledgement) -> Bool
+        _ graph: [UInt8], ledger: GraphLedger, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
         guard let list = (try? JSONReader.parse(graph))?.array else {
             throw Violation("GET /api/nodes answers an array", String(decoding: graph.prefix(300), as: UTF8.self))
@@ -62,7 +62,7 @@ extension Finally {
         for id in Set(ledger.taken.keys).union(shown.keys).sorted() {
             func check(_ field: GraphField, _ value: GraphValue) throws(Violation) {
                 let allowed = ledger.allowed(
-                    field, of: id, number: shown[id]?.value(of: .number), lastReset: lastReset
+                    field, of: id, number: shown[id]?.value(of: .number)
                 ) { $0.holders.contains(where: survives) }
                 if !allowed.contains(value) { throw broken(field, of: id, shows: value, ledger) }
             }
@@ -118,7 +118,7 @@ extension Finally {
     /// What a peer shows of a node, nil for nothing, to somebody who has seen the write under this stamp: that one, or a
     /// later one.
     static func showsAtLeast(
-        _ stamp: HybridTimestamp, of id: String, _ answer: JSON?, ledger: GraphLedger, lastReset: UInt64
+        _ stamp: HybridTimestamp, of id: String, _ answer: JSON?, ledger: GraphLedger
     ) throws(Violation) {
         guard let seen = ledger.taken(stamp, of: id) else { return }
         let node = try answer.map { (answer) throws(Violation) in try ShownNode(answer) }
@@ -127,7 +127,7 @@ extension Finally {
         for field in fields {
             let value = node?.value(of: field) ?? .absent
             let allowed = ledger.allowed(
-                field, of: id, number: node?.value(of: .number), lastReset: lastReset
+                field, of: id, number: node?.value(of: .number)
             ) { $0.stamp == stamp }
             if allowed.contains(value) { continue }
             throw Violation(

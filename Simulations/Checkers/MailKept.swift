@@ -1,7 +1,7 @@
 /// Messages between agents: each one waits until it is taken, and then it is gone.
 extension Cluster {
     /// Whether nodes know all that they were ever told, so that nothing but a fault explains what is missing.
-    var knowsAll: Bool { resets == 0 && options.keptEntries == 0 && !sharesIDs && !hadHoles }
+    var knowsAll: Bool { options.keptEntries == 0 && !hadHoles }
 
     /// And all have right clocks: what is stamped in the future is applied later.
     var isTrustworthy: Bool { knowsAll && tally[.clockSteps] == 0 && options.brokenClockMs == 0 }

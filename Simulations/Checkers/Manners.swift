@@ -75,7 +75,7 @@ extension Cluster {
     func isHalfABatch(_ node: Node) -> Violation? {
         let pairs = AnyRequest.context(.entries(namespace: SocialAct.pairs, after: nil, limit: 10, withValues: true))
         // Where a disk was harmed, a node may go on with a part.
-        guard !hadHoles, !sharesIDs, let json = look(node, pairs).flatMap({ try? JSONReader.parse($0) }) else {
+        guard !hadHoles, let json = look(node, pairs).flatMap({ try? JSONReader.parse($0) }) else {
             return nil
         }
         let values = SocialAct.pair.map { Cluster.value(of: $0, in: json) }
@@ -84,12 +84,8 @@ extension Cluster {
     }
 
     /// Credits are neither made nor lost: what agents have, and what is put aside for tasks, is what was granted.
-    ///
-    /// Nodes that rejoin at the same time write what they know of others again, and the later of these writes is not always the one
-    /// that knew more.
     func isMoneyMade(_ node: Node) -> Violation? {
-        guard resets <= 1 else { return nil }
-        guard !hadHoles, !sharesIDs, node.core?.engine.isCatchingUp == false,
+        guard !hadHoles, node.core?.engine.isCatchingUp == false,
             let documents = node.core?.engine.documents
         else {
             return nil
@@ -111,7 +107,7 @@ extension Cluster {
                 "credits are neither made nor lost", "\(granted) were granted, and node \(node.index) knows of \(kept)")
         }
         // Members that are forgotten while they live have heirs, and spend the same credits.
-        guard options.forgetMs >= Options().forgetMs else { return nil }
+        guard options.forgetMs >= Options().forgetMs, !startedImages else { return nil }
         return poor.isEmpty ? nil : Violation("no account falls below zero", "\(poor) at node \(node.index)")
     }
 

@@ -23,19 +23,16 @@ extension Cluster {
                 "seq rises per replica on each connection", "\(sighting.sequence) after \(last): \(here())")
         }
         client.lastSequence[sighting.replica] = sighting.sequence
-        // Under one number there may be two events.
-        if !sharesIDs {
-            if let broken = isTwice(sighting, name, place: place, client) {
-                return Violation("no client sees an event twice, wherever it goes on", "\(here()): \(broken)")
-            }
-            if client.start.names(name), !mayBeForgotten(name, since: client.startedAt ?? 0, client) {
-                return Violation("a client is not shown what was there before it asked", here())
-            }
-            if let cause = missingCause(of: sighting, place: place, client) {
-                return Violation(
-                    "causes come before effects, wherever a client goes on",
-                    "\(ledger[cause].key.text) was missing before \(here())")
-            }
+        if let broken = isTwice(sighting, name, place: place, client) {
+            return Violation("no client sees an event twice, wherever it goes on", "\(here()): \(broken)")
+        }
+        if client.start.names(name), !mayBeForgotten(name, since: client.startedAt ?? 0, client) {
+            return Violation("a client is not shown what was there before it asked", here())
+        }
+        if let cause = missingCause(of: sighting, place: place, client) {
+            return Violation(
+                "causes come before effects, wherever a client goes on",
+                "\(ledger[cause].key.text) was missing before \(here())")
         }
         client.seen[name] = now
         client.shown[place] = Client.Shown(name: name, stamp: sighting.stamp, connection: client.connections)
@@ -96,7 +93,7 @@ extension Cluster {
         guard !gaps.isEmpty else { return nil }
         tally.add(.gapsTold)
         client.gaps += gaps
-        guard !sharesIDs, !hadHoles else { return nil }
+        guard !hadHoles else { return nil }
         for (name, at) in client.seen where gaps.contains(where: { $0.covers(name) }) {
             if mayBeForgotten(name, since: at, client) { continue }
             return Violation("a gap names only what was not seen", here())
@@ -137,8 +134,8 @@ extension Cluster {
         }?.index
     }
 
-    /// Where a log was lost in part, or its number used twice, no cursor can tell what was seen of it.
-    private var isExcused: Bool { sharesIDs || hadHoles || tally[.refusedStarts] > 0 }
+    /// Where a log was lost in part, no cursor can tell what was seen of it.
+    private var isExcused: Bool { hadHoles }
 
     /// All clients go on without delay and are shown everything that they asked for of what their node has.
     func everyClientHasAll() throws(Violation) {

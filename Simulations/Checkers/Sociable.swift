@@ -107,12 +107,13 @@ extension Cluster {
         let all = shown.filter { $0.key.hasPrefix("messages of") || $0.key == Cluster.allMail }
         society.messageCount =
             views.count < Cluster.societyViews.count ? nil : all.values.reduce(0) { $0 + ($1.array?.count ?? 0) }
-        // Whoever rejoins says again what it kept, and of short logs and lost disks not everything is known.
-        guard resets == 0, options.keptEntries == 0, !sharesIDs, !hadHoles else { return }
+        guard !hadHoles else { return }
         try lastWritesShow(shown, survives)
         try membersAreRight(shown, survives)
-        try messagesAreThere(shown, survives)
         try tasksAreRight(shown, survives)
+        // The retention of messages has run out in a short log.
+        guard options.keptEntries == 0 else { return }
+        try messagesAreThere(shown, survives)
         try mailIsThere(shown, survives)
     }
 

@@ -53,7 +53,7 @@ extension Cluster {
         client.readAtConnect = readAside(node)
         client.unheardAtConnect = nodes.filter { other in
             other.isRunning && node.core?.engine.cluster.membership.member(other.replica) == nil
-        }.map(\.replica.rawValue)
+        }.flatMap(\.logs)
         // Whoever asks for all that is kept, and was shown nothing yet, begins again.
         if client.cursor == nil && client.wantsAll || client.startedAt == nil { client.startedAt = now }
         if let cursor = client.cursor { noteResume(cursor, client) }

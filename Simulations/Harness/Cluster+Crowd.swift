@@ -53,9 +53,9 @@ extension Cluster {
     }
 
     /// Somebody posts an event again that was taken a while ago: it is known by then, here or soon. Not where a copy may
-    /// have left the log before the other is known, nor where a copied id may rejoin without what it read.
+    /// have left the log before the other is known.
     private func repost(agent: Int, at home: Int) {
-        guard !crowd.recent.isEmpty, options.keptEntries == 0, !sharesIDs else {
+        guard !crowd.recent.isEmpty, options.keptEntries == 0 else {
             return post(agent: agent, at: home)
         }
         let place = crowd.recent[crowd.agents[agent].roll(crowd.recent.count)]
@@ -141,14 +141,14 @@ extension Cluster {
                 return fail("an accepted event is answered whole", "node \(node.index)")
             }
             always.note(EntryName(replica: sighting.replica, sequence: sighting.sequence), of: place)
-            // A durable node that rejoins takes events again before it has told its sessions to go.
+            // A durable node with a new id takes events again before it has told its sessions to go.
             let wasUnseen = call.level != .local && node.missesHistory
-            guard node.owedBeforeAnew == nil, node.witness.isTuned, !wasUnseen else { return }
+            guard node.core?.engine.replica == node.replica, node.witness.isTuned, !wasUnseen else { return }
             let broken = always.taken(
-                sighting, by: node.replica.rawValue, witness: node.witness, isLate: call.level != .local)
+                sighting, by: node.log(of: sighting), witness: node.witness, isLate: call.level != .local)
             if let broken { return fail(broken.promise, broken.detail) }
             // Somebody may have asked again, and been told so before.
-            isNew = always.counts(sighting, by: node.replica.rawValue)
+            isNew = always.counts(sighting, by: node.log(of: sighting))
         case 504:
             let written = (try? JSONReader.parse(Array(bytes[body])))?["written"]
             guard let sighting = written.flatMap({ Sighting($0) }), sighting.key == ledger[place].key else {
@@ -156,7 +156,7 @@ extension Cluster {
             }
             if let broken = shownTooEarly(place, sighting) { return fail(broken.promise, broken.detail) }
             always.note(EntryName(replica: sighting.replica, sequence: sighting.sequence), of: place)
-            isNew = always.counts(sighting, by: node.replica.rawValue)
+            isNew = always.counts(sighting, by: node.log(of: sighting))
         default: return
         }
         guard isNew else { return }
@@ -304,9 +304,9 @@ extension Cluster {
     /// An agent that shows what it has seen reads at least that.
     private func told(_ subject: Memory.Subject, _ answer: Answer, _ call: Call) {
         guard answer.status == 200 || answer.status == 404 else { return refused(answer, call) }
-        // What only a dead log held, the answer says, is lost; and under a copied id the same number means two things.
+        // What only a dead log held, the answer says, is lost.
         // Whoever has accepted a loss does not wait for what is lost.
-        guard answer.lost == nil, !sharesIDs, tally[.refusedStarts] == 0 else { return }
+        guard answer.lost == nil, tally[.refusedStarts] == 0 else { return }
         tally.add(.clockReads)
         let json = answer.status == 200 ? (try? JSONReader.parse(answer.body)) ?? .null : nil
         switch subject {
@@ -320,7 +320,7 @@ extension Cluster {
             }
         case .graph(let id, let stamp):
             do throws(Violation) {
-                try Finally.showsAtLeast(stamp, of: id, json, ledger: ledger.graph, lastReset: lastReset)
+                try Finally.showsAtLeast(stamp, of: id, json, ledger: ledger.graph)
             } catch { return fail(error.promise, "node \(call.node): \(error.detail)") }
         }
         remember(subject, answer, call)

@@ -98,7 +98,7 @@ extension Cluster {
             // What it has from before is on its disk already.
             guard node.disk != nil, !node.missesHistory, node.witness.place[place] == nil else { return }
             let due = Due(
-                node: node.index, life: node.life, replica: node.core!.engine.replica.rawValue,
+                node: node.index, life: node.life, replica: node.core!.engine.cluster.log.me.rawValue,
                 commit: node.commitsAsked + 1)
             // In an earlier life it may have been taken: then this one only repeats it.
             let isKnown = dues[place]?.contains { $0.node == due.node && $0.replica == due.replica }
@@ -128,7 +128,7 @@ extension Cluster {
             case .graph:
                 isNew =
                     reply.stamp.map {
-                        $0.replica == node.replica && $0.time > crowd.calls[call].lastStamp
+                        node.logs.contains($0.replica.rawValue) && $0.time > crowd.calls[call].lastStamp
                     } ?? false
             // What another node decided need not be on this one's disk.
             case .read, .social: isNew = false
@@ -146,7 +146,6 @@ extension Cluster {
 
     /// Whether an event is shown anywhere before the disk of the node that took it has it.
     func shownTooEarly(_ place: Int, _ sighting: Sighting) -> Violation? {
-        guard !always.forgetful.contains(sighting.replica) else { return nil }
         for due in dues[place] ?? [] where due.replica == sighting.replica {
             let node = nodes[due.node]
             guard node.life == due.life, node.isRunning, node.commitsSynced < due.commit else { continue }
@@ -180,8 +179,6 @@ extension Cluster {
                     settings, &node.disk!, opening, wallMilliseconds: wall, now: node.clock(at: now), dice: dice,
                     progress: { _, _ in })
                 node.replica = node.core!.engine.replica
-                // What stood before a hole may be gone with any start.
-                if node.core!.engine.hasHoles { harm(node) }
                 return true
             } catch {
                 trace.line(at: now, "n\(node.index) does not start: \(error.message)")
@@ -193,8 +190,6 @@ extension Cluster {
                     return false
                 }
                 tally.add(.refusedStarts)
-                // A newcomer reads from it, holes and all, though some peer that nobody told it of may have it whole.
-                excused.insert("hypha_log_forks_total")
                 opening.acceptsLoss = true
             }
         }
@@ -237,11 +232,8 @@ extension Cluster {
         _ node: Node, _ recovered: [(place: Int, sighting: Sighting)]?, after previous: Session?, _ harm: Node.Harm,
         was last: ReplicaID?
     ) {
-        // What stands before a hole is there as long as the node runs, and perhaps not after the next start.
-        let isWhole = !harm.isHarmed && !sharesIDs && node.core?.engine.hasHoles == false
-        // A node that rejoins has what others wrote in reserve, and shows it once it has read it there, or nobody can.
-        let showsAll = isWhole && node.core?.engine.rejoin == nil
-        if showsAll, options.keptEntries == 0, let recovered {
+        let isWhole = !harm.isHarmed
+        if isWhole, options.keptEntries == 0, let recovered {
             let places = Set(recovered.map(\.place))
             let lost =
                 previous?.shown.first { !places.contains($0) }
@@ -268,21 +260,6 @@ extension Cluster {
         node.witness.missesHistory = node.missesHistory
         // It may have nothing but documents.
         node.hasRecovered = last != nil || recovered?.isEmpty != true
-        // The disk of an earlier life, under the id that it had then.
-        if let last, last != node.replica, always.origins[node.replica.rawValue] != nil {
-            always.forgetful.insert(node.replica.rawValue)
-        }
-        // Flipped bits in the last commit look like one that was never finished, so the node uses its numbers again.
-        if harm.isHarmed, let head = node.core?.engine.ownHead,
-            always.entries.keys.contains(where: { $0.replica == node.replica.rawValue && $0.sequence > head })
-        {
-            always.forgetful.insert(node.replica.rawValue)
-        }
-        // What a node that could not read all of its log had written it says again, with new stamps.
-        if let last, harm.isHarmed || last != node.replica {
-            resets += 1
-            lastReset = now + 1
-        }
     }
 }
 

@@ -6,9 +6,7 @@ import Gossip
 ///
 /// What is promised depends on it. A slow, stuck or full disk, a failed sync and a loss of power take nothing away that a
 /// durable node has told anybody. Bit rot, a lost file, an empty disk and a stale copy do: what only that disk had is
-/// gone, and what N disks had is there as long as fewer than N of them were harmed. A machine set back to a stale copy
-/// that it was not told of, or without its newest file, cannot know what it wrote since: until it hears from a peer it
-/// may use numbers again, so its log may fork.
+/// gone, and what N disks had is there as long as fewer than N of them were harmed.
 extension Cluster {
     /// Power is lost at these machines together.
     func losePower(_ machines: [Int], downMs: UInt64) {
@@ -56,8 +54,6 @@ extension Cluster {
             tally.add(.lostFiles)
             trace.line(at: now, "n\(node.index) loses \(gone)")
             harm(node)
-            // That there was a newer file, no other file says.
-            if !node.disk!.held.keys.contains(where: { $0 > gone && $0.kind == .segment }) { forget(node) }
         case .wipe(let downMs):
             guard takeDown(node, downMs) else { return }
             tally.add(.wipedDisks)
@@ -78,7 +74,6 @@ extension Cluster {
         node.disk!.adopt(images[image])
         node.harm.isRestored = isTold
         harm(node)
-        if !isTold { forget(node) }
     }
 
     /// Kills a node, if it runs, and starts it again later; false for a machine that never had one.
@@ -97,14 +92,9 @@ extension Cluster {
         node.history += 1
         node.harm.isHarmed = true
         node.harm.wasEver = true
-        // What it can still read of a log has another hash behind a hole; and two lives under one number differ.
-        excused.formUnion(["hypha_log_forks_total", "hypha_state_mismatches_total"])
+        // A write that is lost from the middle of a log may have reached one state and not another.
+        if hadHoles { excused.insert("hypha_state_mismatches_total") }
         losses.append(Loss(at: now, node: node.index))
-    }
-
-    /// The node that starts here next does not know how far its log went.
-    private func forget(_ node: Node) {
-        always.forgetful.insert(node.replica.rawValue)
     }
 
     /// There is room again.
@@ -127,22 +117,16 @@ extension Cluster {
     }
 
     /// Whether what one machine acknowledged must be there: it still has it, or one of those has that had it as well.
-    /// A node that rejoins keeps others' events until it has read them again, and no writes `inDocuments`.
-    func survives(_ given: Acknowledgement, leftInPeace: Bool = false, inDocuments: Bool = false) -> Bool {
+    func survives(_ given: Acknowledgement, leftInPeace: Bool = false) -> Bool {
         let node = nodes[given.node]
         let isThere = node.disk != nil || node.isRunning || leftInPeace && node.state == .left
-        // Whoever went on with what was left is the one whom all others follow.
-        if let since = holesSince, given.at <= since { return false }
         if node.history == given.history, isThere { return true }
-        // Under a log that forked, others confirm a number, and may mean another entry.
-        if sharesIDs { return false }
         // Whoever lost anything since lost this too, and nobody got it again.
-        return Set((losses + (inDocuments ? rejoins : [])).filter { $0.at >= given.at }.map(\.node)).count
-            < given.copies
+        return Set(losses.filter { $0.at >= given.at }.map(\.node)).count < given.copies
     }
 
-    /// Whether one log may be written by two, or twice by one.
-    var sharesIDs: Bool { tally[.clones] > 0 || !always.forgetful.isEmpty }
+    /// Whether a node was started from an image of a disk, and so may spend a share of credits a second time.
+    var startedImages: Bool { tally[.clones] + tally[.staleDisks] > 0 }
 
     /// A node refuses writes because its disk is full: for as long as it is, and a little longer.
     func refusedForRoom(_ node: Node) -> Violation? {

@@ -82,7 +82,7 @@ extension Cluster {
         func count() -> Int { node.core?.engine.cluster.membership.counters.datagramsReceived ?? 0 }
         let before = count()
         feed(node, .datagram(from: from), bytes)
-        // A node that rejoins counts from 0 on.
+        // A node that takes a new id counts from 0 on.
         guard count() > before else { return }
         if readDatagrams.isEmpty { readDatagrams = nodes.map { _ in [] } }
         if !readDatagrams[node.index].insert(XXH64.hash(bytes.span.bytes)).inserted {

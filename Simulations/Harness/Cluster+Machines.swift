@@ -19,15 +19,15 @@ extension Cluster {
     }
 
     /// Starts a node. In memory, nothing of an earlier life is left but the address; a durable one goes on with what its
-    /// disk holds. A copy of another node has its replica id and epoch, and a nonce of its own.
-    func start(_ index: Int, copying original: Node? = nil) {
+    /// disk holds.
+    func start(_ index: Int) {
         let node = nodes[index]
         precondition(!node.isRunning, "node \(index) runs already")
         if node.life > 0 { tally.add(.restarts) }
         // What a node tells in its first moment never was, if that does not reach its disk.
         if node.disk == nil || node.commitsSynced > 1 { node.lastWitness = node.sessions.first }
         let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
-        node.begin(as: original?.replica ?? ReplicaID(starts.next() | 1))
+        node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }
         if node.skewMs.magnitude > Replication.Settings().maxSkewMs { tally.add(.wrongStarts) }
         let dice = Dice(seed: (starts.next(), starts.next(), starts.next(), starts.next()))
@@ -49,9 +49,7 @@ extension Cluster {
         openSession(at: node, filter: nil, interests: [.events, .bus])
         if node.disk != nil { recall(node, recovered, after: previous, harm, was: last) }
         if harm.isHarmed { node.lastWitness = node.witness }
-        // What two nodes write under one id, neither of them has written alone.
-        let isAlone = original == nil && !always.forgetful.contains(node.replica.rawValue)
-        always.begins(node.replica.rawValue, witness: isAlone ? node.witness : nil)
+        for log in node.logs { always.begins(log, witness: node.witness) }
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }
     }
 
@@ -71,6 +69,7 @@ extension Cluster {
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
         settings.limits.forgetVolatileAfterMs = options.forgetMs
+        if options.forgetMs < Options().forgetMs { settings.limits.forgetAfterMs = options.forgetMs }
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
@@ -161,62 +160,32 @@ extension Cluster {
         breakWires(of: node)
     }
 
-    // MARK: Rejoining
+    // MARK: Logs and ids
 
-    /// A node may have read a snapshot in place of what it missed. What waited for that is shown with the same input.
-    func noticeSnapshots(_ count: Int, _ node: Node) {
-        guard count != node.snapshots else { return }
+    /// A node may have merged a snapshot. Its subscribers are not shown the events that came with it.
+    func noticeSnapshots(_ node: Node) {
+        guard let count = node.core?.engine.snapshotsRead, count != node.snapshots else { return }
         node.snapshots = count
         for session in node.sessions { session.missesHistory = true }
     }
 
-    /// A node goes on under another id: with all that it has, or anew. Then it says so to its sessions and to those who
-    /// wait: at once in memory; a durable one once its disk knows.
-    func rejoins(_ node: Node, as replica: ReplicaID, _ snapshots: Int) {
-        if node.owedBeforeAnew == nil {
-            let metrics = look(node, .status(.metrics(.init()))).map(Finally.metrics)
-            guard metrics?["hypha_resets_total"] != node.resets else {
-                tally.add(.renewals)
-                trace.line(at: now, "n\(node.index) goes on as \(replica)")
-                node.replica = replica
-                noticeSnapshots(snapshots, node)
-                return always.begins(replica.rawValue, witness: node.witness)
-            }
-            node.resets = metrics?["hypha_resets_total"] ?? 0
-            node.owedBeforeAnew = node.openCalls.filter { crowd.calls[$0].wasHeard }
-            resets += 1
-            rejoins.append(Loss(at: now, node: node.index))
-        }
-        guard node.disk == nil || !node.witness.isOpen else { return }
-        rejoined(node, as: replica)
-        noticeSnapshots(snapshots, node)
+    /// A node may have begun a new log.
+    func noticeLog(_ node: Node) {
+        guard let log = node.core?.engine.cluster.log.me.rawValue, log != node.logs.last else { return }
+        node.logs.append(log)
+        if let witness = node.sessions.first { always.begins(log, witness: witness) }
     }
 
-    /// A node has rejoined under a new id, and closed its sessions.
-    private func rejoined(_ node: Node, as replica: ReplicaID) {
-        // What was answered at this very moment was written before.
-        lastReset = now + 1
-        if let call = node.owedBeforeAnew?.first(where: { !crowd.calls[$0].isAnswered && !crowd.calls[$0].isDone }) {
-            fail("a node that rejoins answers those who wait", "request \(call + 1) at node \(node.index)")
-        }
-        node.owedBeforeAnew = nil
-        trace.line(at: now, "n\(node.index) rejoins as \(replica)")
-        // In the fast profile all of it is a tenth. Who starts on one side of a cut does not know of the other, nor who
-        // starts while its seed is stopped.
-        let rememberedMs = options.forgetMs / (options.profile == .lan ? 1 : 10)
-        let areOld = tally[.restarts] + tally[.joins] + tally[.clones] + tally[.pauses] == 0
-        if now / 1_000 < rememberedMs, areOld, !wasCutAmongStrangers, let why = complaints.last,
-            why.contains("never read")
-        {
-            fail("who was away for less than the others remember it does not rejoin", why)
-        }
+    /// A node continues under another id. It closes its sessions: at once in memory, and otherwise once its disk knows.
+    func rename(_ node: Node, as replica: ReplicaID) {
+        guard node.sessions.first?.isOpen != true else { return }
+        tally.add(.renewals)
+        trace.line(at: now, "n\(node.index) continues as \(replica)")
         node.replica = replica
-        node.snapshots = 0
-        // What a durable node read while its disk wrote down that it rejoins was shown to nobody here.
-        node.missesHistory = node.disk != nil
+        node.missesHistory = true
         node.sessions = []
         openSession(at: node, filter: nil, interests: [.events, .bus])
-        always.begins(node.replica.rawValue, witness: node.witness)
+        always.begins(replica.rawValue, witness: node.witness)
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }
     }
 }
@@ -234,7 +203,8 @@ extension Node {
         wakeAt = nil
         scheduledAt = nil
         sessions = []
-        (commitsAsked, commitsSynced, resets) = (0, 0, 0)
-        (turnIsDue, owesDiskAnswer, owedBeforeAnew, hasRecovered) = (false, false, nil, false)
+        logs = []
+        (commitsAsked, commitsSynced) = (0, 0)
+        (turnIsDue, owesDiskAnswer, hasRecovered) = (false, false, false)
     }
 }

@@ -22,8 +22,7 @@ extension Cluster {
         }
         if let broken = isHalfABatch(nodes[society.roll(nodes.count)]) { return fail(broken.promise, broken.detail) }
         if founding == nil {
-            // A node that rejoins says its writes again one after the other: meanwhile, half of a payment may be known.
-            if resets == 0, let broken = nodes.lazy.compactMap({ self.isMoneyMade($0) }).first {
+            if let broken = nodes.lazy.compactMap({ self.isMoneyMade($0) }).first {
                 return fail(broken.promise, broken.detail)
             }
             if let deal = society.nextDeal() {
@@ -68,7 +67,7 @@ extension Cluster {
         let call = crowd.calls[number]
         guard let read = nodes[call.node].core?.engine.cluster.log.vector,
             let unread = answer.clock?.missing(from: read).entries.first,
-            let coordinator = nodes.first(where: { unread.matches($0.replica) })
+            let coordinator = nodes.first(where: { $0.logs.contains { unread.matches(ReplicaID($0)) } })
         else { return call.acknowledgement(nodes.count) }
         return Acknowledgement(node: coordinator.index, history: coordinator.history)
     }

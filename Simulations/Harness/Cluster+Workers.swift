@@ -124,10 +124,6 @@ extension Cluster {
         case "subscribed", "connected":
             crew.foundings.append((worker.kind, Acknowledgement(node: node.index, history: node.history, at: now)))
         case "event", "message": take(type == "event" ? json["data"] : json, worker)
-        // A node that was set back may make the group a second time under its id, which looks as if it had been deleted between.
-        case "left" where sharesIDs:
-            if let session = worker.session { hangUp(session) }
-            lostNode(worker)
         case "heartbeat": worker.heartbeatAt = now
         case "acked", "nacked", "drain", "disconnected": break
         default:
@@ -144,9 +140,7 @@ extension Cluster {
         guard let key = event?["id"]?.text.flatMap(EventKey.init(text:)), let place = ledger.place(of: key),
             worker.kind.interest.wants(ledger.traits(of: place))
         else {
-            // Under a log that forked, one number names two events.
-            if !sharesIDs { fail("consumers get what they share", "\(event.map { "\($0)" } ?? "nothing")") }
-            return
+            return fail("consumers get what they share", "\(event.map { "\($0)" } ?? "nothing")")
         }
         tally.add(.handedOut)
         trace.line(at: now, "worker \(worker.number) is given \(key.text)")

@@ -38,21 +38,17 @@ final class Cluster {
     var recorder: Recorder?
     /// Bytes that nodes handed to the network so far.
     var traffic = Traffic()
-    /// When a node last ran that had gone on with what was left after a loss, in microseconds since the world began.
-    private(set) var holesSince: UInt64?
-    var hadHoles: Bool { holesSince != nil }
+    /// Whether a disk has lost bytes from the middle of its history. Writes that no other disk held are then gone, while
+    /// later writes that depend on them may remain.
+    var hadHoles: Bool { tally[.rottenDisks] + tally[.lostFiles] > 0 }
     /// What honest nodes never count, and may in this world.
     var excused: Set<String> = []
     /// Lines for people about what a story measured.
     var figures: [String] = []
-    /// How often a node rejoined under a new id.
-    var resets = 0
     /// How long nodes let a request wait for its clock: less than an agent's patience, so that it hears of it.
     static let clockWaitMs: UInt64 = 800
     /// And how long a write for others to confirm it.
     static let ackTimeoutMs: UInt64 = 700
-    /// When the last of them did, in microseconds since the world began.
-    var lastReset: UInt64 = 0
     /// For scenarios that draw their faults.
     var faults: Dice
     /// For nodes that start.
@@ -64,8 +60,6 @@ final class Cluster {
     var isPeaceful: Bool { now > peaceSince }
     /// What was lost with a machine's memory, or harmed with its disk.
     var losses: [Loss] = []
-    /// Nodes that rejoined, and read everything again.
-    var rejoins: [Loss] = []
     /// What the eavesdropper has heard.
     var recorded: [(from: Int, to: Int, bytes: [UInt8])] = []
     /// Hashes of the datagrams that each machine has read.
@@ -226,14 +220,14 @@ final class Cluster {
         if steps > Meter.stepsPerInput {
             fail("no input keeps a node from serving", "n\(node.index): \(input.summary) took \(steps) steps")
         }
-        if node.core!.engine.hasHoles { holesSince = now }
-        let (replica, snapshots) = (node.core!.engine.replica, node.core!.engine.snapshotsRead)
-        if replica == node.replica { noticeSnapshots(snapshots, node) }
+        let replica = node.core!.engine.replica
+        noticeLog(node)
+        noticeSnapshots(node)
         for effect in effects.list { carryOut(effect, effects.bytes, node) }
         effects.removeAll()
         swap(&effects, &spare)
         guard node.core != nil else { return }
-        if replica != node.replica { rejoins(node, as: replica, snapshots) }
+        if replica != node.replica { rename(node, as: replica) }
         if node.disk != nil { inputTaken(input, node) }
     }
 
@@ -273,7 +267,7 @@ final class Cluster {
         case .message(let id, _, _): fail("only clients of NATS get its messages", "session \(id.rawValue)")
         case .close(let id, let code, let reason):
             guard let session = session(id, at: node) else { return }
-            // A node that rejoins says so, one that leaves sends its clients to others, and who is slow is told.
+            // A node that takes a new id says so, one that leaves sends its clients to others, and who is slow is told.
             let isSlow = code == 1_013 && session.client?.hasOverrun == true
             // The clients of Soorma agents are to connect again, as after a loss.
             let isAgain = code == 1_006 && session.worker?.kind == .soorma

@@ -170,24 +170,18 @@ struct GraphLedger: Sendable {
     func taken(_ stamp: HybridTimestamp, of id: String) -> GraphTaken? { taken[id]?.first { $0.stamp == stamp } }
 
     /// What a field may show to somebody who has at least the writes for which `isKnown`: the last of these, or any later
-    /// one. A write that its node may have submitted again counts as later than all: from before `lastReset`, the last
-    /// moment at which a node rejoined. If that node's clock was ahead, its new stamp is lower, and what was written after
-    /// it counts, too.
+    /// one.
     func allowed(
-        _ field: GraphField, of id: String, number: GraphValue? = nil, lastReset: UInt64,
-        isKnown: (GraphTaken) -> Bool
+        _ field: GraphField, of id: String, number: GraphValue? = nil, isKnown: (GraphTaken) -> Bool
     ) -> [GraphValue] {
-        var known: (stamp: HybridTimestamp, at: UInt64, value: GraphValue)?
+        var known: (stamp: HybridTimestamp, value: GraphValue)?
         let writes = (taken[id] ?? []).compactMap { taken in
             self.writes[taken.place].value(of: field, at: taken.place).map { (taken, value: $0) }
         }
         for (taken, value) in writes where isKnown(taken) && (known.map { $0.stamp < taken.stamp } ?? true) {
-            known = (taken.stamp, taken.at, value)
+            known = (taken.stamp, value)
         }
-        let others = writes.filter { taken, _ in
-            taken.at < lastReset
-                || known.map { $0.stamp < taken.stamp || $0.at < lastReset && $0.at < taken.at } ?? true
-        }
+        let others = writes.filter { taken, _ in known.map { $0.stamp < taken.stamp } ?? true }
         let unknown = unanswered(id, number).compactMap { self.writes[$0].value(of: field, at: $0) }
         return [known?.value ?? .absent] + others.map(\.value) + unknown
     }

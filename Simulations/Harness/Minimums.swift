@@ -1,8 +1,5 @@
 /// How much of each trouble a sweep must have had: a simulator that is kind to the nodes proves nothing.
 enum Minimums {
-    /// Whether the core sends snapshots, resets, retires logs, collects tombstones and folds checkpoints: until it
-    /// does, none of these is demanded.
-    static let coreCollects = true
     /// Whether random weather makes logs fork (see `Plan.drawsClones`).
     static let logsFork = Plan.drawsClones
     /// Whether some machines have disks.
@@ -19,8 +16,8 @@ enum Minimums {
         (.twins, 20_000, true), (.copies, 10_000, true), (.conflicts, 2_000, true),
         (.lateEntries, 200_000, true), (.waits, 20_000, true), (.repairs, 5_000, true),
         (.graphRemovals, 4_000, true), (.clockReads, 20_000, true), (.clockWaits, 5_000, true),
-        (.snapshots, 100, coreCollects), (.resets, 50, coreCollects), (.retirements, 100, coreCollects),
-        (.tombstones, 2_000, coreCollects), (.foldedOperations, 1_000, coreCollects),
+        (.snapshots, 100, true), (.mergeDrops, 50, true), (.retirements, 100, true),
+        (.tombstones, 2_000, true), (.foldedOperations, 1_000, true),
         (.powerLosses, 250, drawsDisks), (.recoveries, 800, drawsDisks), (.commits, 400_000, drawsDisks),
         (.fullDisks, 100, drawsDisks), (.refusedFull, 3_000, drawsDisks), (.slowDisks, 40, drawsDisks),
         (.stuckDisks, 80, drawsDisks), (.diskFailures, 25, drawsDisks), (.rottenDisks, 80, drawsDisks),

@@ -22,8 +22,11 @@ final class Node {
     var core: NodeCore?
     /// Counts the starts on this machine; what belongs to an earlier life is void.
     var life = 0
+    /// Its id as a member.
     var replica = ReplicaID(0)
-    /// Snapshots that it read under this id.
+    /// The logs that it has written in this life, the current one last.
+    var logs: [UInt64] = []
+    /// Snapshots that it read in this life.
     var snapshots = 0
     /// How far this machine's wall clock is off, in milliseconds, and how fast its monotonic clock runs.
     var skewMs: Int64
@@ -65,9 +68,7 @@ final class Node {
     /// It had something when this life began.
     var hasRecovered = false
     /// Whether whoever comes now is let in.
-    var takesClients: Bool { isRunning && state == .up && !isPaused && owedBeforeAnew == nil }
-    /// How often it rejoined in this life.
-    var resets = 0
+    var takesClients: Bool { isRunning && state == .up && !isPaused && core?.engine.replica == replica }
     /// The end of a turn is due in the agenda.
     var turnIsDue = false
     /// The disk was done with a job while the process stood still.
@@ -78,8 +79,6 @@ final class Node {
     var fillings = 0
     /// How long it stays down when its disk fails, in milliseconds.
     var failureDownMs: UInt64 = 0
-    /// Requests that it has still to answer before it rejoins; nil while it does not.
-    var owedBeforeAnew: [Int]?
 
     /// What was done to a disk behind its node's back.
     struct Harm {
@@ -112,6 +111,8 @@ final class Node {
 
     /// Whether it answers requests.
     var isRunning: Bool { core != nil }
+    /// The log into which it has taken an event: the event's own, if that is a log of this life.
+    func log(of sighting: Sighting) -> UInt64 { logs.contains(sighting.replica) ? sighting.replica : logs.last ?? 0 }
     /// The subscription that watches for the checkers.
     var witness: Session { sessions[0] }
 

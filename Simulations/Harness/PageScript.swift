@@ -35,7 +35,7 @@ enum PageScript {
             stops[peer].push({ from: at, to: Math.min(at + note.ms, end) });
             marks.push({ at, peer, sign: "", text: `is stopped for ${seconds(note.ms)}` });
           } else if (kind === "reset") {
-            marks.push({ at, peer, sign: "⟲", text: "resets and takes a new replica id" });
+            marks.push({ at, peer, sign: "⟲", text: "takes a new id" });
           } else if (kind === "cut") {
             if (cut) cuts.push({ ...cut, to: at });
             cut = note.deaf.length ? { from: at, deaf: note.deaf } : null;
@@ -202,7 +202,7 @@ enum PageScript {
         put("log", escape(run.log.join("\n")));
         if (!run.log.length) document.getElementById("logcard").remove();
         const swatch = (style, text) => `<span><i style="${style}"></i>${text}</span>`;
-        const signs = [["✕", "killed"], ["▸", "starts"], ["↗", "leaves"], ["⟲", "resets"], ["◔", "wrong wall clock"],
+        const signs = [["✕", "killed"], ["▸", "starts"], ["↗", "leaves"], ["⟲", "new id"], ["◔", "wrong wall clock"],
           ["∿", "drift"], ["⧉", "clone"], ["▦", "disk damaged"], ["▢", "disk wiped"], ["◁", "disk set back"],
           ["ϟ", "power lost"]].filter(([s]) => marks.some(m => m.sign === s));
         put("legend", "<span>strips: what a peer believes of each other one</span>" +

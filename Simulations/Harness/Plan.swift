@@ -119,8 +119,6 @@ extension Plan {
             if options.operationsMs < 60_000 { options.operationsMs /= 16 }
             if options.tombstonesMs < 60_000 { options.tombstonesMs /= 16 }
         }
-        // A fork is found by the entries around it: a log that has dropped them cannot tell.
-        if faults.contains(where: { if case .clone = $0.fault { true } else { false } }) { options.keptEntries = 0 }
     }
 
     private static func options(_ dice: inout Dice) -> Options {

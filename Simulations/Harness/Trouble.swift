@@ -77,7 +77,7 @@ enum Trouble: String, CaseIterable, Sendable {
     case joins = "machines that joined late"
     case clones = "copied data directories"
     case snapshots = "snapshots sent"
-    case resets = "nodes that reset and resubmitted"
+    case mergeDrops = "fields that a merge found deleted"
     case renewals = "nodes that went on under a new id"
     case retirements = "logs retired"
     case forks = "forked logs found"
@@ -89,7 +89,7 @@ enum Trouble: String, CaseIterable, Sendable {
         (.repairs, "hypha_repairs_total"), (.waits, "hypha_replicated_waited_total"),
         (.suspicions, "hypha_suspicions_total"), (.refutations, "hypha_refutations_total"),
         (.clockCorrections, "hypha_clock_corrections_total"), (.snapshots, "hypha_snapshots_sent_total"),
-        (.resets, "hypha_resets_total"), (.retirements, "hypha_retirements_total"),
+        (.mergeDrops, "hypha_merge_dropped_total"), (.retirements, "hypha_retirements_total"),
         (.forks, "hypha_log_forks_total"), (.tombstones, "hypha_tombstones_collected_total"),
         (.foldedOperations, "hypha_operations_folded_total"), (.clockWaits, "hypha_clock_waits_total"),
     ]

@@ -1,9 +1,11 @@
+import Engine
 import Gossip
+import NodeCore
 
 /// One clock of four is ahead by ten to thirty seconds, and agents write there before its peers set it right.
 struct FutureStamps: Scenario {
     static let name = "future-stamps"
-    static let promise = "What is stamped in the future waits until then: it is not lost, and no clock follows it."
+    static let promise = "A write from a clock that is ahead is applied at once, and no wall clock follows it."
     /// `--max-skew`, and what right clocks may add to it here.
     private static let allowedMs: UInt64 = 2_000 + 200
 
@@ -18,15 +20,17 @@ struct FutureStamps: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
         cluster.startCrowd()
-        for moment in 0..<60 {
-            // Then nothing is sent any more: what is held back must wake its node by itself.
-            if moment == 20 { cluster.stopCrowd() }
+        for _ in 0..<10 {
             try cluster.run(milliseconds: 500)
-            try check(cluster, "nobody shows what is stamped in the future") { (cluster) throws(Violation) in
-                cluster.nodes[..<3].allSatisfy { $0.witness.youngest >> 16 <= cluster.wallMs + Self.allowedMs }
+            try check(cluster, "no wall clock follows a stamp from the future") { (cluster) throws(Violation) in
+                cluster.nodes[..<3].allSatisfy { node in
+                    node.core!.engine.cluster.nowMs(node.clock(at: cluster.now)) <= cluster.wallMs + Self.allowedMs
+                }
             }
         }
-        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 15_000)
+        cluster.stopCrowd()
+        // The stamps are still ahead when this time has passed.
+        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 2_000)
         try cluster.finally()
     }
 }

@@ -52,8 +52,6 @@ private struct Treadmill {
         var bounds: [Bounded.Gauge: Int] = [
             // A life is named until its log is retired.
             .vectorEntries: lives(within: retirementMs),
-            // What was collected is named until then, or until the log of whoever retired it is.
-            .collectedLogs: 2 * lives(within: retirementMs),
             // Whose address was taken over is forgotten like anybody dead, by each once it has heard and looks.
             .members: lives(within: options.forgetMs + Self.lookMs),
             .membersGone: lives(within: options.forgetMs + Self.lookMs),
@@ -67,7 +65,6 @@ private struct Treadmill {
         let window = lives(within: keptMs + options.memoryMs + 2 * retirementMs)
         bounds[.logs] = window
         bounds[.logSlots] = window
-        bounds[.retiredLogs] = window
         bounds[.events] = 2 * options.keptEntries
         return bounds
     }
@@ -105,7 +102,7 @@ struct Restarts: Scenario {
 /// else is gone: what is still to come depends on some of them.
 struct HastyRestarts: Scenario {
     static let name = "hasty-restarts"
-    static let promise = "Whoever joins where peers live for seconds reads what there is, and rejoins for nothing."
+    static let promise = "Whoever joins where peers live for seconds reads what there is."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.treadmill(isShort: true)
@@ -116,9 +113,6 @@ struct HastyRestarts: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try Treadmill(rounds: 20, restMs: 1_000).run(cluster)
-        try check(cluster, "a peer that joins rejoins at most once in ten lives") {
-            $0.resets <= $0.tally[.restarts] / 10
-        }
     }
 }
 

@@ -26,7 +26,7 @@ struct SetBack: Scenario {
                 return status == 200 ? nil : String(decoding: body, as: UTF8.self)
             }
             try cluster.run(milliseconds: 5_000)
-            try check(cluster, "a log that was set back is closed") { _ in victim.replica != before }
+            try check(cluster, "only a restored backup makes a new node") { _ in (victim.replica != before) == isTold }
         }
         cluster.strike(.wipe(downMs: 1_000), victim)
         try cluster.run(milliseconds: 10_000)

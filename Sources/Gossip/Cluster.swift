@@ -461,7 +461,9 @@ public struct Cluster: Sendable {
         setLead(log.leadMs - min(log.leadMs, UInt64(clamping: correction)))
         observe(hybrid.last, now: now)
         effects.append(
-            .log(.warning, "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"))
+            .log(
+                .warning,
+                "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"))
     }
 
     private mutating func reportSkew(now: Instant, into effects: inout [Effect]) {

@@ -34,7 +34,9 @@ public struct Heads: Sendable {
             return time
         }
         for _ in 0..<(try cursor.count(bytes, limit: bytes.byteCount)) {
-            let (replica, node, sequence) = (try cursor.replica(bytes), try cursor.replica(bytes), try cursor.varint(bytes))
+            let (replica, node, sequence) = (
+                try cursor.replica(bytes), try cursor.replica(bytes), try cursor.varint(bytes)
+            )
             let tip = ReplicatedLog.Tip(sequence: sequence, time: try time(&cursor), hash: try cursor.u64(bytes))
             let floor = try cursor.varint(bytes)
             guard VersionVector.sequences.contains(sequence), (1...sequence + 1).contains(floor),

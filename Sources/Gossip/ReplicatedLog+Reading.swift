@@ -19,7 +19,9 @@ extension ReplicatedLog {
         var seen = vector(through: position)
         for at in retirements.all.indices.reversed() {
             let (log, by) = (retirements.all[at].log, retirements.all[at].by)
-            guard at >= retirements.firstUnstable || head(of: by.replica, through: position) < by.sequence else { break }
+            guard at >= retirements.firstUnstable || head(of: by.replica, through: position) < by.sequence else {
+                break
+            }
             seen.advance(log, to: head(of: log, through: position))
         }
         return seen

@@ -25,7 +25,9 @@ extension Replication {
         _ vector: VersionVector, _ hashes: [UInt64], of i: Int, now: Instant, into effects: inout [Effect]
     ) {
         for (entry, theirs) in zip(vector.entries, hashes) {
-            guard let slot = log.knownSlot(of: entry.replica), log.hash(of: slot) != RunningHash.forked else { continue }
+            guard let slot = log.knownSlot(of: entry.replica), log.hash(of: slot) != RunningHash.forked else {
+                continue
+            }
             let head = log.head(of: slot)
             let mine = log.hash(of: slot, at: entry.sequence) ?? RunningHash.unknown
             let differs = RunningHash.isIntact(mine) && RunningHash.isIntact(theirs) && mine != theirs

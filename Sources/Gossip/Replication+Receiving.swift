@@ -70,7 +70,9 @@ extension Replication {
     /// not count.
     mutating func slot(ofPeers replica: ReplicaID) throws(DecodeError) -> Int {
         if let slot = log.knownSlot(of: replica) { return slot }
-        guard log.logCount < VersionVector.maximumEntries + log.retirements.logCount - log.ended.count else { throw .tooLong(limit: VersionVector.maximumEntries) }
+        guard log.logCount < VersionVector.maximumEntries + log.retirements.logCount - log.ended.count else {
+            throw .tooLong(limit: VersionVector.maximumEntries)
+        }
         let slot = log.slot(of: replica)
         // Another log may have used the slot before.
         reorderBuffer.forget(slot: slot)
@@ -144,7 +146,9 @@ extension Replication {
         while let entry = reorderBuffer.entry(slot: slot, sequence: end),
             end == first || LogEntry.joinsPrevious(entry.span.bytes)
         {
-            guard let header = try? LogEntry(entry.span.bytes), hasCauses(header, entry.span.bytes) else { return false }
+            guard let header = try? LogEntry(entry.span.bytes), hasCauses(header, entry.span.bytes) else {
+                return false
+            }
             end += 1
         }
         for sequence in first..<end {

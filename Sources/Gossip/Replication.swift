@@ -267,7 +267,9 @@ public struct Replication: Sendable {
             consider(repairing.since.advanced(milliseconds: patienceMs))
         }
         for i in links.indices where !links[i].isQuiet {
-            if canAsk, let since = links[i].ahead?.since { consider(since.advanced(milliseconds: profile.repairDelayMs)) }
+            if canAsk, let since = links[i].ahead?.since {
+                consider(since.advanced(milliseconds: profile.repairDelayMs))
+            }
             if canAsk, let due = links[i].stateDue { consider(due) }
             if let next = links[i].snapshot?.nextChunk, links[i].unsentBytes < OutgoingSnapshot.unsentLimitBytes {
                 consider(next)
@@ -303,7 +305,9 @@ public struct Replication: Sendable {
     /// Whether all linked peers have read all entries of this node.
     public var isReadByAll: Bool {
         let own = VersionVector(
-            log.vector.entries.reduce(into: [:]) { if log.node(of: $1.replica) == node { $0[$1.replica] = $1.sequence } })
+            log.vector.entries.reduce(into: [:]) {
+                if log.node(of: $1.replica) == node { $0[$1.replica] = $1.sequence }
+            })
         return links.allSatisfy { log.covers($0.vector, own) }
     }
 

@@ -36,11 +36,11 @@ struct GraphKeptTests {
     }
 
     private func broken(
-        _ nodes: [String], _ ledger: GraphLedger? = nil, lastReset: UInt64 = 0, survives: Bool = true
+        _ nodes: [String], _ ledger: GraphLedger? = nil, survives: Bool = true
     ) -> String? {
         do throws(Violation) {
             let list = Array("[\(nodes.joined(separator: ","))]".utf8)
-            try Finally.graphKept(list, ledger: ledger ?? self.ledger(), lastReset: lastReset) {
+            try Finally.graphKept(list, ledger: ledger ?? self.ledger()) {
                 $0 == life && survives
             }
         } catch { return error.promise }
@@ -106,15 +106,13 @@ struct GraphKeptTests {
         )
     }
 
-    @Test("What only the dead had may be lost or there; so may what was submitted again come later than it was")
+    @Test("What only the dead had may be lost or there, and a node that is made again stays")
     func uncertain() {
         let whole = [node("a", 0, edges: feeds), node("b", 1)]
         let gone = ledger([(.remove("a"), "a")], holder: Acknowledgement(node: 1, history: 1))
         #expect(broken([node("b", 1)], gone) == nil && broken(whole, gone) == nil)
-        // A removal before the last reset may come after what was written later.
         let anew = ledger([(.remove("a"), "a"), (.node(id: "a"), "a")])
-        #expect(broken([node("b", 1)], anew, lastReset: 4) == nil)
-        #expect(broken([node("b", 1)], anew, lastReset: 3) == "no graph node is lost that a survivor acknowledged")
+        #expect(broken([node("b", 1)], anew) == "no graph node is lost that a survivor acknowledged")
     }
 
     @Test("Who has seen a write is shown that one or a later one")
@@ -122,7 +120,7 @@ struct GraphKeptTests {
         func promise(_ place: Int, _ text: String?, of id: String, _ ledger: GraphLedger) throws -> String? {
             let answer = try text.map { try JSONReader.parse(Array($0.utf8)) }
             do throws(Violation) {
-                try Finally.showsAtLeast(stamp(place), of: id, answer, ledger: ledger, lastReset: 0)
+                try Finally.showsAtLeast(stamp(place), of: id, answer, ledger: ledger)
             } catch { return error.promise }
             return nil
         }

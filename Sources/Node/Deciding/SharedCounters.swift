@@ -52,7 +52,9 @@ extension BoundedCounter {
     package func change(_ name: String, in document: String, _ engine: borrowing Engine) -> DocumentMap.Change {
         let (node, log) = (engine.replica, engine.cluster.log.me)
         let field = "\(name)/\(node)" + (log == node ? "" : "/\(log)")
-        let (slot, earlier) = (self[node], engine.documents.counter(name, of: document, without: field)?[node] ?? Slot())
+        let (slot, earlier) = (
+            self[node], engine.documents.counter(name, of: document, without: field)?[node] ?? Slot()
+        )
         func number(_ all: UInt64, _ earlier: UInt64?) -> JSONValue { .number("\(all - min(all, earlier ?? 0))") }
         func object(_ all: [ReplicaID: UInt64], _ earlier: [ReplicaID: UInt64]) -> JSONValue {
             .object(all.sorted { $0.key < $1.key }.map { ("\($0.key)", number($0.value, earlier[$0.key])) })

@@ -32,7 +32,9 @@ package struct DecodedDocuments<Value: Sendable>: Sendable {
 
 extension [DocumentMap.Field] {
     /// The wall time of a put that has written one of these fields, such as the one that created their document.
-    package func wallMs(of stamp: HybridTimestamp) -> UInt64 { first { $0.stamp == stamp }?.wallMs ?? stamp.milliseconds }
+    package func wallMs(of stamp: HybridTimestamp) -> UInt64 {
+        first { $0.stamp == stamp }?.wallMs ?? stamp.milliseconds
+    }
 
     /// The steps of the `Meter` for parsing all values.
     package var parseSteps: Int { reduce(0) { $0 + Meter.steps(toParse: $1.value.span.bytes) } }

@@ -214,7 +214,8 @@ extension Engine {
             bytes, id: id,
             accepted: Acceptance(
                 stamp: stamp, sequence: cluster.log.record(at: known).sequence,
-                opening: Acceptance.Opening(stamp, wallMs: wallMs(of: stamp), origin: JSONText.canonical(origin)), signals: []), into: &scratch)
+                opening: Acceptance.Opening(stamp, wallMs: wallMs(of: stamp), origin: JSONText.canonical(origin)),
+                signals: []), into: &scratch)
         let start = reaction.bytes.count
         if isHeld { readEvent(at: known) { reaction.bytes.append(copying: $0) } } else { reaction.bytes += scratch }
         let json = start..<reaction.bytes.count

@@ -23,7 +23,8 @@ extension Engine {
     package mutating func watch(_ position: Int, _ kind: EntryKind, _ body: Range<Int>, at stamp: HybridTimestamp) {
         let sequence = cluster.log.record(at: position).sequence
         let node = writer(of: stamp)
-        guard let before = partitions.separations[node]?.known, sequence > cluster.log.head(of: stamp.replica, in: before)
+        guard let before = partitions.separations[node]?.known,
+            sequence > cluster.log.head(of: stamp.replica, in: before)
         else { return }
         let causes = cluster.log.read(position) { (try? LogEntry($0))?.dependencies(in: $0) ?? [] }
         let context = partitions.note(node, hasRead: causes)

@@ -68,7 +68,8 @@ extension Engine {
         counters.deferredDeliveries += 1
         let seen = cluster.log.seen(through: position - 1)
         let resume = Resume(
-            seen: CompactVector(seen), since: reaction.now, covered: cluster.log.expanded(seen), first: position, through: position)
+            seen: CompactVector(seen), since: reaction.now, covered: cluster.log.expanded(seen), first: position,
+            through: position)
         for session in sessions.ids where sessions[session]?.channel != nil {
             sessions.setResume(session, resume)
             sessions.tune(session, into: &reaction.effects)

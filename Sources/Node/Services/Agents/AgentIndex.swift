@@ -99,7 +99,8 @@ struct AgentIndex: Sendable {
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }
         let number = UInt32(entries.index(of: key.span.bytes, default: Entry()))
         let new = Entry(
-            terms: found.sorted(), aliveMs: max(aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0), exists: created != nil)
+            terms: found.sorted(), aliveMs: max(aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0),
+            exists: created != nil)
         let old = entries.values[Int(number)]
         entries.values[Int(number)] = new
 

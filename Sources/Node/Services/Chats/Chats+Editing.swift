@@ -46,7 +46,9 @@ extension Chats {
         chat.timeline.descending(from: nil) { entry in
             guard chat.includes(entry) else { return false }
             let counts = !entry.isCopy && engine.cluster.log.holds(entry.position) && !chat.isAfterRemoval(entry)
-            if counts { lastActivityMs = max(lastActivityMs, engine.documents.leads.wallMs(atStampMs: entry.time >> 16)) }
+            if counts {
+                lastActivityMs = max(lastActivityMs, engine.documents.leads.wallMs(atStampMs: entry.time >> 16))
+            }
             return !counts
         }
         var fields: [(key: String, value: JSONValue)] = [

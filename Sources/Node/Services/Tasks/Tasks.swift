@@ -174,7 +174,10 @@ package struct Tasks: DecidingService {
         if let deadline = terms.deadlineMs { fields.append(("deadline", .time(deadline))) }
         if terms.reward > 0 { fields.append(("reward", .number(terms.reward))) }
         try publish("TaskPosted", terms.id, source: creator, fields, &engine, &reaction)
-        return (Reply(status: 201, stamp: stamp), Self.view(of: TaskState(terms, created: stamp, atMs: engine.wallMs(of: stamp)), engine))
+        return (
+            Reply(status: 201, stamp: stamp),
+            Self.view(of: TaskState(terms, created: stamp, atMs: engine.wallMs(of: stamp)), engine)
+        )
     }
 
     private func find(

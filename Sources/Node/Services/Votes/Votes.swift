@@ -43,7 +43,9 @@ package struct Votes: Service {
         switch request {
         case .open: try open(call, body, &engine, &reaction)
         case .votes(let chat, let before, let limit):
-            let end = before.flatMap { all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads) }
+            let end = before.flatMap {
+                all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads)
+            }
             if let before, end == nil {
                 throw .badQuery(
                     "before", "expected the id of a vote that is known here, a stamp or a time, found \(before.shown)")

@@ -227,7 +227,8 @@ extension Workflows {
         var found: [JSONValue] = []
         let keys = index.all.newest(1_000, before: nil) { entry in
             engine.may(.read, .task, entry.workflow) && page.workflow.map { $0 == entry.workflow } ?? true
-                && engine.wallMs(of: entry.created) >= page.fromMs ?? 0 && engine.wallMs(of: entry.created) <= page.toMs ?? .max
+                && engine.wallMs(of: entry.created) >= page.fromMs ?? 0
+                && engine.wallMs(of: entry.created) <= page.toMs ?? .max
         }
         for key in keys where found.count < page.limit {
             try engine.meter.require(steps: 20, for: "listing the costs of so many executions")

@@ -423,7 +423,9 @@ package struct Workflows: Service {
                 "expected one of \(Execution.Status.allCases.map(\.rawValue).joined(separator: ", ")), found \(status.shown)"
             )
         }
-        let end = before.flatMap { index.all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads) }
+        let end = before.flatMap {
+            index.all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads)
+        }
         if before != nil, end == nil { throw .badQuery("before", "expected the id of an execution, a stamp or a time") }
         let found = index.all.newest(limit, before: end) { entry in
             wanted.map { $0 == entry.status } ?? true && workflow.map { $0.isSame(as: entry.workflow) } ?? true

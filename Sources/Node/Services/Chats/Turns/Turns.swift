@@ -290,7 +290,9 @@ package struct Turns: DecidingService {
             (count, end) = (known.count, known.end)
         }
         engine.index.descending(.chat, address: address.span.bytes) { position in
-            guard position >= end, engine.wallMs(of: engine.cluster.log.stamp(at: position)) >= sinceMs else { return false }
+            guard position >= end, engine.wallMs(of: engine.cluster.log.stamp(at: position)) >= sinceMs else {
+                return false
+            }
             engine.readEvent(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return

@@ -48,7 +48,8 @@ extension SoormaMemory {
             ("goalEvent", document["goalEvent", default: "\"\""]), ("goalData", document["goalData", default: "{}"]),
             ("responseEvent", document["responseEvent"]), ("state", document["state", default: "{}"]),
             ("currentState", document["currentState"]),
-            ("correlationIds", document["correlationIds", default: "[]"]), ("createdAt", document.time(document.created)),
+            ("correlationIds", document["correlationIds", default: "[]"]),
+            ("createdAt", document.time(document.created)),
             ("updatedAt", document.time(document.updated)),
         ])
     }

@@ -123,7 +123,8 @@ struct Meanings: Sendable {
             guard let document = MemoryDocument(DocumentKind.knowledge.name(key), engine.documents) else { continue }
             engine.meter.charge(steps: 50, bytes: 4 * document.byteCount)
             guard let text = document.text("content"), document.embedding(of: text) == nil,
-                let writer = document.fields.first(where: { $0.name == "content" }).map({ engine.writer(of: $0.stamp) }),
+                let writer = document.fields.first(where: { $0.name == "content" }).map({ engine.writer(of: $0.stamp) }
+                ),
                 writer == engine.replica || !engine.isPresent(writer)
             else { continue }
             found.append((key, text))
