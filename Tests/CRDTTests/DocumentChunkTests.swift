@@ -26,7 +26,6 @@ struct DocumentChunkTests {
         for chunk in chunks.reversed() + chunks { try joined.merge(chunk: chunk.span.bytes) }
         merged.merge(it)
         #expect(joined == merged && joined.hash == merged.hash)
-        for chunk in chunks { #expect(try joined.merge(chunk: chunk.span.bytes) == false) }
     }
 
     @Test("One huge document travels in parts, and each call goes on where the last one stopped")
@@ -45,85 +44,22 @@ struct DocumentChunkTests {
         #expect(copy == it)
     }
 
-    @Test("A walk while writes go on misses nothing that was there and still is", arguments: 0..<20 as Range<UInt64>)
-    func whileWritesGoOn(seed: UInt64) throws {
-        var dice = Seeded(seed)
-        var it = DocumentMap()
-        var ms: UInt64 = 1
-        func field() -> String { "field \(Int.random(in: 0..<40, using: &dice))" }
-        for _ in 0..<400 {
-            ms += 1
-            try Put("d\(Int.random(in: 0..<6, using: &dice))", [.create, .set(field: field(), value: [1])], stamp(ms))
-                .apply(to: &it)
-        }
-        let names = (0..<6).map { "d\($0)" }
-        let before = it.shown(names)
-        var (walk, copy) = (DocumentMap.Walk(), DocumentMap())
-        while true {
+    @Test("A walk over a copy yields the state at the time of the copy, while the original changes")
+    func frozenCopy() throws {
+        var puts = RandomPuts(seed: 7)
+        let writes = (0..<200).map { _ in puts.next(through: 1...300) }
+        var live = try documents(writes)
+        let frozen = live
+        var (walk, copy, hasMore) = (DocumentMap.Walk(), DocumentMap(), true)
+        while hasMore {
             var chunk: [UInt8] = []
-            let goesOn = it.encodeChunk(&walk, atMost: 150, into: &chunk)
+            hasMore = frozen.encodeChunk(&walk, atMost: 1, into: &chunk)
             try copy.merge(chunk: chunk.span.bytes)
-            guard goesOn else { break }
-            // Fields are removed and forgotten, so that their slots hold others when the walk comes by.
-            for _ in 0..<3 {
-                ms += 1
-                try Put("d\(Int.random(in: 0..<6, using: &dice))", [.unset(field: field())], stamp(ms)).apply(to: &it)
-            }
-            it.collect(through: stamp(ms).time, atMost: 3)
-            ms += 1
-            try Put("x\(ms % 9)", [.create, .set(field: field(), value: [2])], stamp(ms)).apply(to: &it)
+            try puts.next(through: 301...600).apply(to: &live)
+            live.collect(through: stamp(300).time, atMost: 3)
         }
-        for name in names {
-            for field in before[name]?.fields ?? [] where it.value(of: field.name, in: name) != nil {
-                #expect(copy.value(of: field.name, in: name) != nil, "\(name) \(field.name)")
-            }
-        }
-    }
-
-    @Test("A walk goes on after the field it sent last is gone, and after its document's fields were numbered anew")
-    func lostPlace() throws {
-        var it = try documents([
-            Put("d", [.create] + (0..<9).map { .set(field: "\($0)", value: [0]) }, stamp(10))
-        ])
-        it.documents[0].births = .max - 1
-        var last = it.documents[0].first
-        while it.registers[last].following != noSlot { last = it.registers[last].following }
-        it.registers[last].birth = .max - 2
-        var (walk, copy) = (DocumentMap.Walk(), DocumentMap())
-        func next() throws -> Bool {
-            var chunk: [UInt8] = []
-            let goesOn = it.encodeChunk(&walk, atMost: 1, into: &chunk)
-            try copy.merge(chunk: chunk.span.bytes)
-            return goesOn
-        }
-        for _ in 0..<4 { #expect(try next()) }
-        try Put("d", [.unset(field: "3")], stamp(20)).apply(to: &it)
-        #expect(it.collect(through: stamp(20).time, atMost: 1) == 1)
-        #expect(try next())
-        #expect(copy.fields(of: "d").map(\.name) == ["0", "1", "2", "3", "4"], "on to the next one, not back")
-        try Put("d", [.set(field: "a", value: [0]), .set(field: "b", value: [0])], stamp(30)).apply(to: &it)
-        #expect(it.documents[0].births < 20, "numbered anew")
-        try Put("d", [.unset(field: "4")], stamp(40)).apply(to: &it)
-        it.collect(through: stamp(40).time, atMost: 1)
-        while try next() {}
-        #expect(copy.fields(of: "d").map(\.name) == ["0", "1", "2", "3", "4", "5", "6", "7", "8", "a", "b"])
-    }
-
-    @Test("A walk over some buckets brings their documents and no others")
-    func buckets() throws {
-        var it = DocumentMap()
-        for i in 0..<3_000 {
-            try Put("document \(i)", [.create, .set(field: "f", value: [1])], stamp(10)).apply(to: &it)
-        }
-        let wanted: Set = [0, 7, 255]
-        var copy = DocumentMap()
-        for chunk in it.chunks(atMost: 200, DocumentMap.Walk(buckets: wanted)) {
-            try copy.merge(chunk: chunk.span.bytes)
-        }
-        #expect(copy.count > 10 && copy.count < 100)
-        for bucket in 0..<DocumentMap.bucketCount {
-            #expect(copy.hash(ofBucket: bucket) == (wanted.contains(bucket) ? it.hash(ofBucket: bucket) : 0))
-        }
+        #expect(try copy == documents(writes))
+        #expect(copy != live)
     }
 
     @Test("A malformed chunk changes nothing: cut anywhere, with a byte changed, or with lengths beyond all bounds")
@@ -172,7 +108,7 @@ struct DocumentChunkTests {
         var it = DocumentMap()
         let zeroes = Array(repeating: 0 as UInt8, count: 16)
         let chunk = [0, 1, 0x64] + zeroes + zeroes + [1, 1, 0x61] + zeroes + [1, 7]
-        #expect(try it.merge(chunk: chunk.span.bytes) == false)
+        try it.merge(chunk: chunk.span.bytes)
         try Put("d", [.create, .remove, .unset(field: "a")], HybridTimestamp(time: 0, replica: ReplicaID(0)))
             .apply(to: &it)
         #expect(it.documents.count == 0 && it == DocumentMap())

@@ -142,7 +142,6 @@ struct DocumentMapTests {
             #expect(shown.count == it.count)
             #expect(seen[it.hash] == nil || seen[it.hash] == shown, "two contents have one hash")
             seen[it.hash] = shown
-            #expect((0..<DocumentMap.bucketCount).reduce(0) { $0 &+ it.hash(ofBucket: $1) } == it.hash)
         }
         // One content, one hash: another order, and a replica that only ever saw what is visible.
         let hashes = Set(seen.keys)

@@ -41,9 +41,15 @@ extension DocumentMap {
         }
     }
 
+    /// Adds the writes of a chunk, and drops nothing.
+    mutating func merge(chunk: RawSpan) throws(DecodeError) {
+        var union = Join()
+        try merge(chunk: chunk, &union)
+    }
+
     /// Everything held, as chunks of at most so many bytes.
-    func chunks(atMost limit: Int, _ walk: Walk = Walk()) -> [[UInt8]] {
-        var (chunks, walk): ([[UInt8]], Walk) = ([], walk)
+    func chunks(atMost limit: Int) -> [[UInt8]] {
+        var (chunks, walk): ([[UInt8]], Walk) = ([], Walk())
         while true {
             var chunk: [UInt8] = []
             let goesOn = encodeChunk(&walk, atMost: limit, into: &chunk)

@@ -105,14 +105,14 @@ struct HostileSignalChunkTests {
             (chunk((10, 0), []), nil),
             (chunk((10, 0.01), [(2, 1_000)]), nil),
             (chunk(lambda: 0.9, (10, 0.5), []), .badValue(field: "decay")),
-            (chunk(target: 1_001, (10, 0.5), []), .badValue(field: "target")),
+            (chunk(target: HybridTimestamp.endOfTime, (10, 0.5), []), .badValue(field: "target")),
             (chunk(nil, []), .badValue(field: "signal")),
             (chunk((10, 0.009), []), .badValue(field: "strength")),
             (chunk((10, 1.1), []), .badValue(field: "strength")),
             (chunk((10, -0.0), []), .badValue(field: "strength")),
             (chunk((10, .nan), []), .badValue(field: "strength")),
-            (chunk((1_001, 0.5), []), .badValue(field: "stamp")),
-            (chunk((10, 0.5), [(1, 1_001)]), .badValue(field: "stamp")),
+            (chunk((HybridTimestamp.endOfTime, 0.5), []), .badValue(field: "stamp")),
+            (chunk((10, 0.5), [(1, HybridTimestamp.endOfTime)]), .badValue(field: "stamp")),
             (chunk((10, 0.5), [(1, 10)]), .badValue(field: "order of stamps")),
             (chunk((10, 0.5), [(1, 11), (1, 0)]), .badValue(field: "order of stamps")),
             (chunk(nil, [(4, 11)]), .badValue(field: "operation")),
@@ -127,7 +127,7 @@ struct HostileSignalChunkTests {
     func reasons(bytes: [UInt8], reason: DecodeError?) {
         var map = SignalMap(lambda: 0.95)
         var found: DecodeError?
-        do throws(DecodeError) { try map.merge(chunk: bytes.span.bytes, latest: 1_000) } catch { found = error }
+        do throws(DecodeError) { try map.merge(chunk: bytes.span.bytes) } catch { found = error }
         #expect(found == reason)
         #expect(map.count == (reason == nil ? 1 : 0))
     }

@@ -115,47 +115,21 @@ struct SignalChunkTests {
         #expect(copy.hashes(after: 0).elementsEqual(map.hashes(after: 0), by: ==))
     }
 
-    @Test("a walk meets every signal that stays, though others come and go and slots are numbered anew")
-    func walk() throws {
-        var map = SignalMap(lambda: 0.5)
-        for i in 0..<2_000 as Range<UInt64> {
-            map.insert(MapStep("s", "p\(i)", .touch, stamp(i % 10 == 0 ? start + 30 * minute : start + i)))
-        }
-        var copy = SignalMap(lambda: 0.5)
-        var walk = SignalMap.Walk()
-        var (more, turn, numbering) = (true, 0, map.numbering)
-        while more {
-            var chunk: [UInt8] = []
-            more = map.encodeChunk(&walk, atMost: 4_000, into: &chunk)
-            try copy.merge(chunk: chunk.span.bytes)
-            turn += 1
-            if turn == 2 {
-                map.collapseAll(through: stamp(start + 29 * minute).time)
-                #expect(map.numbering > numbering)
-                numbering = map.numbering
-            }
-            map.insert(MapStep("t", "q\(turn)", .touch, stamp(start + 31 * minute)))
-        }
-        copy.collapseAll(through: 0)
-        for (name, signal) in map.contents where name.hasPrefix("s/") { #expect(copy.contents[name] == signal) }
-        #expect(copy.contents.keys.count { $0.hasPrefix("s/") } == 200)
-    }
-
-    @Test("a walk by minutes takes the signals with an operation in them, whole")
-    func byMinute() throws {
-        var map = SignalMap(lambda: 0.95)
-        map.insert(MapStep("s", "both", .touch, stamp(start)))
-        map.insert(MapStep("s", "both", .touch, stamp(start + 5 * minute)))
-        map.insert(MapStep("s", "first", .touch, stamp(start + minute - 1)))
-        map.insert(MapStep("s", "second", .touch, stamp(start + 5 * minute)))
-        for (minutes, names) in [
-            ([start / minute], ["s/both", "s/first"]), ([start / minute + 5], ["s/both", "s/second"]),
-            ([start / minute + 1], []), ([start / minute, start / minute + 5], ["s/both", "s/first", "s/second"]),
-        ] as [(Set<UInt64>, [String])] {
-            var copy = SignalMap(lambda: 0.95)
-            for chunk in map.chunks(minutes: minutes) { try copy.merge(chunk: chunk.span.bytes) }
-            #expect(copy.contents.keys.sorted() == names)
-            for name in names { #expect(copy.contents[name] == map.contents[name]) }
+    @Test("a join counts an approximation if a checkpoint replaces an operation that it does not include")
+    func concurrentWithCheckpoint() throws {
+        let (early, folded) = (stamp(start, by: 2), stamp(start + minute))
+        var (absent, present) = (SignalMap(lambda: 0.95), SignalMap(lambda: 0.95))
+        absent.insert(MapStep("s", "p", .touch, early))
+        present.insert(MapStep("s", "p", .touch, folded))
+        present.collapseAll(through: folded.time)
+        for isIncluded in [false, true] {
+            let mine = CausalContext([early.replica: early.time])
+            let theirs = CausalContext([folded.replica: folded.time, early.replica: isIncluded ? early.time : 0])
+            var (here, there) = (absent, present)
+            for chunk in present.chunks() { try here.merge(chunk: chunk.span.bytes, contexts: (mine, theirs)) }
+            for chunk in absent.chunks() { try there.merge(chunk: chunk.span.bytes, contexts: (theirs, mine)) }
+            #expect([here.approximations, there.approximations] == (isIncluded ? [0, 0] : [1, 1]))
+            #expect(here.contents == there.contents)
         }
     }
 

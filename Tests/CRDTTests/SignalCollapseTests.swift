@@ -83,16 +83,17 @@ struct SignalCollapseTests {
     }
 
     @Test("an operation from before the checkpoint acts right after it, and one that is the checkpoint's is present")
-    func late() {
+    func late() throws {
         var it = signal([
             SignalStep(.reward(gain: 0.5), stamp(start + minute)), SignalStep(.touch, stamp(start + 2 * minute)),
         ])
         it.collapse(through: stamp(start + minute).time)
         #expect(it.insert(.reward(gain: 0.5), at: stamp(start + minute)) == .present)
         #expect(it.insert(.reward(gain: 0.25), at: stamp(start)) == .late)
-        #expect(it.reading(atMs: start + minute)?.strength == 0.75)
+        let strength = try #require(it.reading(atMs: start + minute)?.strength)
+        #expect(abs(strength - (0.5 + 0.25 * 0.95)) < 1e-12, "the late reward has decayed for a minute")
         #expect(it.reading(atMs: start + minute)?.lastUpdatedMs == start + minute)
-        #expect(it.reading(atMs: start + 2 * minute)?.strength == 0.75 * 0.95, "what follows is folded again")
+        #expect(it.reading(atMs: start + 2 * minute)?.strength == strength * 0.95, "later operations are folded again")
         #expect(it.operationCount == 1)
     }
 

@@ -26,8 +26,8 @@ extension SignalMap {
     mutating func collapseAll(through time: UInt64) { while collapse(through: time, atMost: 7) {} }
 
     /// All signals in chunks of at most `limit` bytes.
-    func chunks(minutes: Set<UInt64>? = nil, atMost limit: Int = 1 << 20) -> [[UInt8]] {
-        var walk = Walk(minutes: minutes)
+    func chunks(atMost limit: Int = 1 << 20) -> [[UInt8]] {
+        var walk = Walk()
         var chunks: [[UInt8]] = []
         var more = true
         while more {

@@ -3,7 +3,8 @@ import Testing
 
 @testable import Gossip
 
-/// Two peers of which the second has all of the first's log, and the first starts again under its old id with nothing.
+/// Two peers of which the second has all of the first's log, and the first writes that log again from the start,
+/// as a clone of its process would.
 private func restored() -> LinkWorld {
     var world = LinkWorld(2)
     world.connect(0, 1)
@@ -33,41 +34,22 @@ private func forkedThirdParty(lengths: [Int]) -> LinkWorld {
 
 @Suite("A forked log")
 struct ForkTests {
-    @Test("that is longer at a peer than at its writer makes the writer rejoin, before it writes again")
-    func ownLogLonger() throws {
+    @Test("makes its writer begin a new log, whose entries reach the peer", arguments: [0, 1, 5, 9])
+    func ownLog(length: Int) {
         var world = restored()
+        for i in 0..<length { world.write(0, "another \(i)") }
         world.connect(0, 1)
-        world.settle()
-        let reset = try #require(world.resets[0].first)
-        #expect(reset.cause == .forked && reset.side == ReplicaID(2))
-        #expect(reset.known[ReplicaID(1)] == 5)
-        #expect(world.resets[1].isEmpty)
-        #expect(world.clusters[0].log.head(of: 0) == 0, "nothing of the lost log is taken for its own")
+        world.run(milliseconds: 5_000)
+        #expect(world.forks[0] == [ReplicaID(1)])
+        #expect(world.clusters[0].log.me != ReplicaID(1))
+        world.write(0, "after the fork")
+        world.run(milliseconds: 5_000)
+        #expect(world.states[1].contains("after the fork"))
+        #expect(world.clusters[1].log.node(of: world.clusters[0].log.me) == ReplicaID(1))
+        #expect(world.clusters[0].log.vector == world.clusters[1].log.vector)
     }
 
-    @Test("that went on under its old id makes the writer rejoin as long as it is shorter")
-    func ownLogShorter() {
-        var world = restored()
-        world.write(0, "another first")
-        world.connect(0, 1)
-        world.settle()
-        #expect(world.resets[0].first?.cause == .forked)
-    }
-
-    @Test("counts as its living writer has it, once that is as long: the reader rejoins", arguments: [5, 9])
-    func ownersCopyCounts(length: Int) throws {
-        var world = restored()
-        for i in 1...length { world.write(0, "another \(i)") }
-        world.connect(0, 1)
-        world.settle()
-        #expect(world.resets[0].isEmpty)
-        let reset = try #require(world.resets[1].first)
-        #expect(reset.cause == .forked && reset.side == ReplicaID(1))
-        #expect(world.clusters[1].replication.counters.forks > 0)
-        #expect(!world.states[1].contains("another 1"), "nothing is mixed in before that")
-    }
-
-    @Test("that a peer sends more of than its writer has makes the writer rejoin, also without a hello")
+    @Test("is detected by its writer when a peer sends more of it")
     func entriesOfOwn() {
         var world = LinkWorld(2)
         let link = world.connect(0, 1)
@@ -86,24 +68,26 @@ struct ForkTests {
         frame += body
         _ = Frame.end(start, into: &frame)
         world.give(.linkFrame(link), frame, to: 0)
-        #expect(world.resets[0].map(\.cause) == [.forked])
+        #expect(world.forks[0] == [ReplicaID(1)])
         #expect(world.clusters[0].log.head(of: 0) == 1)
     }
 
-    @Test(
-        "that two others read makes the higher id rejoin, whichever has read more",
-        arguments: [[5, 5], [4, 9], [9, 4]])
+    @Test("is reported by both readers, and their contexts no longer cover it", arguments: [[5, 5], [4, 9], [9, 4]])
     func thirdParty(lengths: [Int]) {
         var world = forkedThirdParty(lengths: lengths)
+        let first = HybridTimestamp(time: world.clusters[0].log.record(at: 0).time, replica: ReplicaID(99))
+        #expect(world.clusters[0].log.heads.context.covers(first))
+        world.hasNetwork = true
+        world.isDown = [2, 3]
         world.connect(0, 1)
-        world.settle()
-        #expect(world.resets[0].isEmpty)
-        #expect(world.resets[1].first?.cause == .forked)
-        #expect(world.resets[1].first?.side == ReplicaID(1))
+        world.run(milliseconds: 10_000)
         for i in 0...1 {
-            let log = world.clusters[i].log
-            #expect(log.head(of: ReplicaID(99)) == UInt64(lengths[i]), "neither takes the other's for the rest of its")
+            #expect(world.forks[i] == [ReplicaID(99)])
+            #expect(world.lines[i].count { $0.severity == .error && $0.text.contains("cloned") } == 1)
+            #expect(!world.clusters[i].log.heads.context.covers(first), "a join must not drop the other branch")
         }
+        #expect(world.clusters[0].log.digest == world.clusters[1].log.digest)
+        #expect(world.comparisons[0] > 0, "a comparison of the states brings the writes of the other branch")
     }
 
     @Test("that is equal as far as both have read is none")
@@ -111,7 +95,7 @@ struct ForkTests {
         var world = forkedThirdParty(lengths: [3, 2])
         world.connect(0, 1)
         world.settle()
-        #expect(world.resets.joined().isEmpty)
+        #expect(world.forks.joined().isEmpty)
         #expect(world.clusters[1].log.head(of: ReplicaID(99)) == 3)
         #expect(world.clusters.prefix(2).map(\.replication.counters.forks) == [0, 0])
     }
@@ -129,8 +113,7 @@ struct ForkTests {
         }
         #expect(world.states[0] == ["one"] && world.states[1] == ["another"])
         world.run(milliseconds: 1_000)
-        #expect(world.resets[0].isEmpty)
-        #expect(world.resets[1].first?.cause == .forked)
+        #expect(world.forks == [[ReplicaID(99)], [ReplicaID(99)]])
     }
 
     private static func frame(of replica: ReplicaID, _ sequence: UInt64, _ text: String) -> [UInt8] {
@@ -150,10 +133,10 @@ struct ForkTests {
     }
 }
 
-@Suite("Twins: two processes under one id")
-struct TwinTests {
+@Suite("Two processes with one node id")
+struct CloneTests {
     @Test("find each other, and the one that started later takes another id")
-    func later() throws {
+    func later() {
         for order in [[0, 1], [1, 0]] {
             var world = LinkWorld(0)
             world.add(ReplicaID(7))
@@ -162,11 +145,12 @@ struct TwinTests {
             world.run(milliseconds: 500)
             world.connect(order[0], order[1])
             world.settle()
-            #expect(world.resets[0].isEmpty)
-            let reset = try #require(world.resets[1].first)
-            #expect(reset.cause == .cloned && reset.side == nil)
-            #expect(reset.known == VersionVector(), "whatever it wrote is submitted again")
-            #expect(!world.isLinked(0, 1))
+            #expect(world.renamed == [1])
+            world.connect(0, 1)
+            world.settle()
+            for i in 0...1 { world.write(i, "from \(i)") }
+            world.settle()
+            #expect(world.agrees && world.states.map(\.count) == [2, 2])
         }
     }
 
@@ -176,7 +160,7 @@ struct TwinTests {
         for _ in 0..<2 { world.add(ReplicaID(7)) }
         world.connect(0, 1)
         world.settle()
-        #expect(world.resets[0].isEmpty && world.resets[1].map(\.cause) == [.cloned])
+        #expect(world.renamed == [1])
     }
 
     @Test("hear of each other through a third, and look")
@@ -188,8 +172,7 @@ struct TwinTests {
         world.run(milliseconds: 2_000)
         world.add(ReplicaID(7))
         world.run(milliseconds: 3_000)
-        #expect(world.resets[0].isEmpty && world.resets[1].isEmpty)
-        #expect(world.resets[2].first?.cause == .cloned)
+        #expect(world.renamed == [2])
     }
 
     @Test("do not include a node that meets itself")
@@ -197,6 +180,6 @@ struct TwinTests {
         var world = LinkWorld(1)
         world.connect(0, 0)
         world.settle()
-        #expect(world.resets[0].isEmpty)
+        #expect(world.renamed.isEmpty)
     }
 }

@@ -28,15 +28,19 @@ struct HostileLinkTests {
             world.deliver(1, 0)
             frames += world.frames(0, 1) + world.frames(1, 0)
         }
-        // One log up to 9 with its floor at 4, nothing collected, one log retired.
-        let heads: [UInt8] =
-            [1, 7, 0, 0, 0, 0, 0, 0, 0, 9, 4, 1, 2, 3, 4, 5, 6, 7, 8, 0]
-            + [1, 6, 0, 0, 0, 0, 0, 0, 0, 3, 7, 0, 0, 0, 0, 0, 0, 0, 2]
+        world.restartFromDisk(2)
+        world.connect(2, 1)
+        world.settle()
+        world.write(2, "in a new log")
+        frames += world.frames(2, 1)
+        var heads: [UInt8] = []
+        world.clusters[2].log.heads.encode(into: &heads)
         for (type, body) in [
-            (.have, [1, 0, 0, 0, 0, 0, 0, 0, 0, 0]), (.have, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), (.want, [0, 0]),
-            (.done, [0]), (.ping, []), (.pong, []), (.syncStatus, [0, 0]), (.heads, heads), (.snapshot, [0]),
+            (.have, [1, 0, 0, 0, 0, 0, 0, 0, 0, 0]), (.have, [0, 0, 0, 0, 0, 0, 0, 0, 0, 0]), (.want, [0, 0, 0]),
+            (.want, [1, 0, 0]),
+            (.done, [0]), (.ping, []), (.pong, []), (.heads, heads), (.snapshot, [0]),
             (.stateHashes, [0, 1, 2, 3]),
-            (.hash, [7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 5, 6, 7, 8]), (.init(rawValue: 40), [1]),
+            (.init(rawValue: 40), [1]),
         ] as [(Frame.FrameType, [UInt8])] {
             frames.append(sealed(type, body))
         }
@@ -68,7 +72,7 @@ struct HostileLinkTests {
         private var out: [UInt8] = []
         private var stranger: UInt64 = 1 << 40
         private(set) var closed = 0
-        private(set) var resets = 0
+        private(set) var forks = 0
 
         static func fresh() -> Cluster {
             let me = Member(
@@ -90,8 +94,6 @@ struct HostileLinkTests {
             link += 1
             give(.linkOpened(LinkID(link), dialled: nil), [])
             give(.linkFrame(LinkID(link)), hello)
-            // Before the two have agreed to go on with each other, nothing that comes is read.
-            give(.linkFrame(LinkID(link)), HostileLinkTests.sealed(.syncStatus, [0, 0]))
         }
 
         private mutating func give(_ input: Cluster.Input, _ bytes: [UInt8]) {
@@ -102,6 +104,7 @@ struct HostileLinkTests {
 
         /// Hears a frame; counts a link that this closes, and has another one afterwards.
         mutating func receive(_ frame: [UInt8]) {
+            _ = cluster.acceptSnapshot(on: LinkID(link), now: Instant(milliseconds: 1_000_500))
             give(.linkFrame(LinkID(link)), frame)
             if !cluster.mesh.isOpen(LinkID(link)) { closed += 1 }
             goOn()
@@ -116,16 +119,20 @@ struct HostileLinkTests {
             goOn()
         }
 
-        /// As its owner would, the node rejoins where it must; and it is linked and listens again.
+        /// Begins a new log after a fork, merges heads as the engine would, and reopens a closed link.
         private mutating func goOn() {
-            let isOver = effects.contains { if case .reset = $0 { true } else { false } }
-            let isListening =
-                cluster.mesh.isOpen(LinkID(link))
-                && cluster.replication.links.contains { $0.id == LinkID(link) && $0.isOpen }
-            if isOver {
-                resets += 1
-                startAnew()
-            } else if !isListening {
+            let now = Instant(milliseconds: 1_000_500)
+            for effect in effects {
+                if case .forked(cluster.log.me) = effect {
+                    forks += 1
+                    cluster.beginLog(ReplicaID(1 << 50 + UInt64(forks)))
+                } else if case .snapshotArrived(_, let heads) = effect {
+                    try? cluster.cover(heads, now: now)
+                    cluster.settleHistory()
+                    cluster.endMerge(now: now, into: &effects, &out)
+                }
+            }
+            if !cluster.mesh.isOpen(LinkID(link)) || cluster.replication.index(of: LinkID(link)) == nil {
                 give(.linkClosed(LinkID(link)), [])
                 reconnect()
             }
@@ -210,19 +217,19 @@ struct HostileLinkTests {
                 var vector: [UInt8] = [1]
                 vector.append(littleEndian: replica)
                 vector.append(varint: sequence)
-                victim.receive(Self.sealed(.want, vector + vector))
+                victim.receive(Self.sealed(.want, [0] + vector + vector))
                 victim.receive(Self.sealed(.done, vector))
+                let tip = Array(repeating: UInt8(2), count: 16) + [1] + Array(repeating: 2, count: 8) + [0, 0]
                 let time = Array(repeating: UInt8(0xff), count: 8)
                 victim.receive(Self.sealed(.have, [0] + time + vector))
                 victim.receive(Self.sealed(.have, [1] + time + vector + time))
-                victim.receive(Self.sealed(.hash, vector.dropFirst() + [1, 2, 3, 4, 5, 6, 7, 8]))
-                victim.receive(Self.sealed(.heads, vector + [1] + time + vector + [0]))
-                victim.receive(Self.sealed(.heads, [0, 0, 1] + vector.dropFirst() + vector.dropFirst()))
+                victim.receive(Self.sealed(.heads, [vector.prefix(9), vector.dropFirst()].flatMap { $0 } + tip))
+                victim.receive(Self.sealed(.heads, [0, 1] + vector.dropFirst() + vector.dropFirst()))
                 victim.receive(Self.sealed(.entries, [0] + vector.dropFirst() + [1, 10, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]))
             }
             victim.startAnew()
         }
         #expect(victim.closed > 0)
-        #expect(victim.resets > 0, "a peer that holds more of its own log is believed")
+        #expect(victim.forks > 0, "a peer that holds more of the node's own log proves a fork")
     }
 }

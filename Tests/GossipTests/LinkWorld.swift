@@ -1,4 +1,5 @@
 import CRDT
+import Testing
 
 @testable import Gossip
 
@@ -26,8 +27,10 @@ struct LinkWorld {
     private(set) var clusters: [Cluster] = []
     /// What each node's owner holds: everything that was ever applied, or came in a snapshot.
     private(set) var states: [Set<String>] = []
-    /// What each node was told to rejoin for.
-    private(set) var resets: [[Reset]] = []
+    /// The logs that each node has found to be forked.
+    private(set) var forks: [[ReplicaID]] = []
+    /// The nodes that have taken a new id, because an older process had theirs.
+    private(set) var renamed: [Int] = []
     /// How often each node was asked to compare its state with a peer's.
     private(set) var comparisons: [Int] = []
     /// What each node logged.
@@ -46,13 +49,10 @@ struct LinkWorld {
     var holdsDrains = false
     /// Frames from the first to the second node of each pair wait until the test delivers them.
     var stalled: Set<[Int]> = []
-    /// Set: the two numbers below are counted.
+    /// Whether `tornRequests` is counted.
     var watchesRequests = false
     /// Inputs after which a node held a part of a request in its logs.
     private(set) var tornRequests = 0
-    /// Inputs after which a node showed a snapshot before it had read all that the sender had at the end of it.
-    private(set) var partsShown = 0
-    private var snapshotEnd = VersionVector()
     private(set) var now = Instant(milliseconds: Self.startedAtMs)
     private var wallMs: [UInt64] = []
     private var wakes: [Instant] = []
@@ -61,8 +61,17 @@ struct LinkWorld {
     private var links: [Link] = []
     private var nextLink: UInt64 = 1
     private let profile: Profile
-    /// What is still to be sent of each snapshot, by its sender and link.
-    private var outgoing: [[LinkID: [String]]] = []
+    private var settings: [Int: Cluster.Settings] = [:]
+    /// The unsent parts of each snapshot, by its sender and link.
+    private var outgoing: [[LinkID: (parts: [Part], heads: Heads)]] = []
+    /// The parts of the snapshot that each node is receiving.
+    private var incoming: [Int: [Part]] = [:]
+    /// The last id given to a new log or a renamed node.
+    private var lastID: UInt64 = 1 << 32
+
+    /// A part of a snapshot: its kind, then its bytes.
+    private typealias Part = [UInt8]
+    private enum PartKind: UInt8 { case begin, state, entries }
 
     /// Nodes with the replica ids 1, 2, 3…, of which none is linked yet.
     init(_ size: Int, profile: Profile = .lan, replication: Replication.Settings = .init()) {
@@ -77,11 +86,11 @@ struct LinkWorld {
     ) {
         let i = clusters.count
         wallMs.append(Self.startMs + aheadMs)
-        clusters.append(
-            start(
-                i, as: replica, isDurable: isDurable, replication: replication, limits: limits, protocols: protocols))
+        let cluster = start(
+            i, as: replica, isDurable: isDurable, replication: replication, limits: limits, protocols: protocols)
+        clusters.append(cluster)
         states.append([])
-        resets.append([])
+        forks.append([])
         comparisons.append(0)
         lines.append([])
         wakes.append(now)
@@ -102,7 +111,28 @@ struct LinkWorld {
         isDown.remove(i)
     }
 
-    private func start(
+    /// The node starts again with its id, state and logs, as from a disk. It writes a new log from now on.
+    mutating func restartFromDisk(_ i: Int) {
+        guard var next = settings[i] else { return }
+        for other in clusters.indices where other != i { disconnect(i, other) }
+        inputs.removeAll { $0.to == i }
+        let disk = snapshot(of: i, for: VersionVector())
+        next.me.incarnation = Incarnation(epoch: next.me.incarnation.epoch + 1)
+        settings[i] = next
+        let wallMs = wallMs[i] + now.milliseconds - Self.startedAtMs
+        clusters[i] = Cluster(next, wallMs: wallMs, now: now, dice: Dice(seed: newID().rawValue))
+        clusters[i].beginLog(newID())
+        (outgoing[i], wakes[i]) = ([:], now)
+        isDown.remove(i)
+        merge(disk.parts, disk.heads, into: i)
+    }
+
+    private mutating func newID() -> ReplicaID {
+        lastID += 1
+        return ReplicaID(lastID)
+    }
+
+    private mutating func start(
         _ i: Int, as replica: ReplicaID, isDurable: Bool, wallMs: UInt64? = nil, replication: Replication.Settings,
         limits: Membership.Limits, protocols: Versions = Frame.protocols
     ) -> Cluster {
@@ -113,6 +143,7 @@ struct LinkWorld {
             me: me, name: "test", seeds: hasNetwork ? [Self.address(0)] : [], profile: profile,
             replication: replication, limits: limits)
         (settings.meshLimit, settings.secrets) = (meshLimit, secrets)
+        self.settings[i] = settings
         return Cluster(
             settings,
             wallMs: wallMs ?? self.wallMs[i], now: now, dice: Dice(seed: replica.rawValue))
@@ -155,8 +186,8 @@ struct LinkWorld {
 
     private func isCut(_ a: Int, _ b: Int) -> Bool { cutOff.contains(a) != cutOff.contains(b) }
 
-    func linkID(_ a: Int, _ b: Int) -> LinkID? { clusters[a].mesh.link(to: clusters[b].log.me) }
-    func isLinked(_ a: Int, _ b: Int) -> Bool { clusters[a].mesh.link(to: clusters[b].log.me) != nil }
+    func linkID(_ a: Int, _ b: Int) -> LinkID? { clusters[a].mesh.link(to: clusters[b].membership.me.replica) }
+    func isLinked(_ a: Int, _ b: Int) -> Bool { linkID(a, b) != nil }
 
     private mutating func close(_ id: LinkID, noticedBy nodes: [Int]) {
         links.removeAll { $0.id == id }
@@ -271,19 +302,14 @@ struct LinkWorld {
         let before = clusters[i].log.end
         clusters[i].handle(input, bytes.span.bytes, now: now, into: &effects, &out)
         applyNewEntries(i, from: before)
-        if watchesRequests {
-            if hasPartOfRequest(i) { tornRequests += 1 }
-            let replication = clusters[i].replication
-            let isShown = replication.counters.adoptions > 0 && replication.hasWholeRequests
-            if isShown, !replication.log.hasRead(snapshotEnd) { partsShown += 1 }
-        }
+        if watchesRequests, hasPartOfRequest(i) { tornRequests += 1 }
         carryOut(effects, out, from: i, bytes)
     }
 
     private mutating func applyNewEntries(_ i: Int, from before: Int) {
         for position in max(before, clusters[i].log.start)..<clusters[i].log.end
         where clusters[i].log.holds(position) {
-            clusters[i].observe(clusters[i].log.record(at: position).time)
+            clusters[i].observe(clusters[i].log.record(at: position).time, now: now)
             if let text = text(i, position) { states[i].insert(text) }
         }
     }
@@ -321,39 +347,100 @@ struct LinkWorld {
             case .wake(let at): wakes[i] = at
             case .seek, .keys: break
             case .log(let severity, let text): lines[i].append((severity, text))
-            case .snapshotBegins(let id): outgoing[i][id] = states[i].sorted()
             case .chunkDue(let id): sendChunk(i, id)
             case .snapshotEnded(let id): outgoing[i][id] = nil
-            case .state(_, let type, let range) where type == .snapshot:
-                states[i].formUnion(
-                    String(decoding: bytes[range], as: UTF8.self).split(separator: "\n").map(String.init))
+            case .state(let id, .snapshot, let range): receive(Array(bytes[range]), on: id, at: i)
+            case .snapshotArrived(_, let heads): merge(incoming.removeValue(forKey: i) ?? [], heads, into: i)
             case .compare: comparisons[i] += 1
-            case .reset(let reset):
-                // Its owner ends it and begins another; here it is just gone.
-                resets[i].append(reset)
-                isDown.insert(i)
-                for link in links where link.ends.contains(i) {
-                    close(link.id, noticedBy: link.ends.filter { $0 != i })
-                }
-                return
-            case .state, .adopted, .caughtUp, .gaveUp, .linkLost, .linked, .unlinked, .told, .frame, .left: break
+            case .forked(let log):
+                forks[i].append(log)
+                if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
+            case .cloned: return rename(i)
+            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .told, .frame, .left: break
             }
         }
     }
 
-    /// A few lines of the state at a time, then the heads.
-    private mutating func sendChunk(_ i: Int, _ id: LinkID) {
-        guard let rest = outgoing[i][id] else { return }
-        var (effects, out) = ([Cluster.Effect](), [UInt8]())
-        if rest.isEmpty {
-            if watchesRequests { snapshotEnd = clusters[i].log.vector }
-            clusters[i].finishSnapshot(id, now: now, into: &effects, &out)
-        } else {
-            outgoing[i][id] = Array(rest.dropFirst(Self.chunkLines))
-            clusters[i].sendState(.snapshot, on: id, now: now, into: &effects, &out) {
-                $0 += Array(rest.prefix(Self.chunkLines).joined(separator: "\n").utf8)
+    /// Gives a cloned node a new id, as the engine does.
+    private mutating func rename(_ i: Int) {
+        guard var next = settings[i] else { return }
+        next.me = Member(
+            replica: newID(), name: next.me.name, gossip: next.me.gossip, incarnation: Incarnation(epoch: 1))
+        settings[i] = next
+        renamed.append(i)
+        _ = clusters[i].assume(next, now: now, dice: Dice(seed: lastID))
+        clusters[i].beginLog(next.me.replica)
+        for link in links where link.ends.contains(i) { close(link.id, noticedBy: link.ends.filter { $0 != i }) }
+        wakes[i] = now
+    }
+
+    // MARK: - Snapshots
+
+    /// A frozen copy of a node's state, and of the entries that `base` does not include.
+    private func snapshot(of i: Int, for base: VersionVector) -> (parts: [Part], heads: Heads) {
+        let (log, lines) = (clusters[i].log, states[i].sorted())
+        var parts = [[PartKind.begin.rawValue]]
+        for start in stride(from: 0, to: lines.count, by: Self.chunkLines) {
+            parts.append(
+                [PartKind.state.rawValue] + lines[start...].prefix(Self.chunkLines).joined(separator: "\n").utf8)
+        }
+        var (entries, writer) = ([PartKind.entries.rawValue], EntryWriter())
+        for position in log.start..<log.end where log.isServed(position) {
+            let record = log.record(at: position)
+            if record.sequence > base[log.replica(in: Int(record.slot))] {
+                writer.append(position, of: log, into: &entries)
             }
         }
+        return (parts + [entries], log.heads)
+    }
+
+    /// Sends the next part of a snapshot, or the heads after the last one.
+    private mutating func sendChunk(_ i: Int, _ id: LinkID) {
+        guard let base = clusters[i].snapshotBase(id) else { return }
+        let (parts, heads) = outgoing[i][id] ?? snapshot(of: i, for: base)
+        var (effects, out) = ([Cluster.Effect](), [UInt8]())
+        if let part = parts.first {
+            outgoing[i][id] = (Array(parts.dropFirst()), heads)
+            clusters[i].sendState(.snapshot, on: id, now: now, into: &effects, &out) { $0 += part }
+        } else {
+            clusters[i].finishSnapshot(id, heads, now: now, into: &effects, &out)
+        }
+        carryOut(effects, out, from: i)
+    }
+
+    private mutating func receive(_ part: Part, on id: LinkID, at i: Int) {
+        if part.first == PartKind.begin.rawValue {
+            guard clusters[i].acceptSnapshot(on: id, now: now) else {
+                return close(id, noticedBy: links.first { $0.id == id }?.ends ?? [])
+            }
+            incoming[i] = []
+        }
+        incoming[i]?.append(part)
+    }
+
+    /// Merges a snapshot in the order of the engine: the state, the context, then the history.
+    private mutating func merge(_ parts: [Part], _ heads: Heads, into i: Int) {
+        for part in parts where part.first == PartKind.state.rawValue {
+            states[i].formUnion(
+                String(decoding: part.dropFirst(), as: UTF8.self).split(separator: "\n").map(String.init))
+        }
+        do {
+            try clusters[i].cover(heads, now: now)
+            for part in parts where part.first == PartKind.entries.rawValue {
+                var (cursor, reader) = (ByteCursor(1..<part.count), EntryReader())
+                while let (replica, sequence, range) = try reader.next(&cursor, part.span.bytes) {
+                    _ = try clusters[i].restore(
+                        replica, sequence, part.span.bytes.extracting(range), gaps: .block, now: now)
+                }
+            }
+        } catch {
+            Issue.record("malformed snapshot: \(error)")
+        }
+        clusters[i].settleHistory()
+        let before = clusters[i].log.end
+        var (effects, out) = ([Cluster.Effect](), [UInt8]())
+        clusters[i].endMerge(now: now, into: &effects, &out)
+        applyNewEntries(i, from: before)
         carryOut(effects, out, from: i)
     }
 
@@ -378,7 +465,7 @@ struct LinkWorld {
     /// Everything that a node applied before what its origin had read, in words.
     func effectsBeforeCauses(_ i: Int) -> [String] {
         let log = clusters[i].log
-        var read: [ReplicaID: UInt64] = [:]
+        var read = log.ended.mapValues(\.sequence)
         for slot in 0..<log.slotCount { read[log.replica(in: slot)] = log.floor(of: slot) - 1 }
         var found: [String] = []
         for position in log.start..<log.end where log.holds(position) {

@@ -113,8 +113,7 @@ struct MembershipLifeTests {
             world.add(ReplicaID(7), aheadMs: 5_000)
             world.connect(first, 1 - first)
             world.settle()
-            #expect(world.resets[0].isEmpty, "the elder stays")
-            #expect(world.resets[1].map(\.cause) == [.cloned])
+            #expect(world.renamed == [2])
             #expect(!world.isLinked(0, 1) && !world.isLinked(1, 0))
         }
     }

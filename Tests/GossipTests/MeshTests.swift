@@ -22,8 +22,7 @@ private struct Side {
 
     private var greeting: Mesh.Greeting {
         Mesh.Greeting(
-            member: member, clockMs: 1, lastTime: 0, startedMs: 1, members: 1, lowest: member.replica,
-            collected: VersionVector())
+            member: member, clockMs: 1, lastTime: 0, startedMs: 1, members: 1)
     }
     var hello: Hello { Hello(cluster: "test", greeting: greeting, log: log) }
 

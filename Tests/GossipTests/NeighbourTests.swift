@@ -66,8 +66,6 @@ struct NeighbourTests {
         let collected = (0..<Self.size).map { world.collect($0, .operations) ?? 0 }
         #expect(collected.allSatisfy { $0 >= written }, "\(collected) reach \(written)")
         #expect(Set(collected).count == 1)
-        // What was collected is named by one entry, however many logs there are.
-        #expect(world.clusters.allSatisfy { $0.replication.collected.entries.count == 1 })
         let entries = world.clusters[0].log.end
         world.run(milliseconds: 60_000)
         #expect(world.clusters[0].log.end == entries)

@@ -135,7 +135,7 @@ struct ReplicatedLogTests {
     @Test("know the hash at each floor when a slab of many small entries is dropped")
     func floorHashes() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 400))
-        var hashes: [UInt64] = [0]
+        var hashes: [UInt64] = [RunningHash.empty]
         for i in 0..<1_500 {
             _ = log.write("entry \(i)", count: 20)
             hashes.append(log.hash(of: 0))
@@ -151,7 +151,7 @@ struct ReplicatedLogTests {
             ReplicatedLog(me: ada, retention: .init(bytes: limit)),
             ReplicatedLog(me: ada, retention: .init(bytes: 1 << 30))
         )
-        var hashes: [UInt64] = [0]
+        var hashes: [UInt64] = [RunningHash.empty]
         for i in 0..<60 {
             _ = (log.write("entry \(i)", count: 300_000), whole.write("entry \(i)", count: 300_000))
             hashes.append(whole.hash(of: 0))
@@ -188,7 +188,7 @@ struct ReplicatedLogTests {
     func dropAfterSkip() {
         var source = ReplicatedLog(me: bob, retention: .init(bytes: 1 << 30))
         for i in 1...12 { _ = source.write("b\(i)", count: 10) }
-        var hashes: [UInt64] = [0]
+        var hashes: [UInt64] = [RunningHash.empty]
         var replay = ReplicatedLog(me: cyd, retention: .init(bytes: 1 << 30))
         for position in 0..<12 {
             _ = replay.adopt(position, from: source)

@@ -136,28 +136,6 @@ struct ReplicationTests {
         #expect(!world.clusters[1].replication.isRepairing)
     }
 
-    @Test("lets entries stamped in the future wait until the clock gets there, and what follows them")
-    func future() {
-        var world = LinkWorld(1)
-        world.add(ReplicaID(9), aheadMs: 10_000)
-        world.hasNetwork = true
-        world.connect(0, 1)
-        world.settle()
-        world.write(1, "from the future")
-        world.write(1, "after it")
-        world.write(0, "now")
-        world.run(milliseconds: 7_900)
-        #expect(world.texts(0) == ["now"])
-        #expect(world.clusters[0].replication.waitingBytes > 0)
-        #expect(world.clusters[0].nowMs(world.now) == 1_740_000_007_900, "nothing poisons the clock")
-        #expect(world.texts(1) == ["from the future", "after it", "now"])
-        world.run(milliseconds: 200)
-        #expect(world.texts(0) == ["now", "from the future", "after it"])
-        #expect(world.clusters[0].replication.waitingBytes == 0)
-        #expect(world.agrees)
-        #expect(world.clusters[0].clock.corrections == 0)
-    }
-
     @Test("sends its state where the logs no longer reach, and goes on behind it")
     func belowTheFloor() {
         var world = LinkWorld(0)
@@ -207,6 +185,51 @@ struct ReplicationTests {
         #expect(world.agrees)
     }
 
+    @Test("drops the waiting entries of a gone writer, unless a linked peer has the missing ones", arguments: [3, 4])
+    func orphans(readByPeer: UInt64) {
+        var world = LinkWorld(2)
+        world.linkAll()
+        var replication = world.clusters[0].replication
+        let (peer, gone) = (ReplicaID(2), ReplicaID(900))
+        let slot = replication.log.slot(of: gone)
+        replication.log.skip(slot: slot, to: 4, hash: 7)
+        replication.links[0].vector.advance(gone, to: readByPeer)
+        replication.reorderBuffer.keep(slot: slot, sequence: 5, entry: ([1, 2, 3] as [UInt8]).span.bytes)
+        for ms in [0, 20_000] as [UInt64] {
+            replication.forgetOrphans(known: [peer, gone], now: Instant(milliseconds: ms))
+            #expect(!replication.reorderBuffer.isEmpty, "the writer may send the rest")
+        }
+        for ms in [30_000, 39_999, 40_000] as [UInt64] {
+            replication.forgetOrphans(known: [peer], now: Instant(milliseconds: ms))
+            #expect(replication.reorderBuffer.isEmpty == (readByPeer == 3 && ms == 40_000))
+        }
+    }
+
+    @Test("exchanges the writes of both sides after a partition that outlasts every limit", arguments: [8, .max])
+    func longPartition(entries: Int) {
+        var settings = Replication.Settings(
+            retention: .init(entries: entries), operationsMs: 1_000, tombstonesMs: 2_000)
+        settings.retention.memoryMs = 1_000
+        var world = LinkWorld(0, profile: .fast)
+        world.hasNetwork = true
+        for id in 1...3 as ClosedRange<UInt64> { world.add(ReplicaID(id), replication: settings) }
+        world.run(milliseconds: 2_000)
+        for i in 0..<3 { world.write(i, "before, at \(i)") }
+        world.run(milliseconds: 2_000)
+        world.partition([2])
+        for line in 0..<30 {
+            for i in [0, 2] { world.write(i, "line \(line) of \(i)") }
+            world.run(milliseconds: 1_500)
+        }
+        #expect(world.clusters[0].membership.member(ReplicaID(3)) == nil)
+        for i in 0..<3 { #expect(world.collect(i, .tombstones) != nil) }
+        world.partition([])
+        world.run(milliseconds: 10_000)
+        #expect(world.states.map(\.count) == [63, 63, 63])
+        #expect(world.agrees)
+        #expect(world.clusters.map(\.replication.counters.faults) == [0, 0, 0])
+    }
+
     @Test("ignores what it has already")
     func duplicates() {
         var world = LinkWorld(2)
@@ -219,31 +242,6 @@ struct ReplicationTests {
         #expect(world.texts(1) == ["once"])
         #expect(world.clusters[1].replication.counters.duplicates == 1)
         #expect(world.agrees)
-    }
-
-    @Test("reports a log that two peers hold differently")
-    func fork() {
-        var world = LinkWorld(2)
-        // The same data directory, started twice.
-        world.add(ReplicaID(77))
-        world.add(ReplicaID(77))
-        world.connect(0, 2)
-        world.connect(1, 3)
-        world.settle()
-        world.write(2, "one past")
-        world.write(3, "another")
-        world.settle()
-        world.disconnect(0, 2)
-        world.disconnect(1, 3)
-        world.connect(0, 1)
-        world.settle()
-        for i in 0...1 {
-            #expect(world.clusters[i].replication.counters.forks > 0)
-            #expect(world.lines[i].contains { $0.severity == .error && $0.text.contains("forked") })
-        }
-        // Neither wrote it, so the copy of the lower id counts.
-        #expect(world.resets[0].isEmpty)
-        #expect(world.resets[1].first?.cause == .forked && world.resets[1].first?.side == ReplicaID(1))
     }
 
     @Test("ends with equal vectors and hashes after links were lost at random", arguments: 1...6 as ClosedRange<UInt64>)

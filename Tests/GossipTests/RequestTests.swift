@@ -134,10 +134,9 @@ struct RequestTests {
         }
         world.run(milliseconds: 10_000)
         #expect(world.tornRequests == 0)
-        let (agrees, resets) = (world.agrees, world.resets.joined().map(\.why))
+        let agrees = world.agrees
         #expect(agrees)
-        #expect(resets == [])
-        #expect(world.clusters.allSatisfy { $0.replication.counters.faults == 0 && $0.replication.hasWholeRequests })
+        #expect(world.clusters.allSatisfy { $0.replication.counters.faults == 0 })
     }
 
     @Test("is dropped whole by the retention")
@@ -157,7 +156,7 @@ struct RequestTests {
         #expect(starts.count > 20)
     }
 
-    @Test("is shown by a newcomer when it has read all that the sender of a snapshot had")
+    @Test("stays whole at a node that receives a snapshot while writes continue")
     func snapshot() {
         var settings = Replication.Settings(retention: .init(entries: 40))
         settings.snapshotBytesPerMs = 1
@@ -181,9 +180,8 @@ struct RequestTests {
             count += 1
         }
         #expect(count > 150)
-        #expect(world.partsShown == 0)
+        #expect(world.tornRequests == 0 && world.states[1].count.isMultiple(of: 2))
         world.run(milliseconds: 1_000)
-        #expect(world.clusters[1].replication.hasWholeRequests)
         let agrees = world.agrees
         #expect(agrees)
     }
@@ -196,9 +194,10 @@ struct RequestTests {
         let log = world.clusters[0].log
         world.add(ReplicaID(1))
         var cluster = world.clusters[1]
+        cluster.beginLog(ReplicaID(2))
         for position in log.start..<log.end {
             let restored = try log.read(position) { entry throws(DecodeError) in
-                try cluster.restore(log.me, log.record(at: position).sequence, entry, state: nil)
+                try cluster.restore(log.me, log.record(at: position).sequence, entry, gaps: .block, now: world.now)
             }
             #expect(restored == .at(position))
         }

@@ -124,25 +124,15 @@ struct RetentionTests {
         #expect(log.forgottenEarly > 1_500)
     }
 
-    @Test("is all that came since its owner looked, however much that is, and what goes to a newcomer up to a point")
+    @Test("includes all entries since the last call of makeRoom, however many they are")
     func needed() {
         var log = ReplicatedLog(me: ada, retention: .init(bytes: 64 << 10, entries: 80))
         for i in 1...500 as ClosedRange<UInt64> {
             _ = log.write(.event, time: i << 16, body: Array("entry".utf8).span.bytes)
         }
         #expect(log.heldEntries == 500 && log.start == 0)
-        log.pin = 205
         log.makeRoom()
-        #expect(log.start <= 205 && log.start >= 195)
-        // A pin holds until the log is twice as large as it may be.
-        for i in 1...400 as ClosedRange<UInt64> {
-            log.write(ms: 500 + i, String(repeating: "x", count: 1_000))
-            #expect(log.heldBytes <= 140 << 10)
-        }
-        #expect(log.start > 300)
-        log.pin = nil
-        log.trim(clockMs: 900)
-        #expect(log.heldBytes <= 68 << 10)
+        #expect(log.heldEntries <= 80)
     }
 
     @Test("has room for entries of which only number and stamp came")
@@ -177,7 +167,7 @@ struct RetentionTests {
     func hashes() {
         var whole = ReplicatedLog(me: bob, retention: .init())
         var log = ReplicatedLog(me: ada, retention: .init(entries: 160))
-        var expected: [UInt64] = [0]
+        var expected: [UInt64] = [RunningHash.empty]
         for i in 1...500 as ClosedRange<UInt64> {
             whole.write(ms: i, "entry \(i)")
             log.adopt(bob, ms: i, "entry \(i)")
@@ -199,7 +189,7 @@ struct RetentionTests {
     @Test("has the running hash behind a skip, whatever was there before it")
     func hashesAfterSkip() {
         var whole = ReplicatedLog(me: bob, retention: .init())
-        var expected: [UInt64] = [0]
+        var expected: [UInt64] = [RunningHash.empty]
         for i in 1...300 as ClosedRange<UInt64> {
             whole.write(ms: i, "entry \(i)")
             expected.append(whole.hash(of: 0))

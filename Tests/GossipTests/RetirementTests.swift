@@ -16,6 +16,15 @@ private func vector(_ entries: VersionVector.Entry...) -> VersionVector {
 }
 
 extension ReplicatedLog {
+    /// Notes a retirement as if its entry had been read.
+    mutating func retire(_ log: ReplicaID, last: UInt64, by: VersionVector.Entry) {
+        do {
+            retire(try Retirement(Retirement.body(log, last: last).span.bytes, by: by))
+        } catch {
+            Issue.record(error)
+        }
+    }
+
     fileprivate mutating func adopt(_ replica: ReplicaID, ms: UInt64 = 1, count: Int = 1) {
         for _ in 0..<count {
             var bytes: [UInt8] = []
@@ -44,22 +53,6 @@ extension ReplicatedLog {
 
 @Suite("A retired log")
 struct RetirementTests {
-    @Test("stands for its log in what is collected only while every linked peer has read the retirement")
-    func newPeer() {
-        var log = ReplicatedLog(me: ada, retention: .init())
-        log.adopt(bob, count: 3)
-        _ = log.dependenciesOfNext()
-        log.retire(bob, last: 3, by: at(ada, 1))
-        _ = log.advanceRetirements(everywhere: [bob])
-        func collected(afterMeeting peer: VersionVector) -> VersionVector {
-            var replication = Replication(log: log, settings: .init(), profile: .lan, now: Instant(milliseconds: 0))
-            replication.log.reopenRetirements(unreadIn: peer)
-            replication.collect(vector(at(bob, 2)))
-            return replication.collected
-        }
-        #expect(collected(afterMeeting: vector(at(ada, 1))) == vector(at(ada, 1)))
-        #expect(collected(afterMeeting: vector(at(bob, 3))) == vector(at(bob, 2)))
-    }
 
     @Test("is not named where it ended as was said, and counts as read by whoever read that")
     func compression() {
@@ -72,7 +65,7 @@ struct RetirementTests {
         // A vector that names no bob: has its owner read the retirement?
         #expect(log.head(of: bob, in: vector(at(cyd, 2))) == 3)
         #expect(log.head(of: bob, in: vector(at(cyd, 1))) == 0)
-        #expect(log.head(of: bob, in: vector(at(bob, 2), at(cyd, 2))) == 2, "who names it says it himself")
+        #expect(log.head(of: bob, in: vector(at(bob, 2), at(cyd, 2))) == 3, "the retirement depends on the log")
         #expect(log.covers(vector(at(cyd, 2)), vector(at(bob, 3))))
         #expect(!log.covers(vector(at(cyd, 2)), vector(at(bob, 4))))
         #expect(!log.covers(vector(at(cyd, 1)), vector(at(bob, 1))))
@@ -131,8 +124,9 @@ struct RetirementTests {
         #expect(log.head(of: cyd, in: vector(at(dan, 6))) == 5)
         #expect(log.head(of: bob, in: vector(at(dan, 5))) == 0)
         log.retire(dan, last: 7, by: at(ada, 1))
-        let by = Set(log.retirements.values.map(\.by))
-        #expect(by == [at(ada, 1)], "one step, however long the chain")
+        #expect(log.head(of: bob, in: vector(at(ada, 1))) == 3)
+        #expect(log.expanded(vector(at(ada, 1))) == vector(at(ada, 1), at(bob, 3), at(cyd, 5), at(dan, 7)))
+        #expect(log.expanded(vector(at(cyd, 4))) == vector(at(bob, 3), at(cyd, 4)))
     }
 
     @Test("gives its slot back when nothing of it is remembered, and still counts as read")
@@ -144,39 +138,17 @@ struct RetirementTests {
         #expect(log.knownSlot(of: bob) == slot, "its entries are still held")
         for i in 0..<20 as Range<UInt64> { log.adopt(dan, ms: 10_000 + i) }
         log.trim(clockMs: 700_000)
-        #expect(log.knownSlot(of: bob) == slot, "somebody who has not read that it ended may ask for it")
-        _ = log.advanceRetirements(everywhere: [bob])
         #expect(log.knownSlot(of: bob) == nil)
         #expect(log.hasRead(bob, 3) && !log.hasRead(bob, 4))
         #expect(log.slot(of: ReplicaID(77)) == slot)
-        #expect(log.head(of: ReplicaID(77)) == 0 && log.hash(of: slot!) == 0)
+        #expect(log.head(of: ReplicaID(77)) == 0 && log.hash(of: slot!) == RunningHash.empty)
         #expect(log.slotCount == 3)
     }
 
-    @Test("is settled once everybody read that it ended, and forgotten once nothing held can depend on it")
-    func settled() {
-        var log = ReplicatedLog(me: ada, retention: .init(entries: 8))
-        log.adopt(bob, ms: 1_000, count: 3)
-        log.retire(bob, last: 3, by: at(ada, 1))
-        _ = log.dependenciesOfNext(ms: 1_000)
-        #expect(log.advanceRetirements(everywhere: []).isEmpty)
-        for i in 0..<40 as Range<UInt64> { log.adopt(dan, ms: 10_000 + i) }
-        log.trim(clockMs: 700_000)
-        #expect(log.advanceRetirements(everywhere: []).isEmpty, "somebody has not read it")
-        #expect(log.advanceRetirements(everywhere: [bob]).map(\.last) == [3], "nothing of the log is left")
-        #expect(log.retirements[bob] != nil, "what is held may depend on it")
-        #expect(log.hasRead(bob, 3))
-        for i in 0..<40 as Range<UInt64> { log.adopt(dan, ms: 800_000 + i) }
-        log.trim(clockMs: 1_500_000)
-        #expect(log.advanceRetirements(everywhere: []).map(\.last) == [3])
-        #expect(log.retirements.isEmpty)
-        #expect(!log.hasRead(bob, 1))
-    }
-
-    @Test("leaves nothing behind: a thousand of them one after the other take no more than two dozen")
+    @Test("stays in the causal context, but a thousand of them in a row need only two dozen slots")
     func bounded() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 800))
-        var (mostSlots, mostLogs, mostRetirements, mostNamed) = (0, 0, 0, 0)
+        var (mostSlots, mostLogs, mostNamed) = (0, 0, 0)
         for life in 0..<1_000 as Range<UInt64> {
             let ms = 1_000_000 + life * 60_000
             let replica = ReplicaID(1_000 + life)
@@ -184,29 +156,25 @@ struct RetirementTests {
             log.retire(replica, last: 5, by: at(ada, log.head(of: 0) + 1))
             for _ in 0..<100 { _ = log.dependenciesOfNext(ms: ms) }
             log.trim(clockMs: ms)
-            _ = log.advanceRetirements(everywhere: log.retirements.filter { $0.value.stableAt == nil }.keys.sorted())
             mostSlots = max(mostSlots, log.slotCount)
             mostLogs = max(mostLogs, log.logCount)
-            mostRetirements = max(mostRetirements, log.retirements.count)
             mostNamed = max(mostNamed, log.vector.entries.count)
         }
         // Ten minutes of memory are ten lives; what is held beyond that is a slab or two.
-        #expect(mostSlots <= 24 && mostLogs <= 24 && mostRetirements <= 48)
+        #expect(mostSlots <= 24 && mostLogs <= 24)
         #expect(mostNamed == 1)
+        #expect(log.heads.logs.count == 1_001 && log.hasRead(ReplicaID(1_000), 5))
     }
 
-    @Test("is written down and read back; a number that cannot be is refused")
+    @Test("is encoded and decoded; impossible numbers and a log that retires itself are refused")
     func wire() throws {
-        var body: [UInt8] = []
-        Retirement.encode(bob, last: 300, into: &body)
-        #expect(try Retirement.decode(body.span.bytes) == at(bob, 300))
-        for cut in 0..<body.count {
-            #expect(throws: DecodeError.self) { try Retirement.decode(Array(body[..<cut]).span.bytes) }
-        }
-        for last in [0, 1 << 62, .max] as [UInt64] {
-            var bad: [UInt8] = []
-            Retirement.encode(bob, last: last, into: &bad)
-            #expect(throws: DecodeError.self) { try Retirement.decode(bad.span.bytes) }
+        let (body, by) = (Retirement.body(bob, last: 300), at(ada, 1))
+        let read = try Retirement(body.span.bytes, by: by)
+        #expect(read.log == bob && read.last == 300 && read.by == by)
+        var malformed = (0..<body.count).map { Array(body[..<$0]) } + [Retirement.body(ada, last: 1)]
+        for last in [0, 1 << 62, .max] as [UInt64] { malformed.append(Retirement.body(bob, last: last)) }
+        for bytes in malformed {
+            #expect(throws: DecodeError.self) { try Retirement(bytes.span.bytes, by: by) }
         }
     }
 
@@ -229,10 +197,8 @@ struct RetirementTests {
         #expect(world.agrees)
         #expect(world.states[0] == world.states[1] && world.states[0] == world.states[2])
         #expect(world.clusters[0].replication.counters.retirements >= 24)
-        #expect(world.resets.joined().isEmpty)
         #expect(named.max()! <= 4, "\(named)")
         for i in 0..<3 {
-            #expect(world.clusters[i].replication.retiredCount <= 12)
             #expect(world.clusters[i].log.logCount <= 12)
             #expect(world.clusters[i].replication.counters.faults == 0)
         }

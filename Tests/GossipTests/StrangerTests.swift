@@ -34,7 +34,7 @@ struct StrangerTests {
         #expect(absences.longestMs <= Membership.suspicionMs(members: 5, confirmations: 0, .lan))
         #expect(absences.since.isEmpty, "all are back")
         #expect(world.clusters.map(\.clock.offsetMs) == offsets)
-        #expect(world.resets.joined().map(\.why) == [])
+        #expect(world.renamed.isEmpty && world.forks.joined().isEmpty)
         #expect(Set(world.states).count == 1 && world.states[0].count == 9)
     }
 
