@@ -88,4 +88,4 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} found a difference that should not be"
-          description: "A data directory was copied to two nodes, or this is a bug: please report it with the log."
+          description: "Unless a running machine was cloned, a loss was accepted or a forgotten node has returned, this is a bug: please report it with the log."
