@@ -13,7 +13,7 @@ import Testing
 
 @Suite("Waiting for an acknowledgement level")
 struct AckWaitTests {
-    @Test("are answered with the truth by a node that rejoins or leaves")
+    @Test("are answered with the truth by a node that takes a new id or leaves")
     func ending() throws {
         for leaves in [false, true] {
             var world = NodeWorld.linked(3)
@@ -29,11 +29,11 @@ struct AckWaitTests {
                 world.tick(0, afterMs: 2_500)
                 world.tick(0, afterMs: 2_499)
             } else {
-                world.rejoin(0)
+                world.takeNewID(0)
             }
             let answer = try #require(world.answers(0).first)
             #expect(answer.status == 504 && answer.ack == "mem:2")
-            #expect(answer.message.contains(leaves ? "leaves the cluster" : "rejoined under a new id"))
+            #expect(answer.message.contains(leaves ? "leaves the cluster" : "has taken a new id"))
             #expect(answer.message.contains("only 2 of 3 nodes held the write (n0, this node, n1)"))
             let said = world.sent[0].last { $0.session == SessionID(1) && $0.text.contains("\"error\"") }?.text ?? ""
             #expect(said.hasPrefix(#"{"type":"error","ref":"r","id":"\#(id(2))","message":"written, but not"#))

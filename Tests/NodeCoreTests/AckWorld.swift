@@ -35,7 +35,7 @@ extension NodeWorld {
     }
 
     /// Own entries that a node has written.
-    func written(_ i: Int) -> UInt64 { nodes[i].engine.cluster.log.head(of: nodes[i].engine.replica) }
+    func written(_ i: Int) -> UInt64 { nodes[i].engine.cluster.log.head(of: nodes[i].engine.cluster.log.me) }
 }
 
 extension CompactVector {

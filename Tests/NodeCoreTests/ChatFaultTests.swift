@@ -126,29 +126,27 @@ struct ChatFaultTests {
         Self.checkAgreement(&world)
     }
 
-    @Test("Whoever rejoins says again what it kept, and reads the rest")
-    func rejoins() {
+    @Test("A merge of states keeps the order of messages, the read marks and the members")
+    func merged() {
         var world = Self.trio()
         Self.inChat(&world)
         for n in 0..<6 { world.speak(n % 3, "a", n) }
         _ = world.chats(1, .markRead(chat: "c", message: id(2)), by: "b")
         world.run(milliseconds: 2_000)
         let before = world.said(0, as: "b")
-        world.rejoin(2)
-        world.run(milliseconds: 20_000)
-        for i in 0..<3 { #expect(Set(world.said(i, as: "b")) == Set(before)) }
-        world.speak(2, "b", 9)
+        world.cutOff = [2]
+        for n in 6..<10 {
+            world.run(milliseconds: 5_000)
+            world.speak(n % 2 * 2, "a", n)
+        }
+        world.healByMerging()
+        for i in 0..<3 {
+            #expect(world.said(i, as: "b") == before + (6..<10).map(id))
+            #expect(world.unread(i, "b") == before.drop { $0 != id(2) }.count - 1 + 4)
+        }
+        world.speak(2, "b", 10)
         world.run(milliseconds: 2_000)
         Self.checkAgreement(&world)
-        // Alone, it keeps everything.
-        var alone = NodeWorld()
-        alone.introduce(["o", "a"])
-        alone.group(0, "c", ["o", "a"])
-        for n in 0..<3 { alone.speak(0, "a", n) }
-        alone.rejoin(0)
-        alone.run(milliseconds: 60_000)
-        #expect(alone.said(0, as: "o") == (0..<3).map(id) && alone.unread(0, "o") == 3)
-        #expect(alone.rights() == ["o": "owner", "a": "member"])
     }
 
     @Test("Whoever comes later reads the same chat, from a snapshot if need be")

@@ -96,17 +96,17 @@ struct ClockTests {
         #expect(world.metric(1, "clock_timeouts_total") == 0)
     }
 
-    @Test("is waited for no longer at a node that rejoins: who waits is told to ask again, and nothing is written")
-    func rejoined() {
+    @Test("ends waiting requests with 503 at a node that takes a new id, and writes nothing")
+    func newID() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
         #expect(world.ask(1, as: 7, .events(.event(id: id(1))), after: written) == nil)
         #expect(world.ask(1, as: 8, .events(.post), after: written, event) == nil)
-        world.rejoin(1)
+        world.takeNewID(1)
         for request: UInt64 in [7, 8] {
             #expect(world.answers(1, to: request).map(\.status) == [503])
-            #expect(world.answers(1, to: request).first?.message.contains("rejoined under a new id") == true)
+            #expect(world.answers(1, to: request).first?.message.contains("takes a new id") == true)
         }
         world.tick(1, afterMs: 60_000)
         #expect(world.answers(1, to: 7).count == 1 && world.answers(1, to: 8).count == 1)
@@ -216,7 +216,6 @@ struct ClockTests {
         frame.append(0)
         frame.append(littleEndian: UInt64(0))
         vector.encode(into: &frame)
-        VersionVector().encode(into: &frame)
         let range = Frame.end(start, into: &frame)
         world.give(.linkFrame(link), Array(frame[range]), to: 0)
         #expect(world.ask(0, after: gone) == nil)

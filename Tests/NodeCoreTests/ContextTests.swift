@@ -263,8 +263,8 @@ struct ContextTests {
         #expect(world.set(0, "one more", "1").status == 201)
     }
 
-    @Test("is there at a node that rejoined, with what it had written while nobody heard it")
-    mutating func anew() {
+    @Test("keeps the keys and changes of both sides in a merge of states")
+    mutating func merged() {
         world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
@@ -274,10 +274,8 @@ struct ContextTests {
         world.cutOff = [2]
         world.run(milliseconds: 10_000)
         _ = world.set(2, "k", "3", in: "alone")
-        world.rejoin(2)
-        world.cutOff = []
-        world.run(milliseconds: 20_000)
-        #expect(world.metric(2, "resets_total") == 1)
+        _ = world.set(0, "m", "4")
+        world.healByMerging()
         for i in 0..<3 {
             let listed = world.context(i, .namespaces(after: nil, limit: 9)).list
             #expect(listed.compactMap { $0["namespace"] as? String } == ["alone", "global", "team"])

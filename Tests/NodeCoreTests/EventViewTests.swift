@@ -70,7 +70,8 @@ struct EventViewTests {
             let stamp = HybridTimestamp(milliseconds: dice.below(1 << 42), counter: 7, replica: ReplicaID(dice.next()))
             let acceptance = Acceptance(
                 stamp: stamp, sequence: 1 + dice.below(1_000),
-                opening: Acceptance.Opening(stamp, origin: JSONText.canonical("n\"0")), signals: signals)
+                opening: Acceptance.Opening(stamp, wallMs: stamp.milliseconds, origin: JSONText.canonical("n\"0")),
+                signals: signals)
             var out: [UInt8] = []
             let view = draft.render(
                 body.span.bytes, id: UUID(random: dice.next(), dice.next()), accepted: acceptance, into: &out)

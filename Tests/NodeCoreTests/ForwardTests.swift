@@ -227,8 +227,8 @@ struct ForwardTests {
         #expect(world.task(0, .claim("t"), claim("ada"))?.status == 503)
     }
 
-    @Test("A node that rejoins answers who waits, and is followed as the one that decides")
-    func rejoins() {
+    @Test("A node that takes a new id answers waiting requests, and still coordinates its tasks")
+    func newID() {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
@@ -238,12 +238,12 @@ struct ForwardTests {
         world.run(milliseconds: 500)
         world.silent = [2]
         _ = world.task(0, .claim("t"), claim("ada"), as: 3)
-        world.rejoin(0)
+        world.takeNewID(0)
         #expect(
-            world.answers(0, to: 3).last?.message.contains("this node rejoined under a new id before n2") == true)
+            world.answers(0, to: 3).last?.message.contains("this node takes a new id before n2") == true)
         world.silent = []
         world.run(milliseconds: 10_000)
-        world.rejoin(2)
+        world.takeNewID(2)
         world.run(milliseconds: 10_000)
         let answer = world.taskAnswer(0, .claim("t"), claim("ada"))
         #expect(answer.status == 200, "\(answer.text)")

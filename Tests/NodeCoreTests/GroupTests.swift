@@ -300,7 +300,7 @@ struct GroupTests {
         var it = GroupWorld(nodes: 2)
         let former = it.world.nodes[1].engine.replica
         for number in 1...3 { it.post(number, at: 1) }
-        it.world.rejoin(1)
+        it.world.takeNewID(1)
         it.run(20_000)
         let log = it.world.nodes[0].engine.cluster.log
         #expect(log.vector[former] == 0 && log.knownSlot(of: former) != nil, "it has ended, and is still held")

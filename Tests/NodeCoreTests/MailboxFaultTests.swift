@@ -146,8 +146,8 @@ struct MailboxFaultTests {
         #expect(world.write(0, .mailboxes(.take(agent: "p", type: nil, most: 1)), "mem:3", "")?.status == 409)
     }
 
-    @Test("A node that rejoins keeps its messages and what was taken")
-    func reset() {
+    @Test("A merge of states keeps waiting messages, and delivers no received message again")
+    func merged() {
         var world = trio()
         for number in 1...3 { _ = world.send(2, message(number)) }
         world.run(milliseconds: 500)
@@ -157,10 +157,8 @@ struct MailboxFaultTests {
         _ = world.send(2, message(4))
         _ = world.send(2, message(5, to: "new"))
         #expect(world.taken(2, max: 1) == [id(2)])
-        world.rejoin(2)
-        world.cutOff = []
-        world.run(milliseconds: 20_000)
-        #expect(world.metric(2, "resets_total") == 1)
+        _ = world.post(0, anyEvent)
+        world.healByMerging()
         for i in 0..<3 {
             #expect(world.peek(i) == [id(3), id(4)], "at \(i)")
             #expect(world.peek(i, "new") == [id(5)])

@@ -1,9 +1,9 @@
 import CRDT
 import Foundation
-import Gossip
 import Testing
 @testable import Events
 
+@testable import Gossip
 @testable import API
 @testable import Chats
 @testable import Deciding
@@ -139,6 +139,7 @@ struct NodeWorld {
     private var held: [(from: Int, to: Int, input: NodeCore.Input, bytes: [UInt8])] = []
     private var ends: [LinkID: [Int]] = [:]
     private var nextLink: UInt64 = 1
+    private var repairsBySnapshot = false
 
     /// Milliseconds since the Unix epoch on an exact clock, when a test begins.
     static let startMs: UInt64 = 1_740_000_030_123
@@ -350,10 +351,29 @@ struct NodeWorld {
         }
     }
 
-    /// Lets a node rejoin, as below its peers' floor.
-    mutating func rejoin(_ i: Int) {
-        let reset = Reset(cause: .belowFloor, why: "a test says so", known: VersionVector(), side: nil)
-        act(i) { $0.engine.rejoin(reset, &$1) }
+    /// Lets a node continue under a new id, as if it had found an older process with its id.
+    mutating func takeNewID(_ i: Int) {
+        let other = address((i + 1) % nodes.count)
+        act(i) { $0.engine.takeNewID(besides: other, &$1) }
+    }
+
+    /// Ends the partition. The nodes catch up by merging snapshots, as if the missing entries had been dropped.
+    mutating func healByMerging() {
+        let merged = cutOff.map { ($0, nodes[$0].engine.snapshotsRead) }
+        (cutOff, repairsBySnapshot) = ([], true)
+        run(milliseconds: 20_000)
+        repairsBySnapshot = false
+        for (i, before) in merged { #expect(nodes[i].engine.snapshotsRead > before, "node \(i) has merged no state") }
+    }
+
+    /// Turns a request for missing entries into a request for the whole state. Returns other frames unchanged.
+    private static func requestingState(_ frame: [UInt8]) -> [UInt8] {
+        guard frame[4] == Frame.FrameType.want.rawValue else { return frame }
+        var out: [UInt8] = []
+        let start = Frame.begin(.want, into: &out)
+        out += [1] + frame.dropFirst(6)
+        let range = Frame.end(start, into: &out)
+        return Array(out[range])
     }
 
     @discardableResult
@@ -387,7 +407,8 @@ struct NodeWorld {
             case .write(let link, let range):
                 guard let both = ends[link] else { break }
                 for other in both where other != i {
-                    let frame = Array(effects.bytes[range])
+                    var frame = Array(effects.bytes[range])
+                    if repairsBySnapshot { frame = Self.requestingState(frame) }
                     if silent.contains(i) {
                         held.append((i, other, .linkFrame(link), frame))
                     } else {

@@ -83,7 +83,6 @@ struct SnapshotStateTests {
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(0).count == 7)
         #expect(world.ask(2, .graph(.nodes(limit: 100))).text == world.ask(0, .graph(.nodes(limit: 100))).text)
         #expect(world.metric(2, "snapshots_read_total") == 1)
-        #expect(world.metric(2, "resets_total") == 0)
         for i in 0..<3 {
             #expect(world.metric(i, "state_mismatches_total") == 0)
             #expect(world.metric(i, "state_malformed_total") == 0)
@@ -105,16 +104,19 @@ struct SnapshotStateTests {
         #expect(world.delivered(1, at: 2) == [id(300)])
     }
 
-    @Test("with stamps from a clock too far ahead is known as that to a node that gets it from the second one")
+    @Test("from nodes with a clock a day ahead is served at once, and a later write wins and is dated by its own clock")
     func ahead() {
-        var world = Self.old()
-        let time = (NodeWorld.startMs + 30_000) << 16
-        for i in 0..<2 { world.tamper(i) { $0.engine.stateAhead = time } }
+        var world = NodeWorld(clocksAheadMs: [], profile: .fast)
+        world.hasNetwork = true
+        world.add(aheadMs: 86_400_000, replication: .short(), profile: .fast)
+        world.work(0..<90, at: [0])
         world.add(replication: .short(), profile: .fast)
         world.run(milliseconds: 2_000)
-        #expect(world.metric(2, "snapshots_read_total") == 1 && world.nodes[2].engine.isCatchingUp)
-        world.run(milliseconds: 30_000)
-        #expect(!world.nodes[2].engine.isCatchingUp && world.nodes[2].engine.cluster.hybrid.last >= time)
+        #expect(world.metric(1, "snapshots_read_total") == 1 && world.state(1) == world.state(0))
+        #expect(world.ask(1, .graph(.patchNode(id: id(5_002))), #"{"data":{"n":"later"}}"#).status == 200)
+        #expect(world.nodes[1].engine.cluster.nowMs(world.now) < NodeWorld.startMs + 60_000)
+        world.run(milliseconds: 1_000)
+        for i in 0..<2 { #expect(world.ask(i, .graph(.node(id: id(5_002)))).text.contains("later")) }
     }
 
     @Test("brings the ids of dropped events: posted again they are known, at the sender and at the newcomer")
@@ -162,18 +164,19 @@ struct SnapshotStateTests {
 
     @Test("that is malformed closes the link, and is counted")
     func malformed() {
-        for body in [[1, 0xff], [2, 9, 9, 9], [3, 1, 2], [3] + Array(repeating: 1, count: 30)] as [[UInt8]] {
+        for parts in [[[]], [[9]], [[0], [1, 0xff]], [[0], [2], [1]]] as [[[UInt8]]] {
             var world = NodeWorld(clocksAheadMs: [0, 0])
             let link = world.link(0, 1)
             _ = world.post(0, "test", "{}")
             world.deliver()
-            var frame: [UInt8] = []
-            let start = Frame.begin(.snapshot, into: &frame)
-            // The part, the highest time that the sender knows, and what the part is about.
-            frame += body.prefix(1) + Array(repeating: 0, count: 8) + body.dropFirst()
-            _ = Frame.end(start, into: &frame)
-            world.give(.linkFrame(link), frame, to: 1)
-            #expect(world.metric(1, "state_malformed_total") == 1, "\(body)")
+            for part in parts {
+                var frame: [UInt8] = []
+                let start = Frame.begin(.snapshot, into: &frame)
+                frame += part
+                _ = Frame.end(start, into: &frame)
+                world.give(.linkFrame(link), frame, to: 1)
+            }
+            #expect(world.metric(1, "state_malformed_total") == 1, "\(parts)")
             #expect(world.metric(1, "peers_linked") == 0)
             #expect(!world.nodes[1].isCatchingUp)
         }
@@ -192,34 +195,26 @@ struct StateComparisonTests {
         return world
     }
 
-    @Test(
-        "are found by the next comparison and made equal", arguments: ["documents", "a document", "operations"], [0, 1])
+    @Test("are found by the next comparison and made equal", arguments: ["documents", "operations"], [0, 1])
     func repaired(what: String, broken: Int) {
         var world = Self.pair()
         let sound = world.state(0)
         #expect(world.state(1) == sound)
         world.tamper(broken) { node in
-            switch what {
-            case "documents": node.engine.documents = DocumentMap()
-            case "operations": node.engine.signals = SignalMap(lambda: 0.95)
-            default:
-                // One of them was never written.
-                var documents = DocumentMap()
-                for write in node.engine.documents.writes(where: { _ in true })
-                where !write.document.hasSuffix(id(5_020)) {
-                    var put: [UInt8] = []
-                    DocumentMap.encode(write.document, [write.change], into: &put)
-                    try? documents.apply(put.span.bytes, at: write.stamp)
-                }
-                node.engine.documents = documents
-            }
+            if what == "operations" { return node.engine.signals = SignalMap(lambda: 0.95) }
+            var put: [UInt8] = []
+            DocumentMap.encode("node/\(id(5_020))", [.set(field: "data/n", value: Array("1".utf8))], into: &put)
+            let stamp = HybridTimestamp(time: node.engine.cluster.hybrid.last, replica: ReplicaID(0xdead))
+            try? node.engine.documents.apply(put.span.bytes, at: stamp)
         }
         #expect(world.state(broken) != sound)
         // Something is written, so that the digests are compared again.
         _ = world.post(0, "test", "{}")
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
-        #expect(world.state(0)[1] == sound[1] && world.nodes[broken].engine.signals.operationCount >= Int(sound[2]))
+        #expect(world.nodes[broken].engine.signals.operationCount >= Int(sound[2]))
+        let shown = world.ask(1 - broken, .graph(.node(id: id(5_020)))).object["data"] as? [String: Any]
+        #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.metric(0, "state_mismatches_total")! + world.metric(1, "state_mismatches_total")! > 0)
         #expect(world.lines.joined().contains { $0.contains("equal logs gave different states") })

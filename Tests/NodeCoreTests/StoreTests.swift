@@ -207,7 +207,7 @@ import Testing
         for i in 1...3 { #expect(world.everything()[0].contains("00000000000\(i)\"")) }
     }
 
-    @Test("A torn commit is dropped and told; alone, the node goes on under a new id")
+    @Test("A torn commit is dropped with a warning, and the node keeps its id")
     func torn() throws {
         var world = try StoreWorld()
         for i in 0..<5 { world.post(i) }
@@ -227,7 +227,7 @@ import Testing
             torn.directory.contents[file]! += bytes.prefix(kept)
             try torn.restart()
             #expect(torn.everything() == before)
-            #expect(torn.node.engine.replica != replica)
+            #expect(torn.node.engine.replica == replica)
             #expect(torn.lines.contains { $0.contains("not whole") })
             #expect(torn.post(6) == 201)
             let after = torn.everything()
@@ -237,8 +237,8 @@ import Testing
         other.pass(milliseconds: 10)
     }
 
-    @Test("With peers to ask, a node with a torn end writes nothing until one has answered or the time is up")
-    func doubt() throws {
+    @Test("A node with a torn end writes at once, to a new log, without waiting for a peer")
+    func tornWithPeers() throws {
         var world = try StoreWorld(seeds: [Address(ipv4: 0x7f00_0002, port: 7946)])
         world.post(1)
         let replica = world.node.engine.replica
@@ -246,16 +246,14 @@ import Testing
         world.directory.contents[file]! += [1, 2, 3]
         try world.restart()
         #expect(world.node.engine.replica == replica)
-        #expect(world.post(2) == 503)
-        world.pass(milliseconds: 15_000, step: 100)
-        #expect(world.node.engine.replica != replica)
+        #expect(world.node.engine.cluster.log.me != replica)
         #expect(world.post(2) == 201)
         let before = world.everything()
         try world.restart()
         #expect(world.everything() == before)
     }
 
-    @Test("A newer format and another cluster are refused by name")
+    @Test("A newer format, the format of 0.1.0 and another cluster are refused by name")
     func refusals() throws {
         var world = try StoreWorld()
         world.post(1)
@@ -266,6 +264,11 @@ import Testing
         world.directory.contents[file]!.replaceSubrange(0..<16, with: newer)
         var refused = world
         #expect { try refused.restart() } throws: { ($0 as? StoreError)?.message.contains("version 7") == true }
+        var older: [UInt8] = Array("HYPHALOG".utf8)
+        older.append(littleEndian: UInt32(1))
+        older.append(littleEndian: CRC32C.sum(older.span.bytes))
+        world.directory.contents[file]!.replaceSubrange(0..<16, with: older)
+        #expect { try world.restart() } throws: { ($0 as? StoreError)?.cause == .olderFormat }
         world = try StoreWorld()
         world.settings.cluster = "other"
         #expect { try world.restart() } throws: { ($0 as? StoreError)?.cause == .otherCluster }

@@ -113,12 +113,12 @@ struct TaskTests {
             world.announced(1, "TaskEvents").filter { $0["eventType"] as? String == "TaskRevoked" }
                 .compactMap { $0["agentId"] as? String }
         }
-        let later = world.now.advanced(milliseconds: 1 << 40)
-        for i in 0..<3 { world.tamper(i) { $0.engine.doubtfulUntil = later } }
+        let recovering = Recovering(blocked: [], needsPeer: true, until: world.now.advanced(milliseconds: 1 << 40))
+        for i in 0..<3 { world.tamper(i) { $0.engine.recovering = recovering } }
         world.cutOff = []
         world.run(milliseconds: 20_000)
         #expect(revoked() == [])
-        for i in 0..<3 { world.tamper(i) { $0.engine.doubtfulUntil = nil } }
+        for i in 0..<3 { world.tamper(i) { $0.engine.recovering = nil } }
         world.run(milliseconds: 5_000)
         #expect(revoked().count == 1)
     }

@@ -21,10 +21,10 @@ import Testing
 @testable import SoormaRegistry
 @testable import SoormaTracker
 
-@Suite("Soorma's services at a node that rejoins")
-struct SoormaResetTests {
-    @Test("find there what its peers have, and what it had written while nobody heard it")
-    func anew() {
+@Suite("Soorma's services after a merge of states")
+struct SoormaMergeTests {
+    @Test("find the records of both sides")
+    func merged() {
         var world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
@@ -47,15 +47,12 @@ struct SoormaResetTests {
         }
         for i in 0..<2 { write(i) }
         world.run(milliseconds: 500)
-        // It has all of this in its indexes, which is to be thrown away.
         #expect(Self.seen(&world, 2, 2) == Self.seen(&world, 0, 2))
         world.cutOff = [2]
         world.run(milliseconds: 10_000)
         write(2)
-        world.rejoin(2)
-        world.cutOff = []
-        world.run(milliseconds: 20_000)
-        #expect(world.metric(2, "resets_total") == 1)
+        _ = world.post(0, anyEvent)
+        world.healByMerging()
         let seen = (0..<3).map { Self.seen(&world, $0, 3) }
         #expect(seen[0].allSatisfy { $0.status == 200 } && seen[1] == seen[0] && seen[2] == seen[0])
         #expect(seen[0].map(\.count) == [3, 3, 3, 3, 3, 3, 1, 1, 1])

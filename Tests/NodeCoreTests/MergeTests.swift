@@ -16,7 +16,7 @@ import Testing
 
 extension NodeWorld {
     fileprivate mutating func events(_ i: Int) -> [String] {
-        ask(i, .events(.newest(.init(limit: 1_000)))).list.compactMap { $0["id"] as? String }
+        ask(i, .events(.inScope("ui", .init(limit: 1_000)))).list.compactMap { $0["id"] as? String }
     }
 
     fileprivate mutating func makeNode(_ i: Int, _ number: Int) -> Answer {
@@ -33,14 +33,14 @@ private func trio() -> NodeWorld {
     return world
 }
 
-@Suite("Rejoining")
-struct ResetTests {
-    /// Node 2 was away until the others forgot it and folded what it never read; it wrote in the meantime.
-    private static func comeBack(_ before: (inout NodeWorld) -> Void = { _ in }) -> NodeWorld {
+@Suite("Merging after a long absence")
+struct MergeTests {
+    /// Node 2 was away until the others had forgotten it and collected their tombstones. Both sides kept writing.
+    private static func comeBack() -> NodeWorld {
         var world = trio()
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"shared","value":0.5}"#)
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"shared","value":0.1}"#)
-        _ = world.makeNode(2, 2)
+        for number in 2...4 { _ = world.makeNode(2, number) }
         world.run(milliseconds: 2_000)
         world.cutOff = [2]
         world.run(milliseconds: 500)
@@ -51,89 +51,61 @@ struct ResetTests {
             _ = world.post(2, id: id(number), "reward", #"{"pattern":"own \#(number)","value":0.4}"#)
         }
         _ = world.makeNode(2, 20)
+        for (i, number) in [(0, 3), (2, 4)] { #expect(world.ask(i, .graph(.deleteNode(id: id(number)))).status == 204) }
         world.run(milliseconds: 60_000)
-        before(&world)
         world.cutOff = []
         return world
     }
 
-    @Test("below the floor keeps what only this node has, reads the rest, and says its own again, once")
-    func belowFloor() {
+    @Test("keeps the writes and deletions of both sides, under their original stamps")
+    func bothSides() {
         var world = Self.comeBack()
-        let old = world.nodes[2].engine.replica
+        let (old, written) = (world.nodes[2].engine.replica, world.ask(2, .events(.event(id: id(20)))).text)
         #expect(world.metric(0, "operations_folded_total")! > 0, "something was collected meanwhile")
         world.run(milliseconds: 20_000)
-        #expect((0..<3).map { world.metric($0, "resets_total") } == [0, 0, 1])
-        #expect(world.nodes[2].engine.replica != old)
-        // Four events and one document; what the others had read of it is not said again.
-        #expect(world.written(2) == 5)
+        #expect(world.nodes[2].engine.replica == old)
         for i in 0..<3 {
-            #expect(Set(world.events(i)) == Set(([1, 2, 10, 11] + Array(20..<24)).map(id)))
-            #expect(world.events(i).count == 8, "each once, under its old id")
+            #expect(world.events(i) == ([1, 2, 10, 11] + Array(20..<24)).map(id).reversed())
             for number in [2, 11, 20] { #expect(world.ask(i, .graph(.node(id: id(number)))).status == 200) }
-            #expect(world.metric(i, "state_mismatches_total") == 0)
+            for number in [3, 4] { #expect(world.ask(i, .graph(.node(id: id(number)))).status == 404) }
+            #expect(world.ask(i, .events(.event(id: id(20)))).text == written)
+            #expect(world.nodes[i].engine.documents.hash == world.nodes[0].engine.documents.hash)
         }
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(1) == world.strengths(0))
         #expect(
             world.strengths(0).keys.sorted()
                 == ["missed", "own 20", "own 21", "own 22", "own 23", "shared"].map { "ui/\($0)" })
-        let again = world.ask(0, .events(.event(id: id(20)))).object
-        #expect(again["replica"] as? String == world.nodes[2].engine.replica.description)
-        #expect(again["signals"] as? [String] == ["own 20"])
     }
 
-    @Test(
-        "ends its clients' sessions, answers reads with 503 until it is whole, and takes writes once it has found a peer"
-    )
+    @Test("serves reads, writes and sessions while a snapshot arrives, and loses nothing if it breaks off")
     func meanwhile() {
-        var world = NodeWorld(clocksAheadMs: [0, 0])
-        let link = world.link(0, 1)
-        _ = world.post(1, id: id(1), "reward", #"{"pattern":"p","value":0.5}"#)
-        world.deliver()
-        for session in 1...2 as ClosedRange<UInt64> { world.open(session, at: 1) }
-        // Node 0 says that it holds more of node 1's log than node 1 has written: its end was lost.
-        let old = world.nodes[1].engine.replica
-        var frame: [UInt8] = []
-        let start = Frame.begin(.have, into: &frame)
-        frame.append(1)
-        frame.append(littleEndian: UInt64(0))
-        var vector = VersionVector()
-        vector.advance(old, to: 4)
-        vector.encode(into: &frame)
-        VersionVector().encode(into: &frame)
-        frame.append(littleEndian: UInt64(77))
-        _ = Frame.end(start, into: &frame)
-        world.give(.linkFrame(link), frame, to: 1)
-        #expect(world.nodes[1].engine.replica != old)
-        #expect(world.closedSessions[1].map(\.code) == [1_012, 1_012])
-        #expect(world.metric(1, "sessions") == 0 && world.metric(1, "peers_linked") == 0)
-        let health = world.ask(1, .status(.health(.init())))
-        #expect(health.status == 503 && health.object["status"] as? String == "catching up")
-        for request in [
-            AnyRequest.events(.newest(.init(limit: 1))), .events(.event(id: id(1))),
-            .events(.inScope("ui", .init(limit: 1))),
-            .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)), .graph(.nodes(limit: 1)),
-            .graph(.node(id: id(2))),
-        ] {
-            let answer = world.ask(1, request)
-            #expect(answer.status == 503 && answer.message.contains("ask another node"))
-        }
-        #expect(world.post(1, id: id(2), "test", "{}").status == 503, "only an empty node can join")
-        #expect(world.makeNode(1, 2).status == 503, "whether it exists is not known yet")
-        world.link(0, 1)
-        world.run(milliseconds: 100)
-        #expect(world.post(1, id: id(2), "test", "{}").status == 201)
-        world.run(milliseconds: 10_000)
-        #expect(world.ask(1, .status(.health(.init()))).status == 200)
-        #expect(world.makeNode(1, 2).status == 201)
+        var settings = Replication.Settings(retention: .init(entries: 20))
+        settings.snapshotBytesPerMs = 16
+        var world = NodeWorld(clocksAheadMs: [], profile: .fast)
+        world.hasNetwork = true
+        for _ in 0..<2 { world.add(replication: settings, profile: .fast) }
+        _ = world.makeNode(1, 1)
         world.run(milliseconds: 2_000)
-        for i in 0..<2 {
-            #expect(world.events(i).sorted() == [id(1), id(2)])
-            #expect(world.ask(i, .graph(.node(id: id(2)))).status == 200)
+        world.cutOff = [1]
+        #expect(world.ask(0, .graph(.deleteNode(id: id(1)))).status == 204)
+        for number in 100..<200 { _ = world.makeNode(0, number) }
+        world.run(milliseconds: 5_000)
+        world.open(1, at: 1)
+        for number in 2...3 {
+            world.cutOff = []
+            for _ in 0..<4_000 where world.nodes[1].engine.incoming == nil { world.run(milliseconds: 5) }
+            #expect(world.lines[1].count { $0.contains("merging state") } == number - 1)
+            #expect(world.ask(1, .status(.health(.init()))).status == 200)
+            #expect(world.makeNode(1, number).status == 201)
+            if number == 2 { world.cutOff = [1] }
+            #expect(world.ask(1, .graph(.node(id: id(1)))).status == 200)
         }
-        // What node 0 had of the old log is the event, and was not written a second time.
-        #expect(world.ask(0, .events(.event(id: id(1)))).object["replica"] as? String == old.description)
-        #expect(world.metric(1, "resubmitted_total") == 1 && world.metric(1, "events_accepted_total") == 2)
+        world.run(milliseconds: 10_000)
+        #expect(world.closedSessions[1].isEmpty)
+        for i in 0..<2 {
+            #expect(world.ask(i, .graph(.node(id: id(1)))).status == 404)
+            #expect(world.ask(i, .graph(.nodes(limit: 1_000))).list.count == 102)
+        }
     }
 
     @Test("joins what both sides wrote into one document")
@@ -151,14 +123,13 @@ struct ResetTests {
         world.run(milliseconds: 60_000)
         world.cutOff = []
         world.run(milliseconds: 20_000)
-        #expect(world.metric(2, "resets_total") == 1)
         let texts = (0..<3).map { world.ask($0, .graph(.node(id: id(1)))).text }
         #expect(texts[0].contains("early") && texts[0].contains("late"))
         #expect(texts[1] == texts[0] && texts[2] == texts[0])
         #expect(world.nodes[0].engine.documents.hash == world.nodes[2].engine.documents.hash)
     }
 
-    @Test("for a twin's sake submits under another id whatever this start wrote")
+    @Test("gives the later of two processes with one id a new id, and keeps the writes of both")
     func twins() {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
@@ -167,45 +138,14 @@ struct ResetTests {
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"first","value":0.5}"#)
         // A copied data directory: another process under node 0's id, elsewhere.
         world.add(profile: .fast, replica: world.nodes[0].engine.replica)
+        world.tamper(2) { $0.engine.cluster.beginLog(ReplicaID(0xc1)) }
         _ = world.post(2, id: id(2), "reward", #"{"pattern":"second","value":0.5}"#)
         world.run(milliseconds: 15_000)
-        #expect(world.metric(2, "resets_total")! >= 1)
-        #expect(world.metric(0, "resets_total") == 0)
+        #expect(world.nodes[0].engine.replica == ReplicaID(0xa1))
         #expect(Set(world.nodes.map { $0.engine.replica }).count == 3)
         for i in 0..<3 { #expect(Set(world.events(i)) == [id(1), id(2)]) }
         #expect(world.strengths(2) == world.strengths(0))
         #expect(world.nodes[0].engine.cluster.log.digest == world.nodes[2].engine.cluster.log.digest)
-    }
-
-    @Test("refuses writes only for a few repair delays when it finds no peer")
-    func writesAlone() {
-        var world = NodeWorld(clocksAheadMs: [0])
-        let delayMs = world.nodes[0].engine.settings.profile.repairDelayMs
-        world.nodes[0].core.engine.beginRejoin([], known: VersionVector(), now: world.now)
-        world.run(milliseconds: 2 * delayMs)
-        #expect(world.post(0, id: id(1), "test", "{}").status == 503)
-        world.run(milliseconds: 2 * delayMs)
-        #expect(world.post(0, id: id(1), "test", "{}").status == 201)
-        #expect(world.ask(0, .status(.health(.init()))).status == 503, "it still waits for a peer")
-    }
-
-    @Test("goes on alone with what it kept when there is nobody to read from")
-    func alone() {
-        var world = Self.comeBack()
-        let old = world.nodes[2].engine.replica
-        for _ in 0..<2_000 where world.nodes[2].engine.replica == old { world.run(milliseconds: 5) }
-        world.cutOff = [2]
-        #expect(world.metric(2, "resets_total") == 1)
-        let before = world.nodes[2].engine.isCatchingUp
-        world.run(milliseconds: 10_000)
-        #expect(!world.nodes[2].isCatchingUp)
-        if before { #expect(world.events(2).count >= 4) }
-        #expect(Set(world.events(2)).isSuperset(of: (20..<24).map(id)))
-        // And when they meet again, nothing is there twice.
-        world.cutOff = []
-        world.run(milliseconds: 20_000)
-        for i in 0..<3 { #expect(Set(world.events(i)).count == 8 && world.events(i).count == 8) }
-        #expect(world.strengths(2) == world.strengths(0))
     }
 }
 
