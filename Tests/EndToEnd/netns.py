@@ -117,6 +117,19 @@ class Hosts:
     def join(self, index: int):
         ip("-n", self.hub, "link", "set", f"peers{index + 1}", "up")
 
+    def split(self, *indexes: int):
+        """Moves hosts to a network of their own, in which they reach only each other."""
+        ip("-n", self.hub, "link", "add", "island", "type", "bridge")
+        ip("-n", self.hub, "link", "set", "island", "up")
+        for index in indexes:
+            ip("-n", self.hub, "link", "set", f"peers{index + 1}", "master", "island")
+
+    def unite(self):
+        """Undoes `split`."""
+        for index in range(len(self.names)):
+            ip("-n", self.hub, "link", "set", f"peers{index + 1}", "master", "peers")
+        ip("-n", self.hub, "link", "del", "island")
+
     def on(self, index: int) -> tuple[str, ...]:
         """What stands before a command that is to run on a host."""
         return ("ip", "netns", "exec", self.names[index])

@@ -75,7 +75,8 @@ def test_show_tells_whose_data_it_is_and_how_much(filled):
         found = json.loads(succeeded(data_command("show", "--json", filled.data)))
         assert (found["replica"], found["cluster"], found["epoch"]) == (me, "hypha", 2)
         assert found["events"] == len(now.events) and found["documents"] == len(now.graph)
-        assert found["logs"] == read
+        # The report also lists the retired log of the first start, which has the node's id.
+        assert found["logs"].keys() == read.keys() | {me} and read.items() <= found["logs"].items()
         assert found["damage"] == [] and {file["name"] for file in found["files"]} == {p.name for p in files(filled.data)}
         text = succeeded(data_command("show", filled.data))
         assert me in text and "whole" in text and str(len(now.events)) in text

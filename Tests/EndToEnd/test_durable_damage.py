@@ -365,6 +365,18 @@ def test_a_newer_format_is_refused_by_its_version(alone):
     poll(alone.alive, 20, "as this version wrote it, it starts")
 
 
+def test_a_directory_of_version_0_1_is_refused_unchanged(alone):
+    fill(alone, 5, "old")
+    alone.end()
+    for path in files(alone.data):
+        preamble = path.read_bytes()[:8] + struct.pack("<I", 1)
+        overwrite(path, 0, preamble + struct.pack("<I", crc32c(preamble)))
+    before = {path.name: path.read_bytes() for path in files(alone.data)}
+    text = refused(alone)
+    assert "Hypha 0.1.0" in text and "--data" in text
+    assert {path.name: path.read_bytes() for path in files(alone.data)} == before
+
+
 def second(node, data=None) -> subprocess.CompletedProcess:
     """Another node on a directory, with ports of its own; it must end by itself."""
     command = [hypha_binary(), "serve", "--name", "second", "--http", f"{LOOPBACK}:{free_ports(1)}",

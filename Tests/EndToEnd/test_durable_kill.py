@@ -109,7 +109,7 @@ def kill_again_and_again(cluster, rounds: int, dice, writers, limit: int) -> int
 
 
 def check_same(cluster, acknowledged):
-    """All peers have read equally far, as far as every acknowledged event, and read the oracle's signals."""
+    """All peers have read equally far, have every acknowledged event, and read the oracle's signals."""
     def vectors():
         found = [own_read(node) for node in cluster]
         assert all(read == found[0] for read in found), found
@@ -117,9 +117,12 @@ def check_same(cluster, acknowledged):
     read = poll(vectors, 30, "all peers have read equally far")
     for ack in acknowledged.values():
         replica, seq = ack.answer["replica"], ack.answer["seq"]
-        assert read.get(replica, 0) >= seq, f"{ack.peer} acknowledged {replica}:{seq}, and now the log reads {read}"
+        # Vectors do not list retired logs.
+        assert read.get(replica, seq) >= seq, f"{ack.peer} acknowledged {replica}:{seq}, and now the log reads {read}"
 
-    stored = cluster.same_events().values()
+    by_id = cluster.same_events()
+    check_kept(acknowledged, by_id)
+    stored = by_id.values()
     newest = max(map(oracle.stamp_ms, stored))
     for at in (newest, *(newest + minutes * 60_000 for minutes in (1, 3, 20, 60))):
         oracle.check(cluster.same_signals(at), stored, at)

@@ -8,8 +8,8 @@ import time
 import pytest
 
 from cluster import clean_environment, hypha_binary, poll
-from durable import (Writers, check_kept, check_numbers, draw_graph, epoch, files, fill, last_batch, overwrite, replica,
-                     seed_of, shown, written)
+from durable import (Writers, check_kept, check_numbers, draw_graph, epoch, files, fill, last_batch, overwrite, own_read,
+                     replica, seed_of, shown, written)
 from gardener import Gardener
 
 KILLS = 8
@@ -140,7 +140,7 @@ def test_garbage_behind_the_last_commit_is_said_and_costs_nothing(make_cluster):
 
 
 def test_a_restart_in_good_order_keeps_the_id_and_raises_the_epoch(make_cluster):
-    """SIGTERM and a new start: the same replica id, the same data, numbers that go on, and an epoch that counts the
+    """SIGTERM and a new start: the same node id, the same data, a new log for each start, and an epoch that counts the
     starts."""
     node = make_cluster(1, durable=True).start()[0]
     me, kept, epochs = replica(node), {}, [epoch(node)]
@@ -156,6 +156,8 @@ def test_a_restart_in_good_order_keeps_the_id_and_raises_the_epoch(make_cluster)
         assert shown(node, before.at) == before
     assert epochs == list(range(epochs[0], epochs[0] + 4)), epochs
     last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "a", "payload": {}})
-    assert last["replica"] == me and last["seq"] > max(ack.answer["seq"] for ack in kept.values())
+    logs = {ack.answer["replica"] for ack in kept.values()}
+    assert len(logs) == 3 and me in logs and last["replica"] not in logs
+    assert own_read(node).keys() == {last["replica"]}, "a log stands for the earlier logs of its node"
     check_kept(kept, shown(node).by_id())
     check_numbers(kept, {last["id"]: last})

@@ -71,8 +71,8 @@ def lose_and_tear(node):
 @pytest.mark.parametrize("lose", [tear_commit, lose_the_end, lose_and_tear])
 def test_an_end_that_only_the_peers_have_comes_back(trio, lose):
     """The last commits of a killed peer are gone from its disk, and its peers have them. It is started and written to at
-    once, before it can know: everything is at all peers afterwards, what was acknowledged before and after, and where
-    the end was torn no number was used twice."""
+    once, before it can know: everything is at all peers afterwards, what was acknowledged before and after, no number was
+    used twice, and the node has kept its id."""
     cluster, victim = trio, trio[0]
     kept = fill(victim, 30, "before")
     settled(cluster, 60)
@@ -84,11 +84,10 @@ def test_an_end_that_only_the_peers_have_comes_back(trio, lose):
         cluster.wait_ready(30)
         poll(lambda: len(writers.so_far()) > 50, 30, "it takes writes")
     assert not writers.failures, writers.failures[:3]
-    poll(lambda: replica(victim) != me, 20, "it has found out that its peers know its log to be longer")
     stored = check_all(cluster, kept | writers.acknowledged)
     assert len(stored) == 60 + len(writers.acknowledged)
-    if lose is tear_commit:
-        check_numbers(kept | writers.acknowledged, stored)
+    check_numbers(kept | writers.acknowledged, stored)
+    assert replica(victim) == me
 
 
 def test_an_old_image_of_a_disk_takes_nothing_back(trio):
@@ -111,8 +110,8 @@ def test_an_old_image_of_a_disk_takes_nothing_back(trio):
         cluster.wait_ready(30)
         poll(lambda: len(writers.so_far()) > 100, 30, "they take writes")
     assert not writers.failures, writers.failures[:3]
-    poll(lambda: replica(victim) != me, 20, "it has found out that its log was longer")
-    check_all(cluster, kept | writers.acknowledged)
+    check_numbers(kept | writers.acknowledged, check_all(cluster, kept | writers.acknowledged))
+    assert replica(victim) == me
     # And once more from the disks alone.
     for node in cluster:
         node.kill()
@@ -151,6 +150,7 @@ def test_old_images_again_and_again(trio):
         assert not writers.failures, writers.failures[:3]
         acknowledged |= writers.acknowledged
         check_all(cluster, acknowledged)
+    check_numbers(acknowledged, cluster.same_events())
     before = shown(cluster[0])
     for node in cluster:
         node.kill()

@@ -1,7 +1,5 @@
 """Machines that were suspended, and clocks that are wrong. A library between the node and its system shifts the clocks."""
 
-import shutil
-import subprocess
 import time
 from datetime import datetime
 from pathlib import Path
@@ -10,6 +8,7 @@ import pytest
 
 from cluster import LOOPBACK, Node, free_ports, poll
 from test_stream import bus, topic
+from world import DAY, compile_preload, settle
 
 SOURCE = r"""
 #define _GNU_SOURCE
@@ -34,13 +33,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 
 def compile_library(folder: Path) -> Path:
-    swift = shutil.which("swift")
-    compiler = shutil.which("cc") or swift and shutil.which("clang", path=str(Path(swift).resolve().parent))
-    if not compiler:
-        pytest.skip("this takes a C compiler")
-    (folder / "clock.c").write_text(SOURCE)
-    subprocess.run([compiler, "-O1", "-shared", "-fPIC", "-o", folder / "clock.so", folder / "clock.c", "-ldl"], check=True)
-    return folder / "clock.so"
+    return compile_preload(folder, "clock", SOURCE)
 
 
 @pytest.fixture(scope="module")
@@ -53,11 +46,12 @@ def shifted(library, tmp_path):
     """Starts nodes whose clocks are moved as `node.shift(day, uptime)` says, in seconds."""
     nodes = []
 
-    def start(name: str, seconds: int, join=()) -> Node:
+    def start(name: str, seconds: int, join=(), durable: bool = False) -> Node:
         file = tmp_path / f"{name}.shift"
         file.write_text(f"{seconds} 0")
         wrap = ("env", f"LD_PRELOAD={library}", f"CLOCK_SHIFT={file}")
-        node = Node(name, LOOPBACK, free_ports(1), free_ports(1), join, "fast", tmp_path, wrap=wrap)
+        node = Node(name, LOOPBACK, free_ports(1), free_ports(1), join, "fast", tmp_path, wrap=wrap,
+                    data=tmp_path / f"{name}.data" if durable else None)
         node.shift = lambda day, uptime: file.write_text(f"{day} {uptime}")
         nodes.append(node)
         node.start()
@@ -73,6 +67,10 @@ def has(node, event) -> bool:
     return node.get(f"/api/events/{event['id']}").status_code == 200
 
 
+def age_s(event) -> float:
+    return time.time() - datetime.fromisoformat(event["timestamp"]).timestamp()
+
+
 def test_a_laptop_wakes_up_after_eight_hours(shifted):
     slept = 8 * 3_600
     server = shifted("server", slept)
@@ -84,7 +82,7 @@ def test_a_laptop_wakes_up_after_eight_hours(shifted):
     for node in laptop, server, third:
         node.shift(2 * slept, slept)
     after = laptop.emit(bus(on))
-    late = time.time() + 2 * slept - datetime.fromisoformat(after["timestamp"]).timestamp()
+    late = age_s(after) + 2 * slept
     assert abs(late) < 60, f"its stamps are {late:.0f} s late"
     seen = server.emit(bus(on))
     for node in server, laptop, third:
@@ -96,16 +94,39 @@ def test_a_clock_that_is_an_hour_ahead_is_named_everywhere(shifted):
     right = shifted("right", 0)
     wrong = shifted("wrong", 3_600, [right.gossip_address])
     on = topic()
-    held = wrong.emit(bus(on))
+    early = wrong.emit(bus(on))
     assert "right" in wrong.wait_said("this machine's clock is 60 minutes ahead of right's", 20)
     right.wait_said("wrong's clock is 60 minutes ahead of this machine's", 20)
     skew = poll(lambda: wrong.get("/health").json()["clock_skews"], 10, "/health shows it")[0]
     assert skew["name"] == "right" and -3_700_000 < skew["ahead_ms"] < -3_500_000
-    late = wrong.post("/api/events?ack=mem:2", bus(on))
-    assert late.status_code == 504 and "60 minutes ahead of right's" in late.json()["message"]
-    # Now it is set right, and a third clock agrees: what was written becomes visible.
-    wrong.shift(0, 0)
-    third = shifted("third", 0, [right.gossip_address, wrong.gossip_address])
-    poll(lambda: has(right, held) and has(third, held), 60, "nothing is lost")
-    fresh = wrong.emit(bus(on))
-    poll(lambda: has(right, fresh), 10, "and what it writes from now on comes at once")
+    poll(lambda: has(right, early), 10, "its writes are applied although they come from the future")
+    assert wrong.post("/api/events?ack=mem:2", bus(on)).status_code == 201
+
+    reply = right.emit(bus(on))
+    assert reply["stamp"] > early["stamp"], "a reply sorts after its cause"
+    assert abs(age_s(reply)) < 600, "the right clock still dates its own events"
+    assert right.metric("hypha_clock_lead_ms") > 3_000_000
+
+
+def test_writes_reach_all_nodes_after_two_wrong_clocks_were_corrected(shifted):
+    right = shifted("right", 0, durable=True)
+    wrong = [shifted(name, DAY, [right.gossip_address], durable=True) for name in ("second", "third")]
+    nodes, on = [right, *wrong], topic()
+    settle(nodes)
+    poll(lambda: right.get("/health").json()["clock_corrections"], 20, "the majority has set the right clock wrong")
+    written = [node.emit(bus(on)) for node in nodes]
+    for node in wrong:
+        node.end()
+        node.shift(0, 0)
+    for node in wrong:
+        node.start()
+    settle(nodes)
+    poll(lambda: right.get("/health").json()["clock_corrections"] > 1, 20, "the majority has set it right again")
+
+    for writer in nodes:
+        written.append(writer.emit(bus(on)))
+        assert abs(age_s(written[-1])) < 600, f"{writer.name} dates its events by the corrected clock"
+        for node in nodes:
+            poll(lambda: all(has(node, event) for event in written), 10, f"{node.name} has the write of {writer.name}")
+    stamps = [event["stamp"] for event in written]
+    assert max(stamps[:3]) < stamps[3] < stamps[4] < stamps[5]

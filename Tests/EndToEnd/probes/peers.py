@@ -103,7 +103,7 @@ def tombstones(t):
 
 probe.unreachable(
     "Only peers cause this: it depends on their number, their clocks or their messages.",
-    "entries that wait for others or for the clock", "repairs at a time", "snapshots sent at a time",
+    "entries that wait for their causes", "repairs at a time", "snapshots sent at a time",
     "logs, also in one version vector", "logs about which a peer wants to hear at once",
 )
 probe.unreachable("It takes a network partition.", "conflicts in one `cluster.healed`")
