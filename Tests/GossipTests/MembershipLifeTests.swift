@@ -113,7 +113,7 @@ struct MembershipLifeTests {
             world.add(ReplicaID(7), aheadMs: 5_000)
             world.connect(first, 1 - first)
             world.settle()
-            #expect(world.renamed == [2])
+            #expect(world.renamed == [1])
             #expect(!world.isLinked(0, 1) && !world.isLinked(1, 0))
         }
     }

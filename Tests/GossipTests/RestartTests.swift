@@ -1,0 +1,110 @@
+import CRDT
+import Testing
+
+@testable import Gossip
+
+@Suite("A restart from the disk")
+struct RestartTests {
+    @Test("begins a log only with the first write, which names the node and retires the earlier log")
+    func newLog() {
+        var world = LinkWorld(2)
+        let node = world.clusters[0].log.me
+        world.write(0, "first start")
+        for _ in 0..<3 { world.restartFromDisk(0) }
+        world.linkAll()
+        world.run(milliseconds: 30_000)
+        #expect(world.clusters.map(\.log.heads.logs.count) == [1, 1])
+        world.write(0, "fourth start")
+        world.settle()
+        let (current, log) = (world.clusters[0].log.me, world.clusters[1].log)
+        #expect(current != node && log.node(of: current) == node)
+        #expect(log.vector == VersionVector([current: 3]))
+        #expect(log.isRetired(node) && !log.hasEnded(node: node))
+        #expect(world.texts(1) == ["first start", "fourth start"])
+    }
+
+    @Test("leaves vectors and cursors short, and a peer that missed all restarts catches up", arguments: [8, .max])
+    func manyRestarts(entries: Int) {
+        var settings = Replication.Settings(retention: .init(entries: entries))
+        settings.retention.memoryMs = 1_000
+        var world = LinkWorld(3, profile: .fast, replication: settings)
+        world.linkAll()
+        for i in 0..<3 { world.write(i, "first start of \(i)") }
+        world.settle()
+        world.partition([2])
+        for start in 0..<100 {
+            world.restartFromDisk(0)
+            world.connect(0, 1)
+            world.write(0, "start \(start)")
+            world.run(milliseconds: 100)
+            let log = world.clusters[1].log
+            #expect(log.vector.entries.count <= 3)
+            #expect(log.seen(through: log.end - 1).entries.count <= 3 + Retirements.maximumUnstable)
+        }
+        world.partition([])
+        world.hasNetwork = true
+        for i in 0..<2 { world.connect(i, 2) }
+        world.run(milliseconds: 10_000)
+        #expect(world.states.map(\.count) == [103, 103, 103])
+        #expect(world.agrees)
+        for cluster in world.clusters {
+            let cursor = cluster.log.seen(through: cluster.log.end - 1)
+            #expect(cursor.entries.count <= 3)
+            #expect(cluster.log.expanded(cursor) == cluster.log.everKnown)
+            #expect(cluster.replication.counters.faults == 0)
+        }
+    }
+
+    @Test("from an old backup loses none of the entries written after the backup")
+    func oldBackup() {
+        var world = LinkWorld(2, profile: .fast)
+        world.write(0, "in the backup")
+        // A second process with the node's id and log stands for the node after the backup was taken.
+        world.add(ReplicaID(1))
+        for text in ["in the backup", "after the backup"] { world.write(2, text) }
+        world.connect(1, 2)
+        world.settle()
+        world.disconnect(1, 2)
+        world.isDown = [2]
+        world.restartFromDisk(0)
+        world.write(0, "after the restore")
+        world.connect(0, 1)
+        world.run(milliseconds: 10_000)
+        for i in 0...1 {
+            #expect(world.states[i] == ["in the backup", "after the backup", "after the restore"])
+            #expect(world.clusters[i].log.vector.entries.count == 1, "the earlier log is retired again at its true end")
+        }
+        #expect(world.forks.joined().isEmpty)
+    }
+
+    @Test("converges among random writes, partitions and short logs", arguments: 1...12 as ClosedRange<UInt64>)
+    func randomRun(seed: UInt64) {
+        var dice = Dice(seed: seed)
+        var settings = Replication.Settings(retention: .init(entries: seed % 3 == 0 ? .max : 16))
+        settings.retention.memoryMs = 1_000
+        var world = LinkWorld(0, profile: .fast)
+        world.hasNetwork = true
+        for id in 1...4 as ClosedRange<UInt64> { world.add(ReplicaID(id), isDurable: true, replication: settings) }
+        var written: Set<String> = []
+        for step in 0..<200 {
+            let i = Int(dice.below(4))
+            switch dice.below(12) {
+            case 0: world.restartFromDisk(i)
+            case 1: world.partition(Set((0..<4).filter { _ in dice.below(2) == 0 }))
+            case 2...5: world.run(milliseconds: dice.below(600))
+            default:
+                written.insert("step \(step)")
+                world.write(i, "step \(step)")
+            }
+        }
+        world.partition([])
+        world.run(milliseconds: 30_000)
+        #expect(world.states.map(written.subtracting) == [[], [], [], []])
+        #expect(world.agrees)
+        #expect(world.clusters[0].log.vector.entries.count <= 4)
+        for cluster in world.clusters {
+            #expect(cluster.log.heads.context == world.clusters[0].log.heads.context)
+            #expect(cluster.replication.counters.faults == 0 && cluster.replication.waitingBytes == 0)
+        }
+    }
+}
