@@ -24,6 +24,14 @@ public struct Heads: Sendable {
     /// The writes that the state includes.
     public var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
 
+    /// The context without the logs that either state shows to be forked. The other state may hold another branch of
+    /// such a log, whose writes this state has never applied although their stamps are lower.
+    public func context(forJoinWith other: Heads) -> CausalContext {
+        let theirs: [ReplicaID: ReplicatedLog.Tip] = other.logs.reduce(into: [:]) { $0[$1.replica] = $1.tip }
+        let intact = logs.filter { theirs[$0.replica]?.joined($0.tip).hash != RunningHash.forked }
+        return CausalContext(intact.reduce(into: [:]) { $0[$1.replica] = $1.tip.time })
+    }
+
     init() {}
 
     /// Reads what `encode` wrote. Throws if it is malformed.

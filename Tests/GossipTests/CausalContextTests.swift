@@ -91,6 +91,21 @@ struct CausalContextTests {
         #expect(receiver.log.heads.encoded == source.heads.encoded)
     }
 
+    @Test("for a join leaves out a log that either side shows to be forked", arguments: [2, 5, 9])
+    func forkInJoin(length: Int) {
+        var clone = LinkWorld(1)
+        for i in 0..<length { clone.write(0, "other \(i)") }
+        var branch = clone.clusters[0].log
+        // Tips at different numbers cannot reveal the fork, but one side may know of it.
+        if length != 5 { branch.markForked(branch.mine) }
+        for (mine, theirs) in [(source.heads, branch.heads), (branch.heads, source.heads)] {
+            #expect(!mine.context(forJoinWith: theirs).covers(source.stamp(at: 0)))
+        }
+        for other in [source.heads, receiver.log.heads] {
+            #expect(source.heads.context(forJoinWith: other) == source.heads.context)
+        }
+    }
+
     @Test("of a snapshot reveals a fork at the same number, and then covers neither branch")
     mutating func fork() throws {
         var clone = LinkWorld(1)

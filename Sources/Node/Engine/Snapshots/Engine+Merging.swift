@@ -18,7 +18,8 @@ struct Merge: Sendable {
     /// The merge of a snapshot into the state that these logs have led to.
     init(_ parts: [SnapshotPart], _ heads: Heads, into log: ReplicatedLog) {
         (self.parts, self.heads, gaps) = (parts.reversed(), heads, .block)
-        contexts = (log.heads.context, heads.context)
+        let own = log.heads
+        contexts = (own.context(forJoinWith: heads), heads.context(forJoinWith: own))
         documents = DocumentMap.Join(mine: contexts.mine, theirs: contexts.theirs)
     }
 
