@@ -201,7 +201,7 @@ struct SignalCollapseTests {
         #expect(map.approximations == 3, "that one is the checkpoint's own")
         let here = map.reading(
             scope: Array("s".utf8).span.bytes, pattern: Array("here".utf8).span.bytes, atMs: start + 20 * minute)
-        #expect(here?.strength == 0.7)
+        #expect(here?.strength == 0.6, "half of the late reward has decayed")
         #expect(map.operationCount == 2)
         map.collapseAll(through: 0)
         #expect(map.operationCount == 0)
