@@ -118,6 +118,7 @@ struct LinkWorld {
         inputs.removeAll { $0.to == i }
         let disk = snapshot(of: i, for: VersionVector())
         next.me.incarnation = Incarnation(epoch: next.me.incarnation.epoch + 1)
+        next.me.nonce = newID().rawValue
         settings[i] = next
         let wallMs = wallMs[i] + now.milliseconds - Self.startedAtMs
         clusters[i] = Cluster(next, wallMs: wallMs, now: now, dice: Dice(seed: newID().rawValue))

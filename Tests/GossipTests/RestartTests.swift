@@ -77,21 +77,31 @@ struct RestartTests {
         #expect(world.forks.joined().isEmpty)
     }
 
-    @Test("converges among random writes, partitions and short logs", arguments: 1...12 as ClosedRange<UInt64>)
+    @Test(
+        "converges and comes to rest after random writes, partitions, short logs and wrong clocks",
+        arguments: 1...8 as ClosedRange<UInt64>)
     func randomRun(seed: UInt64) {
         var dice = Dice(seed: seed)
-        var settings = Replication.Settings(retention: .init(entries: seed % 3 == 0 ? .max : 16))
+        var settings = Replication.Settings(
+            retention: .init(entries: seed % 3 == 0 ? .max : 16), operationsMs: 1_000, tombstonesMs: 2_000)
         settings.retention.memoryMs = 1_000
+        settings.snapshotBytesPerMs = seed % 2 == 0 ? 1 : 1_000
+        var limits = Membership.Limits()
+        if seed % 7 < 2 { limits.forgetAfterMs = 2_000 }
+        let size = seed % 4 == 0 ? 6 : 4
         var world = LinkWorld(0, profile: .fast)
-        world.hasNetwork = true
-        for id in 1...4 as ClosedRange<UInt64> { world.add(ReplicaID(id), isDurable: true, replication: settings) }
+        (world.hasNetwork, world.meshLimit) = (true, 4)
+        for id in 1...UInt64(size) {
+            let aheadMs = seed % 5 == 0 ? dice.below(3) * 86_400_000 : 0
+            world.add(ReplicaID(id), aheadMs: aheadMs, isDurable: true, replication: settings, limits: limits)
+        }
         var written: Set<String> = []
         for step in 0..<200 {
-            let i = Int(dice.below(4))
+            let i = Int(dice.below(UInt64(size)))
             switch dice.below(12) {
             case 0: world.restartFromDisk(i)
-            case 1: world.partition(Set((0..<4).filter { _ in dice.below(2) == 0 }))
-            case 2...5: world.run(milliseconds: dice.below(600))
+            case 1: world.partition(Set((0..<size).filter { _ in dice.below(2) == 0 }))
+            case 2...5: world.run(milliseconds: dice.below(900))
             default:
                 written.insert("step \(step)")
                 world.write(i, "step \(step)")
@@ -99,12 +109,18 @@ struct RestartTests {
         }
         world.partition([])
         world.run(milliseconds: 30_000)
-        #expect(world.states.map(written.subtracting) == [[], [], [], []])
-        #expect(world.agrees)
-        #expect(world.clusters[0].log.vector.entries.count <= 4)
-        for cluster in world.clusters {
-            #expect(cluster.log.heads.context == world.clusters[0].log.heads.context)
-            #expect(cluster.replication.counters.faults == 0 && cluster.replication.waitingBytes == 0)
+        #expect(world.states.flatMap(written.subtracting) == [])
+        let agrees = world.agrees
+        #expect(agrees)
+        let settled = world.clusters.map(\.replication)
+        world.run(milliseconds: 5_000)
+        for (before, cluster) in zip(settled, world.clusters) {
+            let (log, counters) = (cluster.log, cluster.replication.counters)
+            #expect(log.heads.context == settled[0].log.heads.context)
+            #expect(log.leads == settled[0].log.leads)
+            #expect(log.vector.entries.count <= size)
+            #expect(counters.repairs == before.counters.repairs && log.end == before.log.end)
+            #expect(counters.faults == 0 && cluster.replication.waitingBytes == 0)
         }
     }
 }
