@@ -34,6 +34,10 @@ def make_noise(node, count: int = 1_200):
         call(node, "POST", "/api/events", [bus("noise")] * 100)
 
 
+def listed(node, topic: str) -> set[str]:
+    return {event["id"] for event in call(node, "GET", f"/api/events/topic/{topic}?limit=10000")}
+
+
 def consume(node) -> EventStream:
     stream = EventStream(node, {"topic": "pay", "ack": "auto"}, group="payers")
     stream.next("subscribed")
@@ -75,15 +79,16 @@ def test_servers_keep_their_state_when_a_returning_laptop_disappears_again(world
     make_noise(laptop)
     world.outlast_limits()
     identities = [replica(node) for node in servers]
-    events = {event["id"] for event in servers[0].events()}
 
     world.heal()
     wait_for_exchange(laptop, 4)
+    if options:
+        poll(lambda: any("merging state" in node.said() for node in servers), 30, "a snapshot arrives", every=0.002)
     laptop.kill()
     settle(servers)
     for node in servers:
         assert len(call(node, "GET", "/api/context/global?limit=1000")) == 100
-        assert options or events <= {event["id"] for event in node.events()}
+        assert options or len(listed(node, "telemetry")) == 500
     assert [replica(node) for node in servers] == identities
 
 
@@ -287,7 +292,7 @@ def test_acknowledged_writes_survive_power_cuts_also_while_a_node_catches_up(wor
         settle(nodes)
 
     for node in nodes:
-        assert events <= {event["id"] for event in node.events()}, node.name
+        assert events <= listed(node, "jobs"), node.name
         assert keys <= {item["key"] for item in call(node, "GET", "/api/context/global?limit=1000")}, node.name
 
 
@@ -305,7 +310,7 @@ def four_hosts(tmp_path):
 
 def test_two_halves_of_a_real_network_merge_after_ten_days(four_hosts):
     hosts, world = four_hosts
-    nodes = world.launch("a b c d", *SHORT_LOG)
+    nodes = world.launch("a b c d", "--log-age", "24h")
     sides = {"left": nodes[:2], "right": nodes[2:]}
     for name, (node, _) in sides.items():
         for agent in name, f"{name}-shop":
@@ -326,7 +331,6 @@ def test_two_halves_of_a_real_network_merge_after_ten_days(four_hosts):
         claim = call(first, "POST", f"/api/tasks/{name}-task/claim", {"agent_id": name})
         call(first, "POST", f"/api/tasks/{name}-task/complete", {"agent_id": name, "token": claim["token"], "result": name})
         call(first, "POST", f"/api/accounts/{name}/transfers", {"to": f"{name}-shop", "amount": 30})
-        make_noise(first)
     world.elapse(73 * HOUR, HOUR, 3 * DAY, HOUR, 4 * DAY)
     for name, side in sides.items():
         finish_jobs(side[0], 5)
@@ -343,6 +347,7 @@ def test_two_halves_of_a_real_network_merge_after_ten_days(four_hosts):
             assert task.status_code == 404 or task.json()["status"] == "completed", f"{node.name}: {task.text}"
             assert call(node, "GET", f"/api/events/topic/{name}")[::-1] == published[name], node.name
     assert_no_job_is_repeated(nodes[3])
+    assert all(any("merging state" in node.said() for node in side) for side in sides.values())
 
 
 def xxh64(data: bytes) -> int:
