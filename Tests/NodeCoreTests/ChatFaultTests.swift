@@ -131,7 +131,8 @@ struct ChatFaultTests {
         var world = Self.trio()
         Self.inChat(&world)
         for n in 0..<6 { world.speak(n % 3, "a", n) }
-        _ = world.chats(1, .markRead(chat: "c", message: id(2)), by: "b")
+        world.deliver()
+        #expect(world.chats(1, .markRead(chat: "c", message: id(2)), by: "b").status == 200)
         world.run(milliseconds: 2_000)
         let before = world.said(0, as: "b")
         world.cutOff = [2]

@@ -96,7 +96,7 @@ struct ClockTests {
         #expect(world.metric(1, "clock_timeouts_total") == 0)
     }
 
-    @Test("ends waiting requests with 503 at a node that takes a new id, and writes nothing")
+    @Test("keeps requests waiting at a node that takes a new id, and answers them when the entry arrives")
     func newID() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -104,14 +104,11 @@ struct ClockTests {
         #expect(world.ask(1, as: 7, .events(.event(id: id(1))), after: written) == nil)
         #expect(world.ask(1, as: 8, .events(.post), after: written, event) == nil)
         world.takeNewID(1)
-        for request: UInt64 in [7, 8] {
-            #expect(world.answers(1, to: request).map(\.status) == [503])
-            #expect(world.answers(1, to: request).first?.message.contains("takes a new id") == true)
-        }
+        #expect(world.metric(1, "clock_waiting") == 2)
+        world.link(0, 1)
         world.tick(1, afterMs: 60_000)
-        #expect(world.answers(1, to: 7).count == 1 && world.answers(1, to: 8).count == 1)
+        #expect(world.answers(1, to: 7).map(\.status) == [200] && world.answers(1, to: 8).map(\.status) == [201])
         #expect(world.metric(1, "clock_waiting") == 0)
-        #expect(world.ask(1, as: 9, after: nil)?.list.isEmpty == true)
     }
 
     @Test("of several answers, joined, waits for all of them")

@@ -29,7 +29,7 @@ private struct Deciding {
     ) {
         var options = GroupOptions(group: "g", filter: Array("{}".utf8))
         (options.ackDeadlineMs, options.maxAttempts, options.takeover) = (1_000, 3, takeover)
-        let standing = ClusterView(me: me, present: present, orphans: orphans, hasMajority: majority)
+        let standing = ClusterView(me: me, present: present, orphans: orphans, hasMajority: majority, log: me)
         decider = GroupDecider(group: "g", options: options, view: standing)
         // It looks once through every log that it decides about.
         var out: [GroupDecider.Effect] = []
@@ -169,7 +169,7 @@ struct GroupDeciderTests {
         #expect(it.decider.isUrgent)
         // The dead one is back, with what it had: what was tried here stays here, the rest is its own again.
         it.give(.joined(seat(bob, 1), limit: 3), .found(entry(8), position: 8))
-        let back = ClusterView(me: bob, present: [ada, bob])
+        let back = ClusterView(me: bob, present: [ada, bob], log: bob)
         #expect(it.give(.clusterChanged(back)).isEmpty)
         #expect(it.decider.items.keys.sorted() == [entry(4), entry(6), entry(7)])
         // It has settled one of them.
@@ -193,7 +193,7 @@ struct GroupDeciderTests {
         #expect(it.decider.items.keys.sorted() == [entry(2)])
         #expect(!it.decider.isSettled(entry(1)))
         // And goes on when that one is dead.
-        #expect(it.give(.clusterChanged(ClusterView(me: ada, present: [ada]))) == [.look(entry(1))])
+        #expect(it.give(.clusterChanged(ClusterView(me: ada, present: [ada], log: ada))) == [.look(entry(1))])
         #expect(it.assigned(it.give(.found(entry(1), position: 1))) == ["1@2001 to ada/1"])
     }
 

@@ -4,6 +4,7 @@ import Testing
 
 @testable import API
 @testable import Chats
+@testable import Deciding
 @testable import Engine
 @testable import Events
 @testable import JSON
@@ -35,27 +36,37 @@ struct GroupTests {
         #expect(it.said.filter { $0.contains("\"subscribed\"") }.count == 4)
     }
 
-    @Test("forgets how far nodes had come that are gone with all they wrote")
-    func pastProgress() {
-        var it = GroupWorld(nodes: 2)
-        it.consume(1, at: 0)
-        it.post(1, at: 0)
-        it.run(300)
-        let (past, mine) = (
-            "p/00000000000000ff/00000000000000ff",
-            "p/\(it.world.nodes[0].engine.replica)/\(it.world.nodes[0].engine.replica)"
-        )
-        func fields(_ node: Int) -> [String] {
-            it.world.nodes[node].engine.documents.fields(of: "group/g", prefix: "p/").map(\.name)
+    @Test("removes the receipts for an ended log after retention has dropped it, and keeps those for an unknown log")
+    func expiredReceipts() {
+        var it = GroupWorld(nodes: 2, replication: .init(retention: .init(entries: 40)))
+        let (ended, unknown) = (it.world.nodes[1].engine.replica, ReplicaID(0xff))
+        func hasReceipts(_ log: ReplicaID, at node: Int) -> Bool {
+            !it.world.nodes[node].engine.documents.fields(of: "group/g", prefix: "p/\(log)/").isEmpty
         }
+        it.consume(1, at: 0)
+        it.post(1, at: 1)
+        it.run(300)
         var value: [UInt8] = []
         Settled().encode(into: &value)
-        it.world.put("group/g", [.set(field: past, value: value)], at: 0)
-        #expect(fields(0).sorted() == [past, mine].sorted())
-        it.run(300)
+        it.world.put("group/g", [.set(field: "p/\(unknown)/\(unknown)", value: value)], at: 0)
+        it.world.takeNewID(1)
+        it.run(20_000)
         it.post(2, at: 0)
         it.run(300)
-        for node in 0..<2 { #expect(fields(node) == [mine]) }
+        #expect(hasReceipts(ended, at: 0), "its entries are still held")
+        for number in 3...100 {
+            it.post(number, at: 0)
+            it.run(20)
+        }
+        // The ids of dropped events are remembered for ten minutes.
+        it.world.run(milliseconds: 700_000)
+        it.post(101, at: 0)
+        it.run(1_000)
+        for node in 0..<2 {
+            #expect(!hasReceipts(ended, at: node) && it.world.nodes[node].engine.isExpired(ended, 1))
+            #expect(hasReceipts(unknown, at: node))
+        }
+        #expect(it.got.map(\.id) == it.posted)
     }
 
     @Test("shares events among all consumers where only one node accepts them and its own are full")

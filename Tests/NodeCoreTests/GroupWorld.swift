@@ -31,9 +31,9 @@ struct GroupWorld {
     private(set) var said: [String] = []
 
     /// So many nodes that know each other.
-    init(nodes: Int) {
+    init(nodes: Int, replication: Replication.Settings = .init()) {
         world.hasNetwork = true
-        for _ in 0..<nodes { world.add(profile: .fast) }
+        for _ in 0..<nodes { world.add(replication: replication, profile: .fast) }
         seen = Array(repeating: 0, count: nodes)
         run(3_000)
         for i in 0..<nodes { #expect(world.nodes[i].engine.cluster.mesh.linkedPeers.count == nodes - 1) }

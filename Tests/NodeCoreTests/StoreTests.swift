@@ -130,6 +130,21 @@ import Testing
         #expect(world.everything()[0].contains("p\(50 % 7)"))
     }
 
+    @Test("Each start that writes has its own log, and the version vector names only the latest")
+    func logPerStart() throws {
+        var world = try StoreWorld(segmentBytes: 4 << 10)
+        var logs: Set<ReplicaID> = []
+        for start in 0..<30 {
+            #expect(world.post(start) == 201)
+            world.pass(milliseconds: 10)
+            let (log, before) = (world.node.engine.cluster.log, world.everything())
+            #expect(logs.insert(log.me).inserted && log.vector.entries.map(\.replica) == [log.me])
+            for _ in 0...start % 2 { try world.restart() }
+            #expect(world.everything() == before && world.node.engine.cluster.log.vector == log.vector)
+        }
+        #expect(world.directory.contents.keys.contains { $0.kind == .snapshot })
+    }
+
     @Test("What was not committed is not there after a crash")
     func crash() throws {
         var world = try StoreWorld()
