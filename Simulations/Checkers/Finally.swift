@@ -18,6 +18,8 @@ struct Testimony: Sendable {
     var lastIDs: [String?] = []
     /// `GET /api/signals?at=`, for several moments: the bodies as they came; nil where that is before what is kept.
     var signals: [(at: UInt64, body: [UInt8]?)] = []
+    /// Converts those moments to the stamp time by which operations are ordered and decay.
+    var leads = Leads()
     /// `GET /api/nodes`.
     var graph: [UInt8] = []
     /// `GET /metrics`, by name.
@@ -152,7 +154,8 @@ enum Finally {
             guard let answer = (try? JSONReader.parse(body))?.array else {
                 throw Violation("GET /api/signals answers an array", String(decoding: body.prefix(300), as: UTF8.self))
             }
-            if let difference = oracle.difference(from: answer, at: at, decay: decay) {
+            if let difference = oracle.difference(from: answer, at: testimony.leads.stampMs(atWallMs: at), decay: decay)
+            {
                 throw Violation("signals equal those of one broker", "node \(testimony.node) at \(at): \(difference)")
             }
         }
@@ -223,6 +226,7 @@ extension Cluster {
     /// Asks a node for all it has. Where it says the same as `other`, which is the rule, that is not read twice.
     func testimony(of node: Node, like other: Testimony? = nil) throws(Violation) -> Testimony {
         var testimony = Testimony(node: node.index, life: node.life)
+        testimony.leads = node.core?.engine.cluster.log.leads ?? Leads()
         var before: String?
         repeat {
             let (status, body) = try ask(node, .events(.newest(.init(limit: 500, before: before))))
@@ -277,14 +281,14 @@ extension Cluster {
         return testimony
     }
 
-    /// Whether a peer may be forgotten, others fold without it, and it comes back by way of a third that has not: then it
-    /// has read all that was collected, and what it wrote meanwhile is late for those who folded. That is counted.
+    /// Whether nodes may fold operations without a peer that they have forgotten or never met. The operations of that
+    /// peer are then older than their checkpoint, which is counted as an approximation.
     private var forgetsTooSoon: Bool {
         let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
         let forgetMs = options.forgetMs / (options.profile == .lan ? 1 : 10)
         // One in memory is forgotten at once when another process has its address.
         return cuts > 0
-            && (forgetMs < options.operationsMs
+            && (forgetMs < options.operationsMs || wasCutAmongStrangers || tally[.joins] > 0
                 || tally[.restarts] > 0 && options.disks != Options.allDisks(options.size))
     }
 

@@ -2,6 +2,7 @@ import API
 import CRDT
 import Engine
 import Events
+import Gossip
 import Graph
 import NodeCore
 
@@ -55,7 +56,13 @@ extension Cluster {
     }
 
     private func left(_ removals: Bool, _ operations: Bool) throws(Violation) -> String? {
-        let living = Set(running.flatMap(\.logs).map { ReplicaID($0).description })
+        // A node that has not written since its start is still named by its previous log.
+        let logs = running.compactMap { $0.core?.engine.cluster.log }.flatMap { log in
+            log.hasRead(log.me, 1) ? [log.me] : []
+        }
+        let silent = running.filter { node in !logs.contains { node.logs.contains($0.rawValue) } }
+        let previous = silent.flatMap { $0.core?.engine.cluster.log.namedLogs(of: $0.replica) ?? [] }
+        let living = Set((logs + previous).map(\.description))
         for node in running {
             let own = try opinions(of: node).first { $0.replica == node.replica.description }
             // What is missing of a damaged log may still be found.

@@ -73,13 +73,11 @@ extension Cluster {
         if isBehind == true { tally.add(.aheadResumes) }
     }
 
-    /// How far a node has read each log, asked of a copy of it.
+    /// How far a node has read each log, including the retired ones.
     func readAside(_ node: Node) -> [UInt64: UInt64] {
-        let opinions = look(node, .status(.cluster)).flatMap { try? Eventually.opinions($0) } ?? []
-        let own = opinions.first { $0.replica == node.replica.description }
         var read: [UInt64: UInt64] = [:]
-        for (log, last) in own?.read ?? [:] {
-            if let log = UInt64(log, radix: 16), let last = last.number { read[log] = UInt64(last) }
+        for entry in node.core?.engine.cluster.log.everKnown.entries ?? [] {
+            read[entry.replica.rawValue] = entry.sequence
         }
         return read
     }
@@ -206,7 +204,10 @@ extension Cluster {
         case .subscribed(let cursor):
             client.isSubscribed = true
             if client.cursor == nil, !client.wantsAll, let cursor, let start = CompactVector(cursor: cursor) {
+                // A log stands for its predecessors.
+                let log = client.session.flatMap { nodes[$0.node].core?.engine.cluster.log }
                 client.start = start
+                client.start.merge(CompactVector(log?.known(of: start) ?? VersionVector()))
             }
             keep(cursor, client)
         case .cursor(let cursor): keep(cursor, client)

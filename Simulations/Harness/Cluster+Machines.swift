@@ -69,7 +69,8 @@ extension Cluster {
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
         settings.limits.forgetVolatileAfterMs = options.forgetMs
-        if options.forgetMs < Options().forgetMs { settings.limits.forgetAfterMs = options.forgetMs }
+        // Replaced keys are dropped after the same time, and the harness has no operator who hands out the new one.
+        if options.forgetMs < Options().forgetMs, !options.isSealed { settings.limits.forgetAfterMs = options.forgetMs }
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes

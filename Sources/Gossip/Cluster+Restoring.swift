@@ -37,7 +37,8 @@ extension Cluster {
         guard VersionVector.sequences.contains(sequence) else { throw .badValue(field: "sequence") }
         guard !log.hasRead(replica, sequence), replica != log.me else { return .known }
         let header = try LogEntry(entry)
-        let needsCauses = !log.isHistory(replica, sequence) && !replication.hasCauses(header, entry)
+        // History needs its causes, too: a vector that covers a retirement tells peers that the retired log was read.
+        let needsCauses = !replication.hasCauses(header, entry)
         if needsCauses || !log.hasRead(replica, sequence - 1) {
             guard gaps == .close else { return .blocked }
             try replication.closeGap(in: replica, through: sequence - 1)

@@ -15,12 +15,16 @@ extension ReplicatedLog {
 
     /// The vector at a position for a client's cursor. It also names recently retired logs: a node that has not read
     /// their retirement would show their entries again.
+    ///
+    /// A node that was declared gone may be alive on the other side of a partition, where no known member is. So its
+    /// log is named for as long as its entries are held here.
     public func seen(through position: Int) -> VersionVector {
         var seen = vector(through: position)
         for at in retirements.all.indices.reversed() {
             let (log, by) = (retirements.all[at].log, retirements.all[at].by)
-            guard at >= retirements.firstUnstable || head(of: by.replica, through: position) < by.sequence else {
-                break
+            if at < retirements.firstUnstable, head(of: by.replica, through: position) >= by.sequence {
+                guard at >= retirements.all.count - Retirements.maximumUnstable else { break }
+                guard knownSlot(of: log) != nil, node(of: log) != node(of: by.replica) else { continue }
             }
             seen.advance(log, to: head(of: log, through: position))
         }

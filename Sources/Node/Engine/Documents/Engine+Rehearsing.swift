@@ -45,6 +45,8 @@ extension Engine {
     package mutating func endRehearsal() {
         guard let tried = rehearsal.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
+        // The first stamp of a rehearsal may have begun a log with a lead.
+        documents.leads = cluster.log.leads
     }
 
     /// From now on writes are staged. Call `commitTransaction` to write them, or `endRehearsal` to discard them.

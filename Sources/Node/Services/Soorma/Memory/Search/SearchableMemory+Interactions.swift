@@ -45,7 +45,9 @@ extension SearchableMemory {
         let written = try engine.put(name, changes, &reaction)
         conversations.note(key, added: stamp, bytes: value.count, dropped: dropped)
         counters.dropped += dropped.count
-        return Answer(Self.json(stamp, value, with: agent, of: tenancy, score: nil), Reply(status: 200, stamp: written))
+        return Answer(
+            Self.json(stamp, value, with: agent, of: tenancy, score: nil, leads: engine.documents.leads),
+            Reply(status: 200, stamp: written))
     }
 
     mutating func recentInteractions(
@@ -76,13 +78,14 @@ extension SearchableMemory {
         return [UInt8](
             array: found.map { stamp, score in
                 let value = engine.documents.value(of: "\(Conversations.prefix)\(stamp)", in: name) ?? []
-                return json(stamp, value, with: agent, of: tenancy, score: score)
+                return json(stamp, value, with: agent, of: tenancy, score: score, leads: engine.documents.leads)
             })
     }
 
     /// An interaction as SDKs read it. `value` is that of its field.
     private static func json(
-        _ stamp: HybridTimestamp, _ value: [UInt8], with agent: String, of tenancy: Tenancy, score: Double?
+        _ stamp: HybridTimestamp, _ value: [UInt8], with agent: String, of tenancy: Tenancy, score: Double?,
+        leads: Leads
     ) -> [UInt8] {
         guard case .object(let members)? = try? JSONValue(value) else { return [] }
         let id = UUID(named: [String(decoding: key(agent, tenancy), as: UTF8.self), stamp.description])
@@ -91,7 +94,7 @@ extension SearchableMemory {
                 ("id", .string(id.text)), ("tenantId", .string(tenancy.tenant)), ("userId", .string(tenancy.user)),
                 ("agentId", .string(agent)),
             ] + members + [
-                ("createdAt", .time(stamp.milliseconds)), ("score", score.map { .number("\($0)") } ?? .null),
+                ("createdAt", .time(leads.wallMs(of: stamp))), ("score", score.map { .number("\($0)") } ?? .null),
             ]
         ).encoded()
     }
