@@ -128,6 +128,8 @@ public struct Hello: Sendable {
     /// The number of members that exchange entries with the sender, itself included: the size of its side of a
     /// partition.
     public var members = 0
+    /// The log that the sender writes. Vectors name it only after its first entry.
+    public var ownLog: ReplicaID?
     /// The last number of the sender's own log.
     public var head: UInt64 = 0
     /// How far the sender has read each log.
@@ -160,6 +162,7 @@ public struct Hello: Sendable {
         out.append(littleEndian: startedMs)
         out.append(varint: serial)
         out.append(varint: UInt64(members))
+        out.append(replica: ownLog ?? member.replica)
         out.append(varint: head)
         vector.encode(into: &out)
         for hash in hashes { out.append(littleEndian: hash) }
@@ -195,6 +198,7 @@ public struct Hello: Sendable {
         startedMs = try cursor.u64(bytes)
         serial = try cursor.varint(bytes)
         members = try cursor.count(bytes, limit: VersionVector.maximumEntries)
+        ownLog = try cursor.replica(bytes)
         head = try cursor.varint(bytes)
         guard head < VersionVector.sequences.upperBound else { throw .badValue(field: "head") }
         vector = try VersionVector(&cursor, bytes)
@@ -203,6 +207,7 @@ public struct Hello: Sendable {
 
     /// The hello that this node sends.
     init(cluster: String, greeting: Mesh.Greeting, log: borrowing ReplicatedLog) {
+        ownLog = log.me
         self.cluster = cluster
         member = greeting.member
         cookie = greeting.cookie

@@ -258,6 +258,14 @@ public struct Replication: Sendable {
     /// How far a linked peer has read, by its reports; nil without a link.
     public func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
 
+    /// The logs that these members may have written to: each one's first log, those in the vector, and the log that a
+    /// linked member has announced.
+    public func logs(of members: [Member]) -> [ReplicaID] {
+        let nodes = Set(members.map(\.replica))
+        return members.map(\.replica) + log.vector.entries.map(\.replica).filter { nodes.contains(log.node(of: $0)) }
+            + links.compactMap { nodes.contains($0.peer) ? $0.hello.ownLog : nil }
+    }
+
     /// When `tick` is due; nil if nothing is pending.
     @inline(__always) public var wake: Instant? {
         var due: Instant? = isReportDue && !links.isEmpty ? nextReport : nil

@@ -252,8 +252,8 @@ class Program:
                 await socket.send(json.dumps({"type": "subscribe", "filter": client.filter, "cursor": client.cursor}))
                 async for message in socket:
                     message = json.loads(message)
-                    # A peer that has just come back asks its peers first.
-                    if message["type"] == "error" and "snapshot" in message["message"]:
+                    # A node that has just started does not know the newest logs yet. A stream gets 503 for this.
+                    if message["type"] == "error" and "ask another node" in message["message"]:
                         return
                     self.take(client, peer, message)
             finally:

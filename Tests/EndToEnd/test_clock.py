@@ -158,6 +158,17 @@ def test_what_does_not_come_ends_a_read_and_lets_a_write_through(three):
         assert reply.status_code == 200 and "Hypha-Clock" not in reply.headers, "what shows no state never waits"
 
 
+def test_the_log_of_a_restarted_peer_is_not_reported_as_lost(make_cluster):
+    a, b = cluster = make_cluster(2, durable=True, extra=("--clock-wait", "200ms")).start()
+    b.end()
+    b.start()
+    cluster.wait_ready()
+    written = b.emit(event())
+    assert written["replica"] != replica(b)
+    read = a.get("/api/events", headers={"Hypha-Clock": token((written["replica"], written["seq"] + 1))})
+    assert read.status_code == 503 and "Hypha-Clock-Lost" not in read.headers
+
+
 def test_what_only_a_dead_log_held_is_named_and_dropped(three):
     gone = token(("00000000deadbeef", 9))
     known = three[0].emit(event())

@@ -71,10 +71,10 @@ extension Engine {
     /// The logs that a client has read and that nobody knows any more: they died with the only nodes that had them. While a
     /// member is away, or the cluster is not found yet, nothing is lost: it may be there.
     private func lostLogs(_ seen: CompactVector, now: Instant) throws(NodeError) -> [CompactVector.Entry] {
-        let (known, members) = (cluster.log.everKnown, cluster.membership.members)
-        let unknown = seen.missing(from: known).entries.filter { entry in
-            !entry.isNamed(in: known) && !members.contains { entry.matches($0.replica) }
-        }
+        let known = cluster.log.everKnown
+        let unnamed = seen.missing(from: known).entries.filter { !$0.isNamed(in: known) }
+        let logs = unnamed.isEmpty ? [] : cluster.replication.logs(of: cluster.membership.members)
+        let unknown = unnamed.filter { !logs.contains(where: $0.matches) }
         guard !unknown.isEmpty else { return [] }
         // Peers that know the log may not have found this node yet.
         guard now >= settledAt else { throw .catchingUp }
@@ -286,10 +286,8 @@ extension Engine {
         guard !missing.isEmpty else { return false }
         let waitMs = settings.limits.forgetVolatileAfterMs / (settings.profile == .lan ? 1 : 10)
         if now.milliseconds(since: resume.since) < waitMs { return true }
-        let known = peerKnowledge(now: now)
-        return missing.entries.contains { entry in
-            !known.haveLost(entry) || cluster.membership.members.contains { entry.matches($0.replica) }
-        }
+        let (known, logs) = (peerKnowledge(now: now), cluster.replication.logs(of: cluster.membership.members))
+        return missing.entries.contains { !known.haveLost($0) || logs.contains(where: $0.matches) }
     }
 }
 

@@ -21,6 +21,7 @@ extension Engine {
 
     /// What the peers have read, for telling what is lost.
     struct PeerKnowledge {
+        /// The logs of present members.
         fileprivate let present: [ReplicaID]
         fileprivate let read: VersionVector
         fileprivate let areHeard: Bool
@@ -154,14 +155,12 @@ extension Engine {
     /// What present peers have read, by what they last said.
     func peerKnowledge(now: Instant) -> PeerKnowledge {
         var read = VersionVector()
-        var present: [ReplicaID] = []
+        let present = cluster.membership.members.filter(\.isPresent)
         var (others, linked) = (0, 0)
         // In a large cluster, neighbours know what all have read some time after the last member has come.
         var isSettled = true
         let settlingMs = settings.profile.repairDelayMs * Self.settlingDelays
-        for member in cluster.membership.members where member.isPresent {
-            present.append(member.replica)
-            guard member.replica != settings.replica else { continue }
+        for member in present where member.replica != settings.replica {
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
             guard let vector = cluster.replication.vector(of: member.replica) else { continue }
@@ -169,7 +168,8 @@ extension Engine {
             read.merge(vector)
         }
         return PeerKnowledge(
-            present: present, read: read, areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
+            present: cluster.replication.logs(of: present), read: read,
+            areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
             areAllHeard: others == linked || !cluster.mesh.isFull && linked > 0 && isSettled)
     }
 
