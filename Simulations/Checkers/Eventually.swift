@@ -97,7 +97,7 @@ extension Cluster {
         for node in running {
             let (status, body) = try ask(node, .status(.health(.init())))
             if status != 200, node.state == .up {
-                try silent(node)
+                try silent(node, health: body)
                 return "node \(node.index): \(String(decoding: body, as: UTF8.self))"
             }
             let own = try opinions(of: node).first { $0.replica == node.replica.description }

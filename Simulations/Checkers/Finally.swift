@@ -287,9 +287,11 @@ extension Cluster {
         let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
         let forgetMs = options.forgetMs / (options.profile == .lan ? 1 : 10)
         // One in memory is forgotten at once when another process has its address.
-        return cuts > 0
-            && (forgetMs < options.operationsMs || wasCutAmongStrangers || tally[.joins] > 0
-                || tally[.restarts] > 0 && options.disks != Options.allDisks(options.size))
+        let isForgotten =
+            forgetMs < options.operationsMs || wasCutAmongStrangers || tally[.joins] > 0
+            || tally[.restarts] > 0 && options.disks != Options.allDisks(options.size)
+        return cuts > 0 && isForgotten || tally[.jumps] > 0
+            || options.disks != 0 && options.forgetMs < Options().forgetMs
     }
 
     /// Asks all for all they have. A node may just have told of a heal; then they are asked again when all know it.

@@ -89,7 +89,9 @@ extension Cluster {
 /// What a node says of itself must agree with what it answers.
 extension Cluster {
     /// A node that says that it is catching up answers no reads: it would show half a state.
-    func silent(_ node: Node) throws(Violation) {
+    func silent(_ node: Node, health: [UInt8]) throws(Violation) {
+        let status = (try? JSONReader.parse(health))?["status"]?.text
+        guard status == "catching up" || status == Ailment.recovering.rawValue else { return }
         let reads: [AnyRequest] = [
             .events(.newest(.init(limit: 1))), .graph(.nodes(limit: 1)),
             .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)),
@@ -107,7 +109,8 @@ extension Cluster {
         for node in running where !node.isPaused && node.state == .up {
             // A disk that is busy keeps even a refusal back, and so does one that was full before the start was on it.
             let holdsBack = node.disk.map { $0.isBusy || node.commitsSynced == 0 } ?? false
-            if try ask(node, .status(.health(.init()))).status != 200, !holdsBack { try silent(node) }
+            let (status, body) = try ask(node, .status(.health(.init())))
+            if status != 200, !holdsBack { try silent(node, health: body) }
         }
         try nobodyOverestimated()
     }

@@ -106,8 +106,7 @@ extension Cluster {
             return Violation(
                 "credits are neither made nor lost", "\(granted) were granted, and node \(node.index) knows of \(kept)")
         }
-        // Members that are forgotten while they live have heirs, and spend the same credits.
-        guard options.forgetMs >= Options().forgetMs, !startedImages else { return nil }
+        guard !startedImages else { return nil }
         return poor.isEmpty ? nil : Violation("no account falls below zero", "\(poor) at node \(node.index)")
     }
 

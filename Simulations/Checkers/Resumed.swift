@@ -43,7 +43,7 @@ extension Cluster {
     /// name it no more, and should it turn up after all, it is new.
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)
-        guard now - since >= rememberedUs else { return false }
+        guard now - since >= rememberedUs || since < jumped.at else { return false }
         return client.readAtConnect[name.replica] ?? 0 < name.sequence || !client.resumedFrom.names(name)
     }
 

@@ -100,7 +100,8 @@ extension Cluster {
 
     func arrive(call: Int) {
         let node = nodes[crowd.calls[call].node]
-        guard node.isRunning, node.state == .up else {
+        // An id makes a request idempotent for ten minutes only.
+        guard node.isRunning, node.state == .up, crowd.calls[call].askedAt >= jumped.at else {
             return agenda.add(.broken(call: call), at: now + crowd.delay())
         }
         crowd.calls[call].history = node.history
@@ -331,7 +332,7 @@ extension Cluster {
         guard !crowd.calls[call].isDone else { return }
         finish(call)
         let last = crowd.calls[call]
-        guard last.attempt < 12 else { return }
+        guard last.attempt < 12, last.askedAt >= jumped.at else { return }
         if case .graph(let place) = last.errand, !ledger.graph.writes[place].isRepeatable { return }
         if case .social(let place) = last.errand, !society.acts[place].isRepeatable { return }
         if case .event(let place, _) = last.errand, let request = crew.answers[place] {

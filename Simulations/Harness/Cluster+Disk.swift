@@ -138,7 +138,8 @@ extension Cluster {
                 "nothing is acknowledged before it is on the disk",
                 "request \(call + 1) at node \(node.index), which needs commit \(crowd.calls[call].commit) of "
                     + "\(node.commitsAsked), \(node.commitsSynced) are synced")
-        case .notify, .close, .tune, .closeChannel, .seek, .hangUp, .wake, .keys, .tenants, .log, .disk, .leaving,
+        case .notify, .close, .tune, .closeChannel, .seek, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk,
+            .leaving,
             .left:
             return nil
         }

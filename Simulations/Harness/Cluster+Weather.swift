@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import NodeCore
 
 /// Plays the faults of a plan.
 extension Cluster {
@@ -49,6 +50,7 @@ extension Cluster {
             tally.add(.bridges)
             cut(Cut.between(side.filter { $0 != over }, rest))
         case .heal: heal()
+        case .jump(let ms): jump(milliseconds: ms)
         case .crash(let node, let downMs):
             // A lone peer in memory has nobody to remember for it.
             guard nodes[node].isRunning, running.count > 1 || nodes[node].disk != nil else { return }
@@ -94,6 +96,17 @@ extension Cluster {
             }
             start(on)
         }
+    }
+
+    /// Time passes at once on all clocks. Agents give up what they have asked before.
+    func jump(milliseconds: UInt64) {
+        // A stopped process would take a request of a year ago.
+        guard !nodes.contains(where: \.isPaused) else { return }
+        tally.add(.jumps)
+        trace.line(at: now, "\(milliseconds) ms pass at once")
+        jumped = (jumped.ms + milliseconds, now)
+        for node in nodes { node.jump(milliseconds: milliseconds) }
+        for node in running { feed(node, .tick) }
     }
 
     /// A machine's wall clock jumps. Whatever runs there must not notice: stamps follow the monotonic clock.

@@ -17,6 +17,8 @@ final class Cluster {
     private(set) var now: UInt64 = 0
     /// The true time at the beginning, in milliseconds since the Unix epoch.
     let dawnMs: UInt64
+    /// The sum of all jumps of time, and when the last one was, in microseconds since the world began.
+    var jumped = (ms: UInt64(0), at: UInt64(0))
     var agenda = Agenda()
     var network: Network
     var wires: [Wire] = []
@@ -102,7 +104,7 @@ final class Cluster {
     }
 
     /// The true time, in milliseconds since the Unix epoch.
-    var wallMs: UInt64 { dawnMs + now / 1_000 }
+    var wallMs: UInt64 { dawnMs + jumped.ms + now / 1_000 }
 
     // MARK: Time
 
@@ -312,7 +314,7 @@ final class Cluster {
         // Seeds have addresses here, and no names.
         case .leaving, .seek: break
         // Each would have a cluster like this one.
-        case .tenants: break
+        case .tenants, .removed: break
         case .left:
             // Whoever leaves waits only so long for nodes that do not answer.
             if !network.cuts.isEmpty || nodes.contains(where: { $0.isRunning && $0.isPaused }) { hasLeftUnheard = true }

@@ -24,6 +24,7 @@ extension NodeCore.Input {
         case .seeds: 18
         case .settings: 19
         case .keys: 22
+        case .removed: 46
         case .signers: 44
         case .authenticationFailed: 45
         case .leave: 12
@@ -58,6 +59,7 @@ extension NodeCore.Input {
         case .linkClosed(let id): "link \(id.rawValue) closed"
         case .seeds(let addresses): "seeds at \(addresses)"
         case .settings: "new settings"
+        case .removed(let address): "the node at \(address) is removed"
         case .keys(let ring): "\(ring.live.count) keys"
         case .signers(_, let signers): "\(signers.count) signers"
         case .authenticationFailed: "failed authentication"
@@ -91,6 +93,7 @@ extension Effect {
         case .leaving: 37
         case .keys(let secrets): 39 ^ UInt64(secrets.sealing.rawValue) << 8
         case .seek: 38
+        case .removed: 47
         case .tenants(let names): 40 ^ UInt64(names.count) << 8
         case .disk: 34
         case .stream(let id): 35 ^ id.rawValue << 32
@@ -106,7 +109,8 @@ extension Effect {
             .datagram(_, let range),
             .write(_, let range):
             range
-        case .stream, .notify, .close, .tune, .closeChannel, .dial, .seek, .hangUp, .wake, .keys, .tenants, .log,
+        case .stream, .notify, .close, .tune, .closeChannel, .dial, .seek, .hangUp, .wake, .keys, .tenants, .removed,
+            .log,
             .leaving,
             .left, .disk:
             nil
@@ -144,6 +148,7 @@ extension Effect {
         case .log(let level, let text): "log \(level): \(text)"
         case .left: "left"
         case .keys(let secrets): "use the key \(secrets.sealing)"
+        case .removed(let address): "remove the tenants' cores at \(address)"
         case .tenants(let tenants): "tenants: \(tenants.map { $0.id }.joined(separator: ", "))"
         case .leaving: "begins to leave"
         case .stream(let id): "request \(id.rawValue) becomes a stream"

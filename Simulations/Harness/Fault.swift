@@ -33,9 +33,10 @@ enum Fault: Equatable, Sendable {
     case burst(Burst, ms: UInt64)
     /// What goes between two machines takes so many times as long for a while.
     case slowLink(Int, Int, times: UInt64, ms: UInt64)
-    /// A second process starts on the machine `on` under the replica id and epoch of the one on `of`, with a nonce of
-    /// its own: a copied data directory.
+    /// The machine `on` starts from an image of the disk of `of`, which keeps running.
     case clone(of: Int, on: Int)
+    /// This much time passes at once on all clocks. A cut or an absence that spans it outlasts every limit.
+    case jump(ms: UInt64)
 }
 
 /// A while of worse weather.
@@ -69,7 +70,7 @@ extension Fault {
             guard !rest.isEmpty else { return nil }
             return moved(over).map { .bridge(over: $0, side: rest) } ?? .partition(rest)
         case .oneWay(let from, let to): return both(from, to) { .oneWay(from: $0, to: $1) }
-        case .heal, .burst: return self
+        case .heal, .burst, .jump: return self
         case .crash(let node, let downMs): return moved(node).map { .crash($0, downMs: downMs) }
         case .power(let nodes, let downMs):
             let rest = nodes.compactMap(moved)
@@ -98,6 +99,7 @@ extension Fault {
         case .leave(let node, let awayMs): return half(awayMs) { .leave(node, awayMs: $0) }
         case .burst(let burst, let ms): return half(ms) { .burst(burst, ms: $0) }
         case .slowLink(let a, let b, let times, let ms): return half(ms) { .slowLink(a, b, times: times, ms: $0) }
+        case .jump(let ms): return half(ms) { .jump(ms: $0) }
         case .partition, .oneWay, .bridge, .heal, .join, .rotate, .step, .drift, .clone: return nil
         }
     }
@@ -129,6 +131,7 @@ extension Fault {
                 + "jitter \(burst.jitterUs) µs"
         case .slowLink(let a, let b, let times, let ms):
             return "the link between n\(a) and n\(b) is \(times) times as slow for \(seconds(ms))"
+        case .jump(let ms): return "\(ms / 3_600_000) hours pass at once"
         case .clone(let of, let on): return "n\(on) runs a copy of n\(of), under the same replica id"
         }
     }

@@ -12,7 +12,7 @@ enum Minimums {
         (.restarts, 800, true), (.leaves, 200, true), (.pauses, 400, true), (.joins, 100, true),
         (.clockSteps, 400, true), (.rotations, 400, true), (.replays, 10_000, true), (.wrongStarts, 200, true),
         (.clockCorrections, 100, true),
-        (.driftChanges, 150, true), (.bursts, 150, true), (.slowLinks, 100, true),
+        (.jumps, 334, true), (.driftChanges, 150, true), (.bursts, 150, true), (.slowLinks, 100, true),
         (.twins, 20_000, true), (.copies, 10_000, true), (.conflicts, 2_000, true),
         (.lateEntries, 200_000, true), (.waits, 20_000, true), (.repairs, 5_000, true),
         (.graphRemovals, 4_000, true), (.clockReads, 20_000, true), (.clockWaits, 5_000, true),

@@ -128,6 +128,9 @@ final class Node {
         Int64(clock(at: world).microseconds / 1_000) - Int64(clockBase / 1_000)
     }
 
+    /// The clock advances by so much at once.
+    func jump(milliseconds: UInt64) { anchor.clock += milliseconds * 1_000 }
+
     /// From this moment on the clock runs at another speed; what it shows does not jump.
     func drift(_ ppm: Int64, at world: UInt64) {
         anchor = (world, clock(at: world).microseconds)

@@ -17,6 +17,8 @@ struct Plan: Equatable, Sendable {
     /// A wall clock is wrong by at most so much either way: what is stamped in the future waits until it is present,
     /// and a run must end.
     static let mostWrongMs: Int64 = 15_000
+    /// The longest absence: a year.
+    static let longestJumpMs: UInt64 = 365 * 86_400_000
     /// Whether random weather has copied data directories in it: once the core tells a clone from its original.
     static let drawsClones = true
 
@@ -105,6 +107,7 @@ extension Plan {
             let node = Int(keys.below(UInt64(options.size)))
             faults.append(TimedFault(atMs: keys.below(max(at, 1)), fault: .rotate(node)))
         }
+        if let jump = jump(seed: seed) { faults.append(jump) }
         // Stable for equal times, because sorting by time and then by place is a total order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
@@ -119,6 +122,23 @@ extension Plan {
             if options.operationsMs < 60_000 { options.operationsMs /= 16 }
             if options.tombstonesMs < 60_000 { options.tombstonesMs /= 16 }
         }
+    }
+
+    /// In two of three plans that cut a node off or stop it, a jump of an hour to a year soon after that.
+    private func jump(seed: UInt64) -> TimedFault? {
+        var dice = Dice(seed: (seed, 0x6a75_6d70, 0, 0))
+        let starts = faults.compactMap { timed -> (atMs: UInt64, lastsMs: UInt64)? in
+            switch timed.fault {
+            case .partition: (timed.atMs, 3_000)
+            case .crash(_, let ms), .leave(_, let ms): (timed.atMs, ms)
+            default: nil
+            }
+        }
+        guard options.size > 1, !starts.isEmpty, dice.below(3) > 0 else { return nil }
+        let start = starts[Int(dice.below(UInt64(starts.count)))]
+        let lengths: [UInt64] = [3_600_000, 4 * 86_400_000, 40 * 86_400_000, Plan.longestJumpMs]
+        let ms = lengths[Int(dice.below(4))]
+        return TimedFault(atMs: start.atMs + 1 + dice.below(start.lastsMs), fault: .jump(ms: ms))
     }
 
     private static func options(_ dice: inout Dice) -> Options {

@@ -115,6 +115,7 @@ extension Fault {
         case .oneWay(let from, let to): return ["oneway", "\(from)", "\(to)"]
         case .bridge(let over, let side): return ["bridge", "\(over)", list(side)]
         case .heal: return ["heal"]
+        case .jump(let ms): return ["jump", "\(ms)"]
         case .crash(let node, let downMs): return ["crash", "\(node)", "\(downMs)"]
         case .power(let nodes, let downMs): return ["power", list(nodes), "\(downMs)"]
         case .disk(let node, let fault):
@@ -150,6 +151,9 @@ extension Fault {
             guard let over = Int(words[0]), let side = nodes(words[1]) else { return nil }
             self = .bridge(over: over, side: side)
         case ("heal", 0): self = .heal
+        case ("jump", 1):
+            guard let ms = ms(0), ms <= Plan.longestJumpMs else { return nil }
+            self = .jump(ms: ms)
         case ("burst", 4):
             guard let loss = Double(words[0]), let twice = Double(words[1]), let jitter = UInt64(words[2]),
                 let ms = UInt64(words[3]), 0...1 ~= loss, 0...1 ~= twice
@@ -203,7 +207,7 @@ extension Fault {
         case .partition(let side), .power(let side, _): side
         case .bridge(let over, let side): [over] + side
         case .oneWay(let a, let b), .slowLink(let a, let b, _, _), .clone(let a, let b): [a, b]
-        case .heal, .burst: []
+        case .heal, .burst, .jump: []
         case .crash(let node, _), .pause(let node, _), .leave(let node, _), .join(let node), .step(let node, _),
             .drift(let node, _), .disk(let node, _), .rotate(let node):
             [node]

@@ -75,6 +75,7 @@ enum Trouble: String, CaseIterable, Sendable {
     case bursts = "bursts of bad weather"
     case slowLinks = "links that became slow"
     case joins = "machines that joined late"
+    case jumps = "absences of an hour to a year"
     case clones = "copied data directories"
     case snapshots = "snapshots sent"
     case mergeDrops = "fields that a merge found deleted"

@@ -9,7 +9,7 @@ import NodeCore
 struct FullDisk: Scenario {
     static let name = "full-disk"
     static let promise =
-        "A peer whose disk is full serves reads, refuses writes, loses nothing, and recovers by itself."
+        "A peer whose disk is full says so, serves no stale reads, loses nothing, and recovers by itself."
 
     func options(_ dice: inout Dice) -> Options { .durable(3, &dice) }
 
@@ -23,12 +23,14 @@ struct FullDisk: Scenario {
         try cluster.eventually("a full disk refuses writes", withinMs: 60_000) { (cluster) throws(Violation) in
             cluster.tally[.refusedFull] > 0 ? nil : "nobody was refused"
         }
-        for _ in 0..<20 {
+        try cluster.run(milliseconds: 5_000)
+        for _ in 0..<10 {
             try cluster.run(milliseconds: 500)
-            try check(cluster, "a read-only peer serves reads") { (cluster) throws(Violation) in
+            try check(cluster, "a peer that cannot apply writes refuses reads, and is not healthy") {
+                (cluster) throws(Violation) in
                 let events = try cluster.ask(victim, .events(.newest(.init(limit: 5)))).status
-                let nodes = try cluster.ask(victim, .graph(.nodes(limit: 5))).status
-                return events == 200 && nodes == 200
+                let health = try cluster.ask(victim, .status(.health(.init()))).status
+                return events == 503 && health == 503
             }
         }
         try check(cluster, "its peers do not call it dead") { (cluster) throws(Violation) in

@@ -40,7 +40,7 @@ enum Scenarios {
         PowerLoss.self, RestartOfAll.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
         HoppingClients.self, FieldOnBothSides.self, RoleOfRemoved.self, TurnOnBothSides.self, TaskOnBothSides.self,
         RetiredAndChatting.self, ThrownOut.self, RevokedOnOneSide.self, ExecutionsInWeather.self,
-        NeighboursInWeather.self,
+        NeighboursInWeather.self, LongAbsence.self, LoneMajority.self, WaitingShare.self,
         Storm.self,
     ]
 

@@ -1,4 +1,5 @@
 import Gossip
+import NodeCore
 
 /// One of four peers is thrown out while agents post. It goes on alone, and the others without it.
 struct ThrownOut: Scenario {
@@ -32,6 +33,9 @@ struct ThrownOut: Scenario {
             guard keys.count == 1, !known.contains(keys[0]) else {
                 throw Violation("who is thrown out has none of the keys in use", "node \(node): \(keys), it: \(known)")
             }
+        }
+        try check(cluster, "who is thrown out is not healthy") { (cluster) throws(Violation) in
+            try cluster.ask(cluster.nodes[out], .status(.health(.init()))).status == 503
         }
         try cluster.run(milliseconds: 30_000)
         guard try cluster.all(others, take: others, for: "alive") else {

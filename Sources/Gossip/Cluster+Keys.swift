@@ -161,12 +161,13 @@ extension Cluster {
         effects.append(.keys(secrets))
     }
 
-    /// Drops keys that were replaced so long ago that no member needs them any more.
+    /// Drops keys that were replaced long ago, unless a member is away that may have only those.
     mutating func dropOldKeys(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let secrets, !secrets.isDerived, now >= holders.nextCheck else { return }
         holders.nextCheck = now.advanced(milliseconds: 3_600_000)
         let live = secrets.ring.live
         guard let sealing = secrets.ring[secrets.sealing], live.count > 1,
+            roster.members.allSatisfy({ $0.isPresent || !$0.isDurable }),
             sealing.createdMs + membership.limits.forgetAfterMs < clock.milliseconds(monotonicMs: now.milliseconds)
         else { return }
         var ring = secrets.ring

@@ -30,6 +30,8 @@ public struct Cluster: Sendable {
         case seeds([Address])
         /// An operator says that this dead member will not come back.
         case remove(ReplicaID)
+        /// This node has become a voter, or its health has changed.
+        case declare(isPending: Bool, isImpaired: Bool)
         /// This node leaves the cluster in good order.
         case leave
     }
@@ -150,6 +152,10 @@ public struct Cluster: Sendable {
     public var syncedDigest: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
     public private(set) var memberChanges = 0
+    /// The nodes that an operator has removed from the roster. The caller replicates them.
+    public var removed: Set<ReplicaID> = [] {
+        didSet { if removed != oldValue { memberChanges += 1 } }
+    }
     /// Frames ignored because this build does not know their type.
     public private(set) var unknownFrames = 0
     /// Frames refused before they reached replication, because they were damaged or out of turn. Each closed its link.
@@ -313,6 +319,9 @@ public struct Cluster: Sendable {
             tellMembership(.seeds(addresses), bytes, now: now, into: &effects, &out)
         case .remove(let replica):
             tellMembership(.remove(replica), bytes, now: now, into: &effects, &out)
+        case .declare(let isPending, let isImpaired):
+            tellMembership(
+                .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave:
             leavingSince = now
             mesh.leave()
@@ -416,6 +425,7 @@ public struct Cluster: Sendable {
             case .seek: effects.append(.seek)
             case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
             case .meet(let address): mesh.visit(address, isSeed: false, now: now, into: &meshEffects)
+            case .rosterChanged: memberChanges += 1
             case .forgotten(let member):
                 memberChanges += 1
                 notices.forget(member.replica)

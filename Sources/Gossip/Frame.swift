@@ -122,7 +122,7 @@ public struct Hello: Sendable {
     public var lastTime: UInt64 = 0
     /// Counts the connections of the sender, so that both ends agree which of two is the later one.
     public var serial: UInt64 = 0
-    /// When the sender's process started, by its stamp clock, in milliseconds. Of two processes under one id, the later
+    /// When the sender's process started, by its wall clock, in milliseconds. Of two processes under one id, the later
     /// one takes a new id.
     public var startedMs: UInt64 = 0
     /// The number of members that exchange entries with the sender, itself included: the size of its side of a

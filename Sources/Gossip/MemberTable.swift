@@ -38,6 +38,8 @@ struct MemberTable: RandomAccessCollection, Sendable {
         let finding: Membership.Finding
         let isDeafToDatagrams: Bool
         let isProven: Bool
+        let isPending: Bool
+        let isImpaired: Bool
         let since: Instant
         let accuser: ReplicaID
         let forgetAt: Instant
@@ -46,6 +48,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
             (incarnation, state, since) = (record.member.incarnation, record.member.state, record.member.since)
             (finding, isDeafToDatagrams, isProven) = (record.finding, record.isDeafToDatagrams, record.isProven)
             (accuser, forgetAt) = (record.accuser, record.forgetAt)
+            (isPending, isImpaired) = (record.member.isPending, record.member.isImpaired)
         }
 
         var isPresent: Bool { state <= .suspect }
@@ -75,10 +78,11 @@ struct MemberTable: RandomAccessCollection, Sendable {
     subscript(at: Int) -> Record {
         get {
             let (entry, belief) = (directory.entries[listed(at)], beliefs[at])
-            let member = Member(
+            var member = Member(
                 replica: replica(at), name: entry.name, gossip: entry.gossip, http: entry.http,
                 incarnation: belief.incarnation, state: belief.state, isDurable: entry.isDurable, nonce: entry.nonce,
                 since: belief.since, protocols: entry.protocols, extra: entry.extra)
+            (member.isPending, member.isImpaired) = (belief.isPending, belief.isImpaired)
             return Record(
                 member: member, finding: belief.finding, accuser: belief.accuser, forgetAt: belief.forgetAt,
                 isDeafToDatagrams: belief.isDeafToDatagrams, cookie: entry.cookie, isProven: belief.isProven)

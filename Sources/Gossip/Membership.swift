@@ -11,7 +11,7 @@ public struct Membership: Sendable {
     public struct Summary: Equatable, Sendable {
         /// A hash of the node's logs: how far each was read, and the content (`ReplicatedLog.digest`).
         public var digest: UInt64
-        /// The node's stamp clock, in milliseconds since the Unix epoch.
+        /// The node's wall clock, in milliseconds since the Unix epoch.
         public var clockMs: UInt64
 
         /// A summary from its parts.
@@ -46,6 +46,8 @@ public struct Membership: Sendable {
         case seeds([Address])
         /// An operator says that this dead member will not come back.
         case remove(ReplicaID)
+        /// This node has become a voter, or its health has changed.
+        case declare(isPending: Bool, isImpaired: Bool)
         /// This node leaves: send goodbyes, then emit `Effect.left`.
         case leave
     }
@@ -62,6 +64,8 @@ public struct Membership: Sendable {
         case changed(Member, was: MemberState?)
         /// A dead or left member was removed from the table.
         case forgotten(Member)
+        /// `absentMembers` has changed.
+        case rosterChanged
         /// A member has answered at its address for the first time.
         case proven(ReplicaID)
         /// This node looks for its seeds. Resolve their names again, and pass what has changed with `Input.seeds`.
@@ -216,6 +220,8 @@ public struct Membership: Sendable {
     var echo: UInt64 { XXH64.avalanche(cookie) ^ cookie }
     var dice: Dice
     var records: MemberTable
+    /// Members of the roster that have been gone for too long to be in `records`. There are at most `Limits.gone`.
+    var absent: [ReplicaID: Member] = [:]
     /// Members that were sent a state that they disagree with, during the last gossip interval.
     var corrected: [(replica: ReplicaID, at: Instant)] = []
     var seeds: [Seed]
@@ -325,6 +331,8 @@ public struct Membership: Sendable {
             for i in seeds.indices where seeds[i].address == address { seeds[i].isMe = true }
         case .seeds(let addresses): setSeeds(addresses, now: now)
         case .remove(let replica): remove(replica, now: now, into: &effects)
+        case .declare(let isPending, let isImpaired):
+            declare(isPending: isPending, isImpaired: isImpaired, into: &effects)
         case .leave:
             startLeaving(now: now, into: &effects)
         }

@@ -15,6 +15,7 @@ extension Membership {
                 \.member.gossip)
         }
         if isUnprovenDue {
+            dead += absentMembers.map(\.gossip)
             nextVisit = now.advanced(milliseconds: profile.visitIntervalMs)
             // Of a seed that was there before, the log says already that it died.
             for seed in seeds

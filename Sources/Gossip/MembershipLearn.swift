@@ -52,7 +52,7 @@ extension Membership {
         switch claim.state {
         case .dead, .left, .removed:
             // A dead member matters only if it can come back with entries that nobody else has.
-            guard claim.isDurable, rumor.ageMs < lifetimeMs(of: claim) else { return }
+            guard claim.isDurable, rumor.ageMs < lifetimeMs(of: claim) else { return noteAbsent(claim, into: &effects) }
         case .alive, .suspect:
             break
         }
@@ -60,6 +60,7 @@ extension Membership {
             counters.refused += 1
             return
         }
+        absent[claim.replica] = nil
         let suspected = claim.state == .suspect
         if suspected { claim.state = .alive }
         records.insert(Record(member: claim, finding: finding(by: source), accuser: rumor.accuser, forgetAt: now))
@@ -107,10 +108,11 @@ extension Membership {
                 forgetAt: now.advanced(milliseconds: lifetimeMs(of: member))))
     }
 
-    /// Appends the durable members as rumors. A durable node stores them for its next start.
+    /// Appends the durable members as rumors, and this node if it is pending. A durable node stores them for its next
+    /// start.
     public func encodeRemembered(into out: inout [UInt8]) {
-        for record in records where record.member.isDurable {
-            var member = record.member
+        let all = records.map(\.member) + absentMembers + (me.isPending ? [me] : [])
+        for var member in all where member.isDurable && member.state != .removed {
             member.state = .dead
             Rumor(member: member, accuser: member.replica).encode(into: &out)
         }
@@ -199,7 +201,7 @@ extension Membership {
                     "\(claim.name) (\(claim.replica)) advertises this node's address \(me.gossip); fix --advertise"))
         }
         for other in records.all(at: claim.gossip).map(\.member)
-        where other.state < .left && other.replica != claim.replica {
+        where other.isOnRoster && claim.replaces(other) {
             remove(other.replica, now: now, into: &effects)
         }
     }
@@ -307,6 +309,10 @@ extension Membership {
     }
 
     mutating func forget(now: Instant, into effects: inout Effects) {
+        for member in absentMembers where isReplaced(member) {
+            absent[member.replica] = nil
+            effects.list.append(.rosterChanged)
+        }
         guard census.present < records.count else { return }
         let expired = records.indices.filter { !records.beliefs[$0].isPresent && now >= records.beliefs[$0].forgetAt }
         for replica in expired.map({ records.replica($0) }) { drop(replica, into: &effects) }
@@ -317,6 +323,7 @@ extension Membership {
         let member = records.remove(at: at).member
         rumors.remove(replica)
         effects.list.append(.forgotten(member))
+        noteAbsent(member, into: &effects)
     }
 
     /// Removes the dead and left members that expire first until they are within their limit.
@@ -348,7 +355,7 @@ extension Membership {
 
     /// Appends rumors about all members for the handshake of a link: this node first, then the others by replica.
     ///
-    /// Appends at most `maxBytes`. If there is more, returns the last replica written, which is `after` for the next
+    /// Appends at most `maxBytes`, and the absent members at the very end. If there is more, returns the last replica written, which is `after` for the next
     /// call. The receiver passes the bytes with `Input.table`.
     public func encodeTable(
         after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, now: Instant, into out: inout [UInt8]
@@ -364,6 +371,9 @@ extension Membership {
                 return last
             }
             last = record.member.replica
+        }
+        for member in absentMembers {
+            Rumor(member: member, accuser: me.replica, ageMs: lifetimeMs(of: member)).encode(into: &out)
         }
         return nil
     }

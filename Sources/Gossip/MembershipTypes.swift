@@ -51,7 +51,7 @@ public struct Member: Equatable, Sendable {
     /// The most bytes of attributes that only newer nodes understand.
     public static let extraLimit = 128
 
-    /// The id of the log that the member writes. It identifies the member.
+    /// The id of the node. It lasts as long as its data directory.
     public var replica: ReplicaID
     /// A name for people. Several members may have the same.
     public var name: String
@@ -65,6 +65,10 @@ public struct Member: Equatable, Sendable {
     public var state: MemberState
     /// Whether the member's log is on a disk.
     public var isDurable: Bool
+    /// Whether the member is new, and does not vote yet (`Roster`).
+    public var isPending = false
+    /// Whether the member cannot write or is far behind. It then coordinates nothing.
+    public var isImpaired = false
     /// A random number for each start. Two nonces in one incarnation mean a copied data directory.
     public var nonce: UInt64
     /// When this node learned of `state`, on this node's own monotonic clock.

@@ -33,11 +33,11 @@ public struct Mesh: Sendable {
         public var member: Member
         /// What it expects in datagrams (`Membership.cookie`).
         public var cookie: UInt64 = 0
-        /// Its stamp clock, in milliseconds.
+        /// Its wall clock, in milliseconds.
         public var clockMs: UInt64
         /// The highest packed time that it has given out or seen.
         public var lastTime: UInt64
-        /// When its process started, by its stamp clock, in milliseconds.
+        /// When its process started, by its wall clock, in milliseconds.
         public var startedMs: UInt64
         /// The number of members that exchange entries with it, itself included.
         public var members: Int

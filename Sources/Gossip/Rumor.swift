@@ -9,7 +9,8 @@ import CRDT
 /// | varint     | incarnation: epoch                                                                         |
 /// | varint     | incarnation: counter, at most 2³² − 1                                                      |
 /// | 8          | nonce of that start                                                                        |
-/// | 1          | bits 0–2 state (alive, suspect, dead, left, removed); bit 3 durable; bit 4 with cookie      |
+/// | 1          | bits 0–2 state (alive, suspect, dead, left, removed); bit 3 durable; bit 4 with cookie;    |
+/// |            | bit 5 pending; bit 6 impaired                                                              |
 /// | 2          | the lowest and the highest protocol version it speaks                                      |
 /// | 18         | address for datagrams and links                                                            |
 /// | 1 + ≤ 64   | name                                                                                       |
@@ -40,7 +41,8 @@ struct Rumor: Equatable, Sendable {
         out.append(varint: member.incarnation.epoch)
         out.append(varint: UInt64(member.incarnation.counter))
         out.append(littleEndian: member.nonce)
-        out.append(member.state.rawValue | (member.isDurable ? 8 : 0) | (cookie != 0 ? 16 : 0))
+        let standing: UInt8 = (member.isPending ? 32 : 0) | (member.isImpaired ? 64 : 0)
+        out.append(member.state.rawValue | (member.isDurable ? 8 : 0) | (cookie != 0 ? 16 : 0) | standing)
         out.append(versions: member.protocols)
         member.gossip.encode(into: &out)
         out.append(text: member.name)
@@ -85,5 +87,6 @@ struct Rumor: Equatable, Sendable {
             replica: replica, name: name, gossip: gossip, http: http,
             incarnation: Incarnation(epoch: epoch, counter: UInt32(counter)), state: state, isDurable: flags & 8 != 0,
             nonce: nonce, protocols: protocols, extra: extra)
+        (member.isPending, member.isImpaired) = (flags & 32 != 0, flags & 64 != 0)
     }
 }

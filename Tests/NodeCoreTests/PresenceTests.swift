@@ -43,7 +43,7 @@ struct PresenceTests {
         let many = (0..<3_000).map { "agent-with-a-rather-long-name-\($0)" }
         let frames = node(bob, many).whole()
         #expect(frames.count > 1)
-        #expect(frames.allSatisfy { $0.count <= Roster.frameBytes + 2_048 })
+        #expect(frames.allSatisfy { $0.count <= SessionList.frameBytes + 2_048 })
         var mine = Presence(me: ada, profile: .lan)
         mine.linked(bob, nonce: 1, now: at(0))
         try hear(&mine, bob, frames.dropLast())
@@ -127,7 +127,7 @@ struct PresenceTests {
         for end in 1..<good.count where end != 1 {
             // Cut between two sessions it is a shorter roster.
             let cut = Array(good[..<end])
-            if (try? Roster.decode(cut.span.bytes)) != nil { #expect(cut.count < good.count) }
+            if (try? SessionList.decode(cut.span.bytes)) != nil { #expect(cut.count < good.count) }
         }
         let all: [[UInt8]] = [
             [], [0, 1], [0, 1, 3], [0, 1, 1, 0xff, 0xff, 0x7f], [0, 1, 1, 1, 0xff, 0, 0],

@@ -132,6 +132,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .linkDrained(let link): engine.receive(.linkDrained(link), bytes, &reaction)
         case .linkClosed(let link): engine.receive(.linkClosed(link), bytes, &reaction)
         case .leave: engine.askToLeave(&reaction)
+        case .removed(let address): engine.removeMembers(at: address, &reaction)
         case .keys(let ring): engine.follow(ring, &reaction)
         case .seeds(let addresses):
             engine.settings.seeds = addresses
@@ -314,6 +315,7 @@ package struct NodeCore: ~Copyable, Sendable {
         do throws(NodeError) {
             try services.admit(claim, request, bodyBytes: stage == .new ? bytes.byteCount : nil, &engine, reaction)
             goal = try engine.goal(of: ack)
+            if traits.needsState, !isWrite { try engine.checkReadable() }
             if traits.needsState, engine.isCatchingUp { throw .catchingUp }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
                 guard earlyLists.count < Self.maximumEarly else { throw .catchingUp }

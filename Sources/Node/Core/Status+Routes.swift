@@ -37,12 +37,13 @@ extension StatusRequest {
     private static let removalRoute = Endpoint<StatusRequest>(
         method: .delete, path: "/api/cluster/members/{name}", tag: tag("cluster"), summary: "Remove a dead member",
         about: """
-            It will not come back, so `ack=majority` and strict requests do not count it any more. If it does come back, it \
-            is a member again.
+            `ack=majority` and strict requests no longer count it, and another node takes over its shares of credits and \
+            budgets. If it has spent them meanwhile, accounts can be overdrawn. If it comes back, its writes are merged, \
+            and it takes no new ones.
             """,
         parameters: [.path("name", .wanted, "Its name, or its replica.")],
         answers: [
-            .noContent("It is on no list any more."), forOperator, .refusal(404, "There is no such member."),
+            .noContent("It is off the roster."), forOperator, .refusal(404, "There is no such member."),
             .refusal(409, "It is alive, or several dead members have this name."),
         ], make: { path, _, _ in .remove(member: path["name"] ?? "") })
 
@@ -111,7 +112,8 @@ extension StatusRequest {
         NamedSchema(
             name: "Health",
             schema: .object([
-                .required("status", .text(), "`ok`, `read-only`, `catching up`, `leaving`, …"),
+                .required("status", .text(), "`ok`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
+                .maybe("reason", .text(), "What is wrong and what to do; missing while the status is `ok`."),
                 .required("version", .text()), .required("name", .text()), .required("replica", .text()),
                 .required("timestamp", .time), .required("cluster", .text()), .required("uptime_s", .count),
                 .required("joined", .boolean(), "Whether it is in touch with the cluster that it is to join."),
@@ -143,6 +145,11 @@ extension StatusRequest {
             schema: .object([
                 .required("name", .text()), .required("replica", .text()),
                 .required("state", .text(choices: ["alive", "suspect", "dead", "left"])),
+                .required(
+                    "roster", .text(choices: ["voter", "pending", "nonvoter", "none"]),
+                    "Whether majorities count it. A new node is `pending` until it has met a majority. A node without a disk is "
+                        + "a `nonvoter` if another has one. A node that was removed or replaced has `none`."),
+                .maybe("impaired", .boolean(), "It cannot write or is far behind, so it coordinates nothing."),
                 .maybe("url", .text(), "Where clients reach it; missing if only its own machine does."),
                 .required("gossip", .text()), .required("incarnation", .text()),
                 .maybe(

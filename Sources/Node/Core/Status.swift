@@ -88,9 +88,8 @@ extension Services {
     private func showHealth(
         _ id: RequestID, _ shell: ShellMetrics, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) {
-        let isServing = !engine.isLeaving && !engine.isCatchingUp
         let now = reaction.now
-        reaction.reply(id, Reply(status: isServing ? 200 : 503)) { bytes in
+        reaction.reply(id, Reply(status: engine.ailment == nil ? 200 : 503)) { bytes in
             var out = JSONObjectWriter(&bytes)
             engine.describe(&out, now: now, into: &bytes)
             out.add("timestamp", time: engine.cluster.nowMs(now), into: &bytes)

@@ -5,17 +5,21 @@ import JSON
 
 /// Who decides about what only one node may decide: who gets a message, who speaks, who does a task.
 extension Engine {
-    /// The node that decides: the preferred one, or the writer of the preferred log, while that is present.
+    /// The node that decides: the preferred one, or the writer of the preferred log, while that is present and healthy.
     /// Otherwise all nodes that see the same members choose the
     /// same one by rendezvous hashing (Thaler, Ravishankar, 1998). So a node that joins takes nothing over, and one that is
     /// found dead is followed at once.
     package func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
-        if let node = preferred.map(cluster.log.node(of:)), node == settings.replica || isPresent(node) { return node }
+        if let node = preferred.map(cluster.log.node(of:)), let member = cluster.membership.member(node),
+            node == settings.replica || member.isPresent, !member.isImpaired
+        {
+            return node
+        }
         let hash = XXH64.hash(key.span.bytes)
-        var best = (weight: XXH64.avalanche(hash ^ settings.replica.rawValue), replica: settings.replica)
-        for member in cluster.membership.members where member.isPresent {
-            let weight = XXH64.avalanche(hash ^ member.replica.rawValue)
-            if (weight, member.replica) > best { best = (weight, member.replica) }
+        var best = (isHealthy: 0, weight: UInt64(0), replica: settings.replica)
+        for member in cluster.membership.members where member.isPresent || member.replica == settings.replica {
+            let rank = (member.isImpaired ? 0 : 1, XXH64.avalanche(hash ^ member.replica.rawValue), member.replica)
+            if rank > best { best = rank }
         }
         return best.replica
     }
@@ -31,25 +35,33 @@ extension Engine {
 
     /// How many members this side of the cluster reaches, and how many are more than half.
     package var majority: Majority {
-        let members = cluster.membership.members
-        // Whoever does not answer is not seen, long before it is found dead and the other side goes on without this
-        // one.
-        let others = members.count { $0.state == .alive && $0.replica != settings.replica }
-        return Majority(
-            reachable: others + 1, needed: max(settings.clusterSize, cluster.expected.count) / 2 + 1)
+        // A suspect does not count, long before it is found dead and the other side goes on without this one.
+        majority { $0.state == .alive || $0.replica == settings.replica }
+    }
+
+    /// The votes of these members, or their number if they are too few for `--cluster-size`.
+    package func majority(of isReachable: (Member) -> Bool) -> Majority {
+        let roster = cluster.roster
+        let (reachable, needed) = roster.votes(where: isReachable)
+        let nodes = Majority(
+            reachable: roster.members.count(where: isReachable),
+            needed: max(settings.clusterSize / 2 + 1, isStranger ? 2 : 1))
+        return nodes.isHere || reachable < needed && needed >= nodes.needed
+            ? Majority(reachable: reachable, needed: needed) : nodes
     }
 
     /// How a node is shown to people.
     package func shownName(_ node: ReplicaID) -> String {
-        node == settings.replica ? settings.name : cluster.membership.member(node)?.name ?? node.description
+        let member = cluster.membership.member(node) ?? cluster.membership.absentMembers.first { $0.replica == node }
+        return member?.name ?? node.description
     }
 }
 
 /// Whether this side of a partition is the larger.
 package struct Majority: Equatable, Sendable {
-    /// Members that are alive, suspected ones not, this node included.
+    /// The voters that are alive and not suspected.
     package let reachable: Int
-    /// More than half of what the cluster is meant to have, or of the members that may come back if those are more.
+    /// More than half of the voters of the roster.
     package let needed: Int
 
     package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }

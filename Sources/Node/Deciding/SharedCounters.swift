@@ -39,8 +39,8 @@ extension DocumentMap {
 
 extension BoundedCounter {
     fileprivate static let noTakeOverField = "strict"
-    /// Forbids nodes to take over shares in the counters of a document. A node that seems gone may have spent its share on the
-    /// other side of a partition.
+    /// Lets the shares in the counters of a document wait for an operator's removal of their node. A node that was replaced
+    /// may have spent its share in writes that were lost with it.
     package static var noTakeOver: DocumentMap.Change { .set(field: noTakeOverField, value: Array("true".utf8)) }
 
     /// The nodes that have a share, by id.
@@ -69,17 +69,17 @@ extension BoundedCounter {
 }
 
 extension Engine {
-    /// A counter of a document. One node takes over the shares of nodes that are gone for good, unless the document forbids
-    /// that (`BoundedCounter.noTakeOver`).
+    /// A counter of a document. One node takes over the shares of nodes that have left the roster. The share of a node that
+    /// is only absent waits for it.
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
         guard var counter = documents.counter(name, of: document) else { return nil }
-        let gone = counter.slots.keys.sorted().filter { node in
-            node != replica && !isPresent(node) && cluster.log.hasEnded(node: node) && counter.share(of: node) > 0
-                && knowsAll(of: node)
+        var gone = counter.holders.filter { node in
+            node != replica && (cluster.removed.contains(node) || !isPresent(node) && cluster.log.hasEnded(node: node))
         }
-        guard !gone.isEmpty, documents.value(of: BoundedCounter.noTakeOverField, in: document) == nil else {
-            return counter
-        }
+        guard !gone.isEmpty else { return counter }
+        let roster = cluster.roster
+        let isStrict = documents.value(of: BoundedCounter.noTakeOverField, in: document) != nil
+        gone.removeAll { roster.contains($0) || isStrict && !cluster.removed.contains($0) || !knowsAll(of: $0, roster) }
         let heir = coordinator(of: Array(document.utf8), preferred: nil)
         for node in gone { counter.inherit(from: node, by: heir) }
         return counter
@@ -91,9 +91,9 @@ extension Engine {
     }
 
     /// Whether nobody can know of a write of a node that this one has not read: everybody is here, and has read no more.
-    private func knowsAll(of node: ReplicaID) -> Bool {
+    private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
         let isSettled = cluster.replication.isRelaying && cluster.replication.isReadByEverybody(node)
-        return cluster.expected.allSatisfy { member in
+        return roster.members.allSatisfy { member in
             guard member.replica != replica else { return true }
             if isSettled { return member.isPresent }
             guard member.isPresent, let vector = cluster.replication.vector(of: member.replica) else { return false }

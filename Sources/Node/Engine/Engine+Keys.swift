@@ -13,7 +13,8 @@ extension Engine {
         guard cluster.keys.count < KeyRing.limit || name != nil else {
             throw .conflict("\(KeyRing.limit) keys are in use; drop one first: hypha key drop ID")
         }
-        let evicted = try name.map { (name) throws(NodeError) in try member(named: name).replica }
+        let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
+        let evicted = member?.replica
         // Who is not told now is shut out, too. In a large cluster, neighbours pass keys on.
         let unlinked = cluster.membership.members.first { member in
             cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
@@ -24,6 +25,8 @@ extension Engine {
                 "there is no link to \(unlinked.name) at the moment, so it would be thrown out, too; try again in a moment"
             )
         }
+        // The entry reaches the member before its link ends, so it knows why.
+        if let member { try removeFromRoster(member, &reaction) }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)

@@ -9,17 +9,10 @@ extension Engine {
         cluster.membership.members.count { $0.state == .alive && $0.replica != settings.replica }
     }
 
-    /// What `/health` says first. A node that is read-only still gets reads.
-    private var statusWord: String {
-        if isLeaving { return "leaving" }
-        if recovering != nil { return "waiting for a peer that has what is lost here" }
-        if isCatchingUp { return "catching up" }
-        return journal?.hasRoom ?? true ? "ok" : "read-only"
-    }
-
     /// Appends the members of `/health` that the engine knows.
     package func describe(_ out: inout JSONObjectWriter, now: Instant, into bytes: inout [UInt8]) {
-        out.add("status", statusWord, into: &bytes)
+        out.add("status", ailment?.rawValue ?? "ok", into: &bytes)
+        if let ailment { out.add("reason", ailment.reason, into: &bytes) }
         out.add("version", Self.version, into: &bytes)
         out.add("name", settings.name, into: &bytes)
         out.add("replica", settings.replica.description, into: &bytes)
@@ -56,14 +49,21 @@ extension Engine {
     /// Whether this node is in touch with the cluster that it is to join; true for one that begins a cluster.
     package var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
 
+    /// Whether this node is to join a cluster, and has never met a member of it.
+    package var isStranger: Bool { cluster.membership.me.isPending && !hasJoined }
+
     /// The other members with this name or id; several may have one name.
     func others(named name: String) -> [Member] {
-        cluster.membership.members.filter {
-            $0.replica != replica && ($0.name == name || $0.replica.description == name)
-        }
+        listedMembers.filter { $0.replica != replica && ($0.name == name || $0.replica.description == name) }
     }
 
-    /// Takes a dead member off the list, by its name or id: it will not come back.
+    /// The members that `/api/cluster` lists, ordered by replica: the roster, and the others that are in the table.
+    var listedMembers: [Member] {
+        let absent = cluster.membership.absentMembers.filter { !cluster.removed.contains($0.replica) }
+        return (cluster.membership.members + absent).sorted { $0.replica < $1.replica }
+    }
+
+    /// Takes a dead member off the roster, by its name or id: it will not come back.
     package mutating func remove(member name: String, _ reaction: inout Reaction) throws(NodeError) {
         let named = others(named: name)
         guard name != settings.name || !named.isEmpty else {
@@ -79,6 +79,7 @@ extension Engine {
                 "\(gone.count) dead members are called \(name.shown); name one by its replica: "
                     + gone.map(\.replica.description).joined(separator: ", "))
         }
+        try removeFromRoster(member, &reaction)
         receive(.remove(member.replica), RawSpan(), &reaction)
     }
 
@@ -89,9 +90,16 @@ extension Engine {
         out.add("replica", settings.replica.description, into: &reaction.bytes)
         out.key("members", into: &reaction.bytes)
         reaction.bytes.append(UInt8(ascii: "["))
-        for (i, member) in cluster.membership.members.enumerated() {
+        let roster = cluster.roster
+        let (members, electorate) = (Set(roster.members.map(\.replica)), Set(roster.electorate.map(\.replica)))
+        let voters = Set(roster.voters.map(\.replica))
+        for (i, member) in listedMembers.enumerated() {
             if i > 0 { reaction.bytes.append(UInt8(ascii: ",")) }
-            append(member, into: &reaction.bytes)
+            let id = member.replica
+            let role =
+                voters.contains(id)
+                ? "voter" : electorate.contains(id) ? "pending" : members.contains(id) ? "nonvoter" : "none"
+            append(member, role: role, into: &reaction.bytes)
         }
         reaction.bytes.append(UInt8(ascii: "]"))
         out.add("reachable", cluster.membership.aliveCount, into: &reaction.bytes)
@@ -100,11 +108,13 @@ extension Engine {
         reaction.effects.append(.reply(request, Reply(status: 200), body: start..<reaction.bytes.count))
     }
 
-    private func append(_ member: Member, into bytes: inout [UInt8]) {
+    private func append(_ member: Member, role: String, into bytes: inout [UInt8]) {
         var out = JSONObjectWriter(&bytes)
         out.add("name", member.name, into: &bytes)
         out.add("replica", member.replica.description, into: &bytes)
         out.add("state", "\(member.state)", into: &bytes)
+        out.add("roster", role, into: &bytes)
+        if member.isImpaired, member.isPresent { out.add("impaired", true, into: &bytes) }
         if let url = member.url { out.add("url", url, into: &bytes) }
         out.add("gossip", member.gossip.description, into: &bytes)
         out.add("incarnation", member.incarnation.description, into: &bytes)

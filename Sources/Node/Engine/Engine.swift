@@ -89,6 +89,9 @@ package struct Engine: ~Copyable, Sendable {
     /// The last turn in which the merge was continued.
     private var mergeTurn: Instant?
     var recovering: Recovering?
+    var lag = ReplicationLag()
+    /// The put that is being applied changes the roster.
+    var hasNewRemovals = false
     /// When a peer's state last differed, and the number of merges before the present series of such differences.
     var mismatches = (last: Instant(microseconds: 0), mergesBefore: 0)
     /// `isCatchingUp` as it was at the end of the last input.
@@ -174,6 +177,7 @@ package struct Engine: ~Copyable, Sendable {
     /// A snapshot has changed documents or events: services read everything again.
     package mutating func noteEverything() {
         skills.follow(.everything)
+        readRemovals()
         guard !hasReplacedState else { return }
         hasReplacedState = true
         changes.removeAll {
@@ -192,6 +196,7 @@ package struct Engine: ~Copyable, Sendable {
         collect(&reaction)
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
+        declareStanding(&reaction)
     }
 
     /// Hands an input to the cluster layer, and applies what came with it.
@@ -209,6 +214,8 @@ package struct Engine: ~Copyable, Sendable {
     /// Answers writes that have reached their level, and follows the members. Called once for every input.
     package mutating func advance(_ reaction: inout Reaction) {
         if !acks.isEmpty { advanceAcks(&reaction) }
+        // A new node votes as soon as it has its links, not only at the next tick.
+        if hasOccurrences || presence.seenMembers != cluster.memberChanges { declareStanding(&reaction) }
         advancePresence(&reaction)
         advancePartitions(&reaction)
         if wasCatchingUp != isCatchingUp {
@@ -449,6 +456,7 @@ package struct Engine: ~Copyable, Sendable {
         } catch {
             counters.malformedPuts += 1
         }
+        if exchange(&hasNewRemovals, with: false) { readRemovals() }
     }
 
     /// Applies entries that were read from the disk. No client is connected yet.
@@ -545,9 +553,8 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Refuses writes while the node leaves, merges a state, or has no room for them.
     package func checkWritable() throws(NodeError) {
-        guard !isLeaving else {
-            throw NodeError(status: 503, message: "this node is leaving the cluster; send the request to another node")
-        }
+        guard !isLeaving else { throw NodeError(status: 503, message: Ailment.leaving.reason) }
+        guard !isRemoved else { throw NodeError(status: 503, message: Ailment.removed.reason) }
         guard merge == nil, recovering == nil else { throw .catchingUp }
         try checkDisk()
     }

@@ -1,4 +1,5 @@
 import CRDT
+import Deciding
 import Engine
 import Gossip
 
@@ -28,9 +29,11 @@ extension Queues {
         new.present = Set(
             cluster.membership.members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }
                 .map(\.replica))
-        // A node that leaves coordinates nothing any more.
-        if engine.isLeaving { new.present.remove(new.me) } else { new.present.insert(new.me) }
-        new.hasMajority = new.present.count * 2 > max(engine.settings.clusterSize, cluster.expected.count)
+        new.present.insert(new.me)
+        new.hasMajority = engine.majority { [present = new.present] in present.contains($0.replica) }.isHere
+        // A node that leaves or is impaired coordinates nothing.
+        new.present.subtract(cluster.membership.members.filter(\.isImpaired).map(\.replica))
+        if engine.isLeaving { new.present.remove(new.me) }
         let profile = engine.settings.profile
         // A node that has just started does not know yet which other nodes there are.
         let settledAt = engine.startedAt.advanced(milliseconds: profile.suspicionMinMs)

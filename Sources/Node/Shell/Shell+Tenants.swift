@@ -94,7 +94,7 @@ extension Shell {
                 useLinkKeys()
                 stopIfDone()
             // The node's own core does this for all.
-            case .seek, .tenants, .leaving: break
+            case .seek, .tenants, .removed, .leaving: break
             case .reply(let id, _, _):
                 tenants[id.rawValue] = nil
                 clients.perform(effect, bytes)

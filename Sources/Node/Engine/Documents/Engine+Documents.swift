@@ -122,6 +122,7 @@ extension Engine {
             let (kind, key) = DocumentKind.split(put.extracting(range))
         else { return }
         skills.follow(.document(kind, key: key))
+        if kind == .roster { hasNewRemovals = true }
         note(.document(kind, key: key))
     }
 

@@ -101,7 +101,7 @@ extension Engine {
             partitions.seenMembers = cluster.memberChanges
             let (log, replication) = (cluster.log, cluster.replication)
             partitions.follow(
-                cluster.membership.members, me: settings.replica, nowMs: cluster.nowMs(reaction.now), now: reaction.now,
+                listedMembers, me: settings.replica, nowMs: cluster.nowMs(reaction.now), now: reaction.now,
                 known: log.vector,
                 read: { replication.lastRead(by: $0) ?? (replication.isRelaying ? log.vector : VersionVector()) })
         }

@@ -163,12 +163,12 @@ package struct Presence: Sendable {
         guard !changed.isEmpty else { return [] }
         let ids = changed.sorted()
         changed.removeAll()
-        return Roster.encode(ids.map { id in (id, mine[id].flatMap { $0.isNamed ? $0 : nil }) }, isWhole: false)
+        return SessionList.encode(ids.map { id in (id, mine[id].flatMap { $0.isNamed ? $0 : nil }) }, isWhole: false)
     }
 
     /// Encodes everything, for a peer that has just been linked.
     package func whole() -> [[UInt8]] {
-        Roster.encode(
+        SessionList.encode(
             mine.filter(\.value.isNamed).sorted { $0.key < $1.key }.map { ($0.key, $0.value) }, isWhole: true)
     }
 
@@ -200,7 +200,7 @@ package struct Presence: Sendable {
     package mutating func hear(_ peer: ReplicaID, _ bytes: RawSpan) throws(DecodeError) {
         guard peers[peer] != nil else { return }
         counters.rosters += 1
-        let (flags, entries) = try Roster.decode(bytes)
+        let (flags, entries) = try SessionList.decode(bytes)
         guard flags.contains(.whole) else {
             for (id, session) in entries { note(peer, id, session) }
             return

@@ -142,11 +142,11 @@ extension Engine {
         (settings.replica, settings.epoch) = (replica, 1)
         journal?.note(.renewed) { $0.append(replica: replica) }
         if !settings.seeds.contains(other) { settings.seeds.append(other) }
-        var remembered: [UInt8] = []
-        cluster.membership.encodeRemembered(into: &remembered)
+        settings.joins = true
+        let remembered = cluster.roster.members.filter { $0.isDurable && $0.replica != old }
         let links = cluster.assume(
             Cluster.Settings(
-                settings, nonce: dice.next(), remembered: (try? Membership.remembered(remembered.span.bytes)) ?? []),
+                settings, nonce: dice.next(), remembered: remembered),
             now: reaction.now, dice: Dice(seed: dice.next()))
         cluster.beginLog(replica)
         for link in links {
@@ -175,9 +175,12 @@ extension Cluster {
 extension Cluster.Settings {
     /// The settings of the cluster layer for a node with these settings.
     package init(_ settings: NodeSettings, nonce: UInt64, remembered: [Member] = []) {
-        let me = Member(
+        var me = Member(
             replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
             incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
+        // A node that begins a cluster votes at once.
+        let looksForPeers = settings.joins || settings.searchesNetwork || !remembered.isEmpty
+        me.isPending = settings.epoch == 1 && looksForPeers || remembered.contains { $0.replica == me.replica }
         self.init(
             me: me, name: settings.cluster, seeds: settings.seeds, profile: settings.profile,
             replication: settings.replication, limits: settings.limits)

@@ -114,7 +114,8 @@ extension Reaction {
         case .broadcast(let channel, let range, let mark): effects.append(.broadcast(channel, moved(range), mark: mark))
         case .datagram(let to, let range): effects.append(.datagram(to: to, moved(range)))
         case .write(let link, let range): effects.append(.write(link, moved(range)))
-        case .stream, .notify, .close, .tune, .closeChannel, .dial, .seek, .hangUp, .wake, .keys, .tenants, .log, .disk,
+        case .stream, .notify, .close, .tune, .closeChannel, .dial, .seek, .hangUp, .wake, .keys, .tenants, .removed,
+            .log, .disk,
             .leaving, .left:
             effects.append(effect)
         }
@@ -130,7 +131,7 @@ extension Effect {
         // what was written.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)
         case .stream, .send, .message, .notify, .close, .tune, .broadcast, .closeChannel, .write, .hangUp, .keys,
-            .tenants, .leaving, .left:
+            .tenants, .removed, .leaving, .left:
             false
         }
     }

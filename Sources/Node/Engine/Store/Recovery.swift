@@ -447,7 +447,7 @@ struct Recovery: ~Copyable {
                     + "give the key with HYPHA_KEY or --key-file")
         }
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
-        let isAlone = !engine.settings.joins && remembered.isEmpty
+        let isAlone = !engine.settings.joins && remembered.allSatisfy { $0.replica == node }
         let isDamaged = !damage.isEmpty
         if isDamaged, isAlone, !opening.acceptsLoss {
             throw StoreError(
@@ -458,7 +458,10 @@ struct Recovery: ~Copyable {
                     + "left: \(opening.commandToAcceptLoss)")
         }
         // A node that may have lost writes of its own must not spend its shares of credits again.
-        if opening.renewsReplica || isDamaged { (node, epoch) = (opening.freshReplica, 0) }
+        if opening.renewsReplica || isDamaged {
+            remembered.removeAll { [node] in $0.replica == node }
+            (node, epoch) = (opening.freshReplica, 0)
+        }
         found.commits = lastCommit ?? 0
         var limits = Journal.Limits()
         limits.segmentBytes =

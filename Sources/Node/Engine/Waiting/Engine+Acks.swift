@@ -24,13 +24,22 @@ extension Engine {
     /// What a level asks for now; nil for nobody but this node. Throws if it cannot be reached or too many wait.
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
-        let members = cluster.expected
-        let size = max(settings.clusterSize, members.count)
+        let roster = cluster.roster
+        let members = roster.members
+        let votes = roster.votes { $0.state == .alive }
+        // A node that has never met the cluster that it joins is no majority of it.
+        let needed = max(votes.needed, settings.clusterSize / 2 + 1, isStranger ? 2 : 1)
+        // Copies at pending members are counted, too, and do not vote.
+        let pending = roster.electorate.count - roster.voters.count
+        let size = max(settings.clusterSize, roster.electorate.count)
         let goal: AckWaits.Goal
         switch level {
         case .local: return nil
         case .disks(let count): goal = AckWaits.Goal(level: level, countsDisks: true, needed: count)
-        case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: size / 2 + 1)
+        case .majority:
+            goal = AckWaits.Goal(
+                level: level, countsDisks: true,
+                needed: needed + min(pending, roster.electorate.count { $0.isPending && $0.state == .alive }))
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)
         }
         let known = goal.countsDisks ? members.count(where: \.isDurable) : members.count
@@ -141,13 +150,13 @@ extension Engine {
         for waiter in acks.takeSessions() { release(waiter, .leaving, &reaction) }
     }
 
-    /// How many nodes have what is waited for. Only those count that the cluster still expects, and how far each has
+    /// How many nodes have what is waited for. Only members of the roster count, and how far each has
     /// read a log is looked up once.
     private struct Tally {
         private let expected: Set<ReplicaID>
         private var heads: [ReplicaID: (disks: [UInt64], all: [UInt64])] = [:]
 
-        init(_ cluster: Cluster) { expected = Set(cluster.expected.map(\.replica)) }
+        init(_ cluster: Cluster) { expected = Set(cluster.roster.members.map(\.replica)) }
 
         /// Who has read this, this node included, by rising id behind it.
         func nodes(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> [ReplicaID] {

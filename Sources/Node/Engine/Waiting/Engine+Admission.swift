@@ -226,7 +226,8 @@ extension Engine {
     /// How much of the cluster a list can cover.
     private var reach: Reply.Reach {
         Reply.Reach(
-            alive: UInt16(clamping: cluster.membership.aliveCount), known: UInt16(clamping: cluster.expected.count))
+            alive: UInt16(clamping: cluster.membership.aliveCount),
+            known: UInt16(clamping: cluster.roster.members.count))
     }
 
     /// Changes the reply that was just given.

@@ -90,6 +90,10 @@ extension Accounts {
                 .required("agent_id", .text()), .required("balance", .integer()),
                 .required("granted", .count, "What operators gave it."),
                 .maybe("spendable_here", .count, "So much the asked node can spend although it reaches no other one."),
+                .maybe(
+                    "waiting", .map(.count),
+                    "The credits that absent nodes hold, by replica. They wait for the node, or for `hypha members remove`."
+                ),
             ])),
         NamedSchema(
             name: "AccountEntry",

@@ -69,7 +69,7 @@ package struct Accounts: Service {
         }
     }
 
-    /// Without what is true of this node alone, all nodes show the same.
+    /// Without `isWhole`, all nodes that see the same members show the same.
     private static func view(of agent: String, isWhole: Bool = true, _ engine: borrowing Engine) -> JSONValue {
         let name = DocumentKind.account.name(agent)
         let counter = engine.counter("credits", of: name) ?? BoundedCounter()
@@ -78,6 +78,10 @@ package struct Accounts: Service {
             ("agent_id", .string(agent)), ("balance", .number(Int(counter.value))), ("granted", .number(Int(granted))),
         ]
         if isWhole { members.append(("spendable_here", .number(Int(clamping: counter.share(of: engine.replica))))) }
+        let waiting = counter.holders.filter { $0 != engine.replica && !engine.isPresent($0) }.map {
+            (key: $0.description, value: JSONValue.number(Int(clamping: counter.share(of: $0))))
+        }
+        if !waiting.isEmpty { members.append(("waiting", .object(waiting))) }
         return .object(members)
     }
 
@@ -329,7 +333,7 @@ package struct Accounts: Service {
         return .conflict(
             "of the \(counter.value) credits of \(agent.shown), this side of the cluster may spend "
                 + "\(counter.share(of: engine.replica)), and this takes \(amount); the others are held by \(names), which is not "
-                + "reachable: ask there, wait for it, or remove it from the cluster if it is gone for good")
+                + "reachable: ask there, wait for it, or run `hypha members remove` if it is gone for good")
     }
 
     package var wake: Instant? { waiting.wake }

@@ -435,7 +435,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             server.broadcast(BroadcastChannel(channel.rawValue), bytes.extracting(range), mark: mark)
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
         case .leaving: drain()
-        case .datagram, .dial, .seek, .write, .hangUp, .wake, .keys, .tenants, .log, .disk, .left:
+        case .datagram, .dial, .seek, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .disk, .left:
             preconditionFailure("no client gets \(effect)")
         }
     }

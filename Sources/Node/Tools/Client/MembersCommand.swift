@@ -15,8 +15,38 @@ struct MembersCommand: Command {
 
     func run() throws -> Int32 {
         let (cluster, _) = try HTTPClient(access.node).json("GET", "/api/cluster")
-        say(access.json ? line(cluster) : membersText(cluster))
+        say(access.json ? line(cluster) : membersText(cluster) + waitingShares(cluster))
         return 0
+    }
+
+    /// The most pages of accounts that are read.
+    private static let maximumPages = 1_000
+
+    /// A line for each absent member that holds credits.
+    private func waitingShares(_ cluster: JSONValue) -> String {
+        let absent = (cluster["members"]?.elements ?? []).filter { ["dead", "left"].contains($0["state"]?.plain) }
+        guard !absent.isEmpty else { return "" }
+        var waiting: [String: (credits: Int, accounts: Int)] = [:]
+        var query = ""
+        for _ in 0..<Self.maximumPages {
+            guard let page = try? HTTPClient(access.node).json("GET", "/api/accounts?limit=1000\(query)").0.elements
+            else { return "the credits that wait at absent members are unknown: GET /api/accounts failed\n" }
+            for case .object(let shares)? in page.map({ $0["waiting"] }) {
+                for (node, credits) in shares {
+                    let sum = waiting[node] ?? (0, 0)
+                    waiting[node] = (sum.credits + Int(credits.double ?? 0), sum.accounts + 1)
+                }
+            }
+            guard let last = page.last?["agent_id"]?.plain else { break }
+            query = "&after=\(part(last))"
+        }
+        return absent.compactMap { member in
+            let name = printable(member["name"]?.plain ?? "?")
+            return waiting[member["replica"]?.plain ?? ""].map {
+                "\($0.credits) credits of \($0.accounts) \($0.accounts == 1 ? "account" : "accounts") wait at \(name); "
+                    + "if it is gone for good: hypha members remove \(name)\n"
+            }
+        }.joined()
     }
 }
 
@@ -27,8 +57,8 @@ struct MembersRemoveCommand: Command {
     var member = ""
 
     static let page = HelpPage(
-        name: "members remove", summary: "Take a dead member off the list, as it will not come back.",
-        detail: "Writes with ack=majority do not wait for it any more.",
+        name: "members remove", summary: "Take a dead member off the roster, as it will not come back.",
+        detail: "Majorities no longer count it, and another node takes over its shares of credits and budgets.",
         examples: [("members remove node-3", "by its name, or by its replica where several have the name")])
     static var flags: [Flag<Self>] { KeySource.flags(\.source) + Access.flags(\.access) }
     static var operands: [Operand<Self>] { [Operand("NAME", \.member, "The member's name or replica")] }
@@ -43,15 +73,16 @@ struct MembersRemoveCommand: Command {
 /// The answer of `GET /api/cluster` as a table.
 func membersText(_ cluster: JSONValue) -> String {
     var table = Table(
-        ["NAME", "STATE", "URL", "GOSSIP", "INCARNATION", "READ", "REPLICA", "FOUND BY"], rightAligned: [5])
+        ["NAME", "STATE", "URL", "GOSSIP", "INCARNATION", "READ", "REPLICA", "FOUND BY", "ROSTER"], rightAligned: [5])
     let members = cluster["members"]?.elements ?? []
     let me = cluster["replica"]?.plain
     for member in members {
         let cell = { (key: String) in member[key].map { $0 == .null ? "" : $0.plain } ?? "" }
         let mark = me != nil && cell("replica") == me ? " *" : ""
         table.add([
-            cell("name") + mark, cell("state"), cell("url"), cell("gossip"), cell("incarnation"), read(member["read"]),
-            cell("replica"), cell("found"),
+            cell("name") + mark, member["impaired"] == nil ? cell("state") : "impaired", cell("url"), cell("gossip"),
+            cell("incarnation"), read(member["read"]),
+            cell("replica"), cell("found"), cell("roster"),
         ])
     }
     let reachable = cluster["reachable"]?.plain ?? "?"

@@ -10,7 +10,7 @@ import CRDT
 /// | agent | varint length and UTF-8 | empty for none |
 /// | since | varint | milliseconds since the Unix epoch |
 /// | groups | varint count, then each: | its name as varint length and UTF-8, a varint of what is taken at once |
-package enum Roster {
+package enum SessionList {
     package struct Flags: OptionSet {
         package let rawValue: UInt8
         package init(rawValue: UInt8) { self.rawValue = rawValue }

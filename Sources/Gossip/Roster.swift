@@ -1,0 +1,112 @@
+import CRDT
+
+/// The nodes that belong to the cluster, however long they are away. Majorities count them, and shares wait for them.
+///
+/// No timer removes a member. It leaves when an operator removes it, when it stops and has no disk, or when another node
+/// replaces it (`Member.replaces`).
+///
+/// A new node is *pending*: it votes only after it was linked to a majority of the voters. Otherwise two new nodes beside
+/// a node that is cut off would be a second majority.
+public struct Roster: Sendable {
+    /// The members, in no particular order. This node is among them unless it was removed.
+    public let members: [Member]
+
+    /// A roster of these members.
+    public init(_ members: [Member]) { self.members = members }
+
+    /// Whether a node is a member.
+    public func contains(_ node: ReplicaID) -> Bool { members.contains { $0.replica == node } }
+
+    /// The members that vote, or will once they are not pending: those with a disk, or all if none has one.
+    public var electorate: [Member] { Self.electorate(of: members) }
+
+    private static func electorate(of members: [Member]) -> [Member] {
+        members.contains(where: \.isDurable) ? members.filter(\.isDurable) : members
+    }
+
+    /// The members that vote now. While all members are pending, they found the cluster together.
+    public var voters: [Member] { members.allSatisfy(\.isPending) ? electorate : electorate.filter { !$0.isPending } }
+
+    /// Counts the votes on one side of a partition, and the votes that a majority needs.
+    ///
+    /// A pending member that this side does not reach may have become a voter on the other side, so it raises `needed`.
+    public func votes(where isReachable: (Member) -> Bool) -> (reachable: Int, needed: Int) {
+        let voters = voters
+        let unsure = voters.contains(where: \.isPending) ? 0 : electorate.count { $0.isPending && !isReachable($0) }
+        return (voters.count(where: isReachable), (voters.count + unsure) / 2 + 1)
+    }
+
+    /// Whether a pending node that reaches these members may become a voter.
+    ///
+    /// Pending nodes found a cluster only if `mayFound`: they have looked for long enough to have met an existing one.
+    public func admits(mayFound: Bool, where isReachable: (Member) -> Bool) -> Bool {
+        // The first node with a disk is admitted by nodes without one.
+        let admitted = Self.electorate(of: members.filter { !$0.isPending })
+        guard !admitted.isEmpty else { return mayFound && members.count(where: isReachable) > 1 }
+        let needsDisk = admitted[0].isDurable
+        let unsure = members.count { $0.isPending && !isReachable($0) && ($0.isDurable || !needsDisk) }
+        return admitted.count(where: isReachable) * 2 > admitted.count + unsure
+    }
+}
+
+extension Member {
+    /// Whether the state of this member keeps it on the roster.
+    var isOnRoster: Bool { state <= .dead || state == .left && isDurable }
+
+    /// Whether this running member takes the place of another on the roster. A member without a disk is replaced by one
+    /// with its name or its address. A member with a disk can come back elsewhere, so both have to match.
+    func replaces(_ other: Member) -> Bool {
+        let (hasName, hasAddress) = (name == other.name, gossip == other.gossip)
+        return replica != other.replica && (other.isDurable ? hasName && hasAddress : hasName || hasAddress)
+    }
+}
+
+extension Membership {
+    /// Whether this node or a present member has replaced a member that is not present.
+    func isReplaced(_ member: Member) -> Bool {
+        me.replaces(member)
+            || (records.all(at: member.gossip) + records.all(named: member.name)).contains {
+                $0.member.isPresent && $0.member.replaces(member)
+            }
+    }
+
+    /// Keeps a member that is not in the table on the roster, or takes it off.
+    mutating func noteAbsent(_ member: Member, into effects: inout Effects) {
+        let known = absent[member.replica]
+        guard known.map(member.supersedes) ?? (absent.count < limits.gone) else { return }
+        absent[member.replica] = member.isOnRoster && !isReplaced(member) ? member : nil
+        if absent[member.replica] != known { effects.list.append(.rosterChanged) }
+    }
+
+    /// The members that have been gone for too long to be in the table, ordered by replica.
+    public var absentMembers: [Member] { absent.values.sorted { $0.replica < $1.replica } }
+
+    /// Changes what this node says of itself, under a new incarnation.
+    mutating func declare(isPending: Bool, isImpaired: Bool, into effects: inout Effects) {
+        guard phase == .present, me.incarnation.counter < .max else { return }
+        (me.isPending, me.isImpaired) = (isPending, isImpaired)
+        me.incarnation.counter += 1
+        spreadMyself()
+        effects.list.append(.changed(me, was: me.state))
+    }
+}
+
+extension Cluster {
+    /// The roster as this node knows it.
+    public var roster: Roster {
+        Roster(
+            (membership.members + membership.absentMembers).filter { member in
+                guard removed.isEmpty || !removed.contains(member.replica) else { return false }
+                return member.isPresent || member.replica == membership.me.replica
+                    || member.isOnRoster && !membership.isReplaced(member)
+            })
+    }
+
+    /// Whether a majority of the voters knows this node, so that it need not be pending.
+    public func isAdmitted(mayFound: Bool) -> Bool {
+        roster.admits(mayFound: mayFound) { member in
+            member.replica == membership.me.replica
+                || member.state == .alive && (!mesh.isFull || mesh.link(to: member.replica) != nil)
+        }
+    }
+}

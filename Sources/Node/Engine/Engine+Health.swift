@@ -1,0 +1,142 @@
+import CRDT
+import Gossip
+import JSON
+
+/// Why a node should get no traffic. `/health` answers 503 with it.
+package enum Ailment: String, Sendable {
+    case leaving
+    case removed
+    case recovering = "waiting for a peer that has what is lost here"
+    case catchingUp = "catching up"
+    case diskFull = "read-only"
+    case farBehind = "far behind"
+    case notReplicating = "not replicating"
+
+    /// What is wrong, and what an operator can do.
+    package var reason: String {
+        switch self {
+        case .leaving: "this node is leaving the cluster; send the request to another node"
+        case .removed:
+            "an operator has removed this node from the cluster, so it takes no writes; to join as a new node, stop it and "
+                + "start it with an empty --data directory, or with one from `hypha data restore`"
+        case .recovering: "the data directory is damaged; start a peer that has the data, or start with --accept-loss"
+        case .catchingUp: "this node is merging a peer's state, and serves again when it is done"
+        case .diskFull: "the disk of this node is full; free some space there"
+        case .farBehind: "this node has not applied what a linked peer has long had; check its disk and its network"
+        case .notReplicating: "no linked peer applies the writes of this node; check the logs of the peers"
+        }
+    }
+
+    /// Whether other nodes should take over what the node coordinates. A merge or a leave is over sooner than that.
+    fileprivate var impairs: Bool { self != .leaving && self != .catchingUp && self != .notReplicating }
+}
+
+/// Measures how long replication has been behind, in both directions.
+struct ReplicationLag: Sendable {
+    /// The repair delays after which a node is far behind.
+    private static let patience: UInt64 = 30
+
+    /// What a linked peer had read and this node had not.
+    private var inbound: (peer: ReplicaID, vector: VersionVector, since: Instant)?
+    /// An entry of this node that no healthy linked peer had read.
+    private var outbound: (entry: VersionVector.Entry, since: Instant)?
+    private var nextCheck = Instant(microseconds: 0)
+    private(set) var ailment: Ailment?
+
+    mutating func check(_ cluster: Cluster, _ profile: Profile, now: Instant) {
+        guard now >= nextCheck else { return }
+        nextCheck = now.advanced(milliseconds: profile.probeIntervalMs)
+        let log = cluster.log
+        let peers = cluster.mesh.linkedPeers.compactMap { peer in
+            cluster.replication.vector(of: peer).map { (peer: peer, vector: $0) }
+        }
+        if inbound.map({ old in log.hasRead(old.vector) || !peers.contains { $0.peer == old.peer } }) ?? true {
+            inbound = peers.first { !log.hasRead($0.vector) }.map { ($0.peer, $0.vector, now) }
+        }
+        let healthy = peers.filter { cluster.membership.member($0.peer)?.isImpaired == false }
+        func isUnread(_ entry: VersionVector.Entry) -> Bool {
+            !healthy.isEmpty && healthy.allSatisfy { log.head(of: entry.replica, in: $0.vector) < entry.sequence }
+        }
+        if outbound.map({ !isUnread($0.entry) }) ?? true {
+            let last = VersionVector.Entry(replica: log.me, sequence: log.head(of: log.mine))
+            outbound = isUnread(last) ? (last, now) : nil
+        }
+        func isLong(_ since: Instant?, times: UInt64) -> Bool {
+            since.map { now.milliseconds(since: $0) >= profile.repairDelayMs * Self.patience * times } ?? false
+        }
+        // A peer that is merely behind says so first.
+        ailment =
+            isLong(inbound?.since, times: 1) ? .farBehind : isLong(outbound?.since, times: 2) ? .notReplicating : nil
+    }
+}
+
+/// The health of this node, and its place on the roster.
+extension Engine {
+    /// Has a field for each node that an operator has removed, with the node's name as its value.
+    private static let removals = DocumentKind.roster.name("removed")
+
+    /// What is wrong with this node; nil if it is healthy. A node that is merely alone in a partition is healthy.
+    package var ailment: Ailment? {
+        if isLeaving { return .leaving }
+        if isRemoved { return .removed }
+        if recovering != nil { return .recovering }
+        if journal?.hasRoom == false { return .diskFull }
+        return isCatchingUp ? .catchingUp : lag.ailment
+    }
+
+    /// Whether an operator has removed this node from the roster.
+    var isRemoved: Bool { !cluster.removed.isEmpty && cluster.removed.contains(replica) }
+
+    /// Throws 503 if this node must not show its state: it is incomplete, or a full disk keeps it from applying the
+    /// writes of its peers, revocations among them.
+    package func checkReadable() throws(NodeError) {
+        guard !isCatchingUp else { throw .catchingUp }
+        guard journal?.hasRoom == false, cluster.replication.isBehindPeer else { return }
+        throw NodeError(
+            status: 503,
+            message:
+                "the disk of this node is full, so it cannot apply the writes of its peers; free some space there, or "
+                + "ask another node")
+    }
+
+    /// Takes a node off the roster of all nodes, by an entry.
+    mutating func removeFromRoster(_ member: Member, _ reaction: inout Reaction) throws(NodeError) {
+        try checkWritable()
+        let name = DocumentMap.Change.set(
+            field: member.replica.description, value: JSONValue.string(member.name).encoded())
+        try putOrCreate(Self.removals, [name], &reaction)
+        reaction.effects.append(.removed(member.gossip))
+    }
+
+    /// Removes the members at an address from a tenant's roster, because their node was removed.
+    package mutating func removeMembers(at address: Address, _ reaction: inout Reaction) {
+        for member in cluster.roster.members where member.gossip == address && member.replica != replica {
+            do throws(NodeError) { try removeFromRoster(member, &reaction) } catch {
+                reaction.log(.error, "\(member.name) stays on the roster of this tenant: \(error.message)")
+            }
+        }
+    }
+
+    /// Reads the removals after their document may have changed.
+    mutating func readRemovals() {
+        cluster.removed = Set(documents.fields(of: Self.removals, prefix: "").compactMap { ReplicaID(text: $0.name) })
+    }
+
+    /// Tells the cluster when this node has become a voter, or its health has changed.
+    mutating func declareStanding(_ reaction: inout Reaction) {
+        lag.check(cluster, settings.profile, now: reaction.now)
+        let (me, ailment) = (cluster.membership.me, ailment)
+        let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
+        let isImpaired = ailment?.impairs ?? false
+        guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
+        if let ailment, isImpaired, !me.isImpaired {
+            reaction.log(.warning, "other nodes take over what this node coordinates: \(ailment.reason)")
+        }
+        receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)
+    }
+}
+
+extension DocumentKind {
+    /// The entries that change the roster.
+    static let roster = DocumentKind(rawValue: "roster")
+}
