@@ -55,6 +55,8 @@ extension Cluster {
         let apartMs = max(before.stamp, sighting.stamp) >> 16 - min(before.stamp, sighting.stamp) >> 16
         guard apartMs < 600_000 else { return nil }
         if before.connection == client.connections { return "on one connection" }
+        // A node remembers the ids of events that a short log has dropped for ten minutes, too.
+        if options.keptEntries > 0, jumped.at > ledger[place].askedAt ?? 0 { return nil }
         // Whoever has read the copy that the client saw knows both. A node that has not cannot tell that they are one, nor can
         // a node whose damaged disk has lost it.
         let isForgotten = mayBeForgotten(before.name, since: client.seen[before.name] ?? 0, client)

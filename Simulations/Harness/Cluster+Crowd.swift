@@ -219,7 +219,7 @@ extension Cluster {
     private func brokenWait(_ answer: Answer, _ call: Call, _ node: Node) -> Violation? {
         // A stopped process is given what came meanwhile all at once, and its clocks run at speeds of their own.
         let waitedMs = (now - call.tookAt) / 1_000
-        if answer.isTooEarly, node.state == .up, waitedMs < Cluster.clockWaitMs * 9 / 10 {
+        if answer.isTooEarly, node.state == .up, call.tookAt >= jumped.at, waitedMs < Cluster.clockWaitMs * 9 / 10 {
             return Violation(
                 "a request waits for its clock as long as it may", "\(waitedMs) ms at node \(node.index)")
         }

@@ -90,7 +90,7 @@ extension Cluster {
         replication.setRelaying(false)
         replication.node = settings.me.replica
         setLead(leadMs)
-        outbox = Outbox()
+        (outbox, tableSenders) = (Outbox(), [])
         notices.begin(as: membership.me, inPlaceOf: old)
         membershipWake = now
         return links

@@ -152,6 +152,8 @@ public struct Cluster: Sendable {
     public var syncedDigest: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
     public private(set) var memberChanges = 0
+    /// The peers whose member tables this node has read while it was pending.
+    var tableSenders: Set<ReplicaID> = []
     /// The nodes that an operator has removed from the roster. The caller replicates them.
     public var removed: Set<ReplicaID> = [] {
         didSet { if removed != oldValue { memberChanges += 1 } }
@@ -320,6 +322,7 @@ public struct Cluster: Sendable {
         case .remove(let replica):
             tellMembership(.remove(replica), bytes, now: now, into: &effects, &out)
         case .declare(let isPending, let isImpaired):
+            if !isPending { tableSenders = [] }
             tellMembership(
                 .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave:
@@ -368,6 +371,7 @@ public struct Cluster: Sendable {
             case .table:
                 tellMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
+                if membership.me.isPending, tableSenders.insert(peer).inserted { memberChanges += 1 }
             case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
             case .purpose: try receivePurpose(cursor, bytes, on: link)
             case .notice: try receiveNotice(cursor, bytes, on: link, into: &effects, &out)
@@ -506,7 +510,9 @@ public struct Cluster: Sendable {
                 }
                 // A peer that is taken for another process under its id learns that from the table.
                 let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
-                if mesh.isFull || isMistaken || hello.members < membership.presentCount * 15 / 16 {
+                if mesh.isFull || isMistaken || hello.member.isPending
+                    || hello.members < membership.presentCount * 15 / 16
+                {
                     sendTable(link, now: now, into: &effects, &out)
                 }
                 tellKeys(to: hello.member.replica, on: link, into: &effects, &out)

@@ -102,11 +102,13 @@ extension Cluster {
             })
     }
 
-    /// Whether a majority of the voters knows this node, so that it need not be pending.
+    /// Whether a majority of the voters knows this node, so that it need not be pending. Their tables have named the
+    /// voters that are absent. In a large cluster, a node has links to few voters, and trusts the gossip about the others.
     public func isAdmitted(mayFound: Bool) -> Bool {
-        roster.admits(mayFound: mayFound) { member in
+        guard !tableSenders.isEmpty else { return false }
+        return roster.admits(mayFound: mayFound) { member in
             member.replica == membership.me.replica
-                || member.state == .alive && (!mesh.isFull || mesh.link(to: member.replica) != nil)
+                || member.state == .alive && (!mesh.isFull || tableSenders.contains(member.replica))
         }
     }
 }
