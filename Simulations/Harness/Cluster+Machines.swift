@@ -74,7 +74,7 @@ extension Cluster {
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
-        settings.clusterSize = nodes.count
+        if options.statesSize { settings.clusterSize = nodes.count }
         settings.ackTimeoutMs = Cluster.ackTimeoutMs
         return settings
     }

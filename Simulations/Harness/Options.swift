@@ -63,6 +63,8 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var isSealed = false
     /// Every node is told of all the others; or only of the first.
     var knowsAll = true
+    /// Whether the nodes are started with `--cluster-size`.
+    var statesSize = true
 
     var description: String {
         let profile = profile == .lan ? "lan" : "fast"

@@ -158,6 +158,7 @@ extension Options {
         options.size = size
         options.disks = allDisks(size)
         options.keptEntries = 60
+        options.statesSize = false
         return options
     }
 }

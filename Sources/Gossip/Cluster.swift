@@ -289,7 +289,7 @@ public struct Cluster: Sendable {
             tellMembership(.tick, bytes, now: now, into: &effects, &out)
             keepNeighbours(now: now, into: &effects, &out)
             mesh.tick(now: now, into: &meshEffects)
-            let others = replication.isChoreDue(now) ? membership.others : nil
+            let others = replication.isChoreDue(now) ? self.others : nil
             if others != nil { replication.needsSurveys = mesh.isPartialSomewhere }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
             reportSkew(now: now, into: &effects)

@@ -451,6 +451,8 @@ public struct Replication: Sendable {
         public let writing: [ReplicaID]
         /// Members that are alive or suspect.
         public let present: [ReplicaID]
+        /// Whether the roster has members that are not in `known`, because they have been away for too long.
+        public var hasAbsent = false
 
         /// The groups.
         public init(known: [ReplicaID], writing: [ReplicaID], present: [ReplicaID]) {
@@ -504,7 +506,7 @@ public struct Replication: Sendable {
                 stability.advance(known: others.known, ownFloor: clock.time, log: log)
             }
             log.askForRoom(clockMs: clock.clockMs)
-            advanceRetirements(known: others.known)
+            advanceRetirements(others)
             forgetLastReports(but: others.known)
             forgetOrphans(known: others.known, now: now)
             if !isMerging { retireGone(others, now: now, into: &effects) }

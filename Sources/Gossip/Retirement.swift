@@ -111,14 +111,15 @@ extension Replication {
     /// whose entries arrived before the news of it.
     private static let retirementDelays: UInt64 = 5
 
-    /// Removes retired logs from the peers' vectors when every known member has read their retirements.
-    mutating func advanceRetirements(known: [ReplicaID]) {
+    /// Removes retired logs from the peers' vectors when every member of the roster has read their retirements.
+    mutating func advanceRetirements(_ others: Others) {
         while log.retirements.stable < log.retirements.all.count {
             let at = log.retirements.stable
             let retired = log.retirements.all[at].log
-            guard at < log.retirements.firstUnstable || isReadByEverybody(log.retirements.all[at].by, known) else {
-                return
-            }
+            guard
+                at < log.retirements.firstUnstable
+                    || !others.hasAbsent && isReadByEverybody(log.retirements.all[at].by, others.known)
+            else { return }
             log.retirements.stable += 1
             if let slot = log.knownSlot(of: retired) {
                 guard !log.isNamed(slot) else { continue }

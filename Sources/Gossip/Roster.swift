@@ -102,6 +102,13 @@ extension Cluster {
             })
     }
 
+    /// The other members, in the groups that replication needs.
+    var others: Replication.Others {
+        var others = membership.others
+        others.hasAbsent = membership.absent.keys.contains { !removed.contains($0) }
+        return others
+    }
+
     /// Whether a majority of the voters knows this node, so that it need not be pending. Their tables have named the
     /// voters that are absent. In a large cluster, a node has links to few voters, and trusts the gossip about the others.
     public func isAdmitted(mayFound: Bool) -> Bool {
