@@ -193,7 +193,7 @@ def test_logs_can_be_json():
 def test_members(three):
     text = succeeded(hypha("members", "--node", three[1].url))
     for node in three:
-        assert re.search(rf"\b{node.name}\b.*\balive\b", text), text
+        assert re.search(rf"\b{node.name}\b.*\balive\b.*\bvoter\b", text), text
     found = [json.loads(line) for line in succeeded(hypha("members", "--node", three[1].url, "--json")).splitlines()]
     for node in three:
         assert node.gossip_address in json.dumps(found)

@@ -129,7 +129,7 @@ def test_a_peer_killed_on_a_full_disk_comes_back_with_everything(make_cluster_th
 
 
 def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
-    """Writers go to the two peers that have room; the full one stays a member, serves what it has, and catches up by
+    """Writers go to the two peers that have room; the full one stays a member, refuses reads, and catches up by
     itself when there is room again. All three show the same then, and the oracle's signals."""
     cluster = make_cluster_there(3).start()
     full = cluster[0]
@@ -140,7 +140,8 @@ def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
         before, taken = len(writers.so_far()), taken_by(full, writers)
         poll(lambda: len(writers.so_far()) > before + 60, 60, "the others take what it refuses")
         assert "read-only" in health(full)
-        assert full.events() and full.get("/api/signals").status_code == 200
+        for path in "/health", "/api/events", "/api/signals":
+            poll(lambda: full.get(path).status_code == 503, 10, f"it refuses {path}")
         for node in cluster:
             assert node.reachable() == 3, f"{node.name} reaches {node.reachable()}"
         (small_disk / "ballast").unlink()

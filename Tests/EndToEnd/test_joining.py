@@ -82,10 +82,11 @@ def test_a_dead_member_is_removed(make_cluster):
     assert survivors[0].request("DELETE", "/api/cluster/members/n3").status_code == 204
     for node in survivors:
         poll(lambda: len(node.get("/api/cluster").json()["members"]) == 2, 10, f"{node.name} lists two")
-    # It comes back after all.
+    # It comes back after all, and stays off the roster.
     cluster[2].start()
     for node in cluster.nodes:
         poll(lambda: node.reachable() == 3, 30, f"{node.name} sees all three")
+    poll(lambda: cluster[2].get("/health").json()["status"] == "removed", 10, "it learns of its removal")
 
 
 def test_a_node_replaced_at_its_address_leaves_the_list(make_cluster):

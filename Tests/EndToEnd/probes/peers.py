@@ -111,7 +111,8 @@ probe.unreachable("It takes a network partition.", "conflicts in one `cluster.he
 probe = Section("Nodes and links")
 probe.unreachable(
     "It depends on the number of nodes or on their absence.",
-    "members known", "time a node is remembered when it is gone", "nodes that are all linked to each other",
+    "members known", "forgotten members on the roster", "time a node is remembered when it is gone",
+    "time a node may be behind a linked peer", "nodes that are all linked to each other",
     "members in the console, and in `GET /api/cluster/views`", "frames for nodes without a link",
 )
 probe.unreachable(

@@ -1,0 +1,204 @@
+"""Rights move only by a log entry, and a node that cannot do its work reports that in `/health`."""
+
+import os
+import re
+import subprocess
+
+import pytest
+
+from cluster import clean_environment, hypha_binary, poll
+from test_stream import bus
+from test_tenant_lifetime import cluster, in_acme, store  # noqa: F401
+from world import HOUR, MINUTE, call, respond, settle, world  # noqa: F401
+
+
+def hypha(*words) -> str:
+    return subprocess.run([hypha_binary(), *words], capture_output=True, text=True, timeout=60, check=True,
+                          env=clean_environment()).stdout
+
+
+def roles(node) -> dict[str, str]:
+    """The `roster` field of each member, by name."""
+    return {member["name"]: member["roster"] for member in call(node, "GET", "/api/cluster")["members"]}
+
+
+def strand_credits(world):
+    """Three nodes, of which the last holds all 100 credits of ada and has been cut off for four days."""
+    a, b, away = nodes = world.launch("a b away")
+    for agent in "ada", "bob":
+        call(away, "PUT", f"/api/manifests/{agent}", {})
+    call(away, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    settle(nodes)
+    world.cut([a, b], [away])
+    world.outlast_limits()
+    return nodes
+
+
+@pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])
+def test_two_sides_cannot_spend_the_same_credits_however_long_they_are_apart(world, durable):
+    a, b = nodes = world.launch("a b", durable=durable)
+    for agent in "ada", "bob", "eve":
+        call(a, "PUT", f"/api/manifests/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    settle(nodes)
+    world.cut([a], [b])
+    a.post("/api/accounts/ada/transfers", {"to": "bob", "amount": 100})
+    world.outlast_limits() if durable else world.elapse(6 * MINUTE, 1)
+    b.post("/api/accounts/ada/transfers", {"to": "eve", "amount": 100})
+
+    world.heal()
+    settle(nodes)
+    balances = [account["balance"] for account in call(a, "GET", "/api/accounts")]
+    assert min(balances) >= 0 and sum(balances) == 100, balances
+
+
+def test_a_lone_node_never_becomes_a_majority(world):
+    a, b, laptop = nodes = world.launch("a b laptop")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/manifests/{agent}", {})
+    call(a, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
+    settle(nodes)
+    world.cut([a, b], [laptop])
+    world.outlast_limits()
+    assert a.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 200
+    assert laptop.post("/api/tasks/t1/claim", {"agent_id": "bob"}).status_code == 503
+    assert laptop.post("/api/events?ack=majority", bus("jobs")).status_code != 201
+
+
+def test_new_nodes_beside_a_cut_off_node_are_no_majority(world):
+    # New nodes join through the first one.
+    laptop, a, b = nodes = world.launch("laptop a b")
+    call(a, "PUT", "/api/manifests/ada", {})
+    call(a, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
+    settle(nodes)
+    world.cut([a, b], [laptop])
+    world.outlast_limits()
+    new = [world.machine(name) for name in ("c", "d")]
+    world.cut([a, b], [laptop, *new])
+    side = [laptop, *(node.start() for node in new)]
+    settle(side)
+    world.elapse(HOUR)
+    for node in side:
+        assert roles(node) == {"laptop": "voter", "a": "voter", "b": "voter", "c": "pending", "d": "pending"}
+        assert node.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
+    assert new[0].post("/api/events?ack=majority", bus("jobs")).status_code != 201
+    assert a.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 200
+
+    world.heal()
+    settle(world.nodes)
+    poll(lambda: all(list(roles(node).values()) == ["voter"] * 5 for node in world), 20, "the new nodes vote")
+
+
+def test_members_shows_the_credits_that_wait_at_an_absent_node(world):
+    a, _, away = strand_credits(world)
+    assert call(a, "GET", "/api/accounts/ada")["waiting"] == {call(away, "GET", "/health")["replica"]: 100}
+    shown = hypha("members", "--node", a.url)
+    assert re.search(r"^away +dead .* voter$", shown, re.M), shown
+    assert shown.endswith("100 credits of 1 account wait at away; if it is gone for good: hypha members remove away\n"), shown
+
+    world.heal()
+    settle(world.nodes)
+    assert "waiting" not in call(a, "GET", "/api/accounts/ada")
+    assert "credits" not in hypha("members", "--node", a.url)
+
+
+def test_a_removed_node_loses_its_share_and_refuses_writes(world):
+    a, b, away = strand_credits(world)
+    payment = "/api/accounts/ada/transfers", {"to": "bob", "amount": 100}
+    refused = b.post(*payment)
+    assert refused.status_code == 409 and "hypha members remove" in refused.json()["message"]
+    call(away, "PUT", "/api/context/global/note", {"value": "written while away"})
+    hypha("members", "remove", "away", "--node", a.url)
+    poll(lambda: b.post(*payment).ok, 20, "the share is inherited", every=0.2)
+
+    world.heal()
+    poll(lambda: away.get("/health").json()["status"] == "removed", 30, "it learns of its removal")
+    assert away.get("/health").status_code == 503
+    refused = away.post(*payment)
+    assert refused.status_code == 503 and "removed" in refused.json()["message"]
+    poll(lambda: a.get("/api/context/global/note").ok, 20, "its earlier writes are merged")
+    assert roles(a) == {"a": "voter", "b": "voter", "away": "none"}
+    assert [account["balance"] for account in call(a, "GET", "/api/accounts")] == [0, 100]
+
+
+def test_a_removal_reaches_the_roster_of_a_tenant(cluster):
+    first, *others = cluster
+    store(cluster, "before")
+
+    def write() -> int:
+        return first.post("/api/events?ack=majority", bus("jobs"), headers=in_acme(first)).status_code
+
+    def remove(node):
+        node.kill()
+        poll(lambda: first.request("DELETE", f"/api/cluster/members/{node.name}").status_code == 204, 30, "it is removed")
+
+    for node in others:
+        remove(node)
+    poll(lambda: write() == 201, 20, "the remaining node is the tenant's majority")
+
+
+@pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])
+def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, durable):
+    a, b = nodes = world.launch("a b", durable=durable)
+    world.cut([a], [b])
+    for node, colour in (a, "red"), (b, "blue"):
+        call(node, "PUT", "/api/context/global/colour", {"value": colour})
+    world.outlast_limits() if durable else world.elapse(6 * MINUTE, 1)
+
+    world.heal()
+    settle(nodes)
+    report = poll(lambda: call(a, "GET", "/api/events/topic/ClusterEvents"), 20, "the heal is reported")[0]["data"]
+    assert sorted(side[0]["name"] for side in report["sides"]) == ["a", "b"]
+    [conflict] = report["conflicts"]
+    assert "blue" in conflict["kept"] and "red" in conflict["lost"], report
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    """A file system of 64 MiB in the place of the data directory of the node `full`."""
+    path = tmp_path / "full.data"
+    path.mkdir()
+    if os.geteuid() != 0 or subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m,mode=700", "none", path]).returncode:
+        pytest.skip("mounting needs root")
+    yield path
+    subprocess.run(["umount", "-l", path], check=True)
+
+
+def test_healthy_nodes_take_over_from_a_node_with_a_full_disk(small_disk, world):
+    full, b, _ = nodes = world.launch("full b c")
+    for agent in "ada", "bob":
+        call(full, "PUT", f"/api/manifests/{agent}", {})
+    call(full, "POST", "/api/tasks", {"id": "t1", "created_by": "ada", "description": "sum"})
+    call(full, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    call(full, "POST", "/api/workflows", {"name": "two", "steps": [{"id": "one", "agent": "cat"}]})
+    call(full, "POST", "/api/workflows/two/execute?wait_ms=0", {"id": "run"})
+    receivers = [f"agent{number}" for number in range(12)]
+    for agent in receivers:
+        call(full, "POST", "/api/bus/messages", {"sender": "ada", "receiver": agent, "message_type": "request", "content": 1})
+    token = call(full, "POST", "/api/access/tokens", {"subject": "mallory"})
+    settle(nodes)
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler", "bs=64k"], capture_output=True)
+    poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20).status_code == 507, 60, "the disk is full")
+    call(b, "DELETE", f"/api/access/tokens/{token['id']}")
+    world.elapse(1, HOUR)
+
+    health = full.get("/health")
+    assert (health.status_code, health.json()["status"]) == (503, "read-only") and "disk" in health.json()["reason"]
+    poll(lambda: re.search(r"^full +impaired ", hypha("members", "--node", b.url), re.M), 20, "its peers know")
+    assert full.get("/api/tasks", headers={"Authorization": f"Bearer {token['token']}"}).status_code in (401, 503)
+    call(b, "POST", "/api/tasks/t1/claim", {"agent_id": "bob"})
+    assert call(b, "POST", "/api/tasks/claim", {"agent_id": "cat", "wait_ms": 5_000})
+    # The full node's share of the credits may wait for it.
+    assert respond(b, "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 10}).status_code in (200, 409)
+    for agent in receivers:
+        call(b, "POST", f"/api/bus/mailbox/{agent}/take")
+
+
+def test_an_evicted_node_refuses_writes(world, tmp_path):
+    key = tmp_path / "key"
+    key.write_text(hypha("key", "new").split()[0])
+    key.chmod(0o600)
+    a, _, out = world.launch("a b out", "--key-file", str(key))
+    hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
+    poll(lambda: out.get("/health").status_code == 503, 20, "it reports its eviction")
+    assert out.post("/api/events", bus("jobs")).status_code == 503
