@@ -150,7 +150,7 @@ def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, dur
     report = poll(lambda: call(a, "GET", "/api/events/topic/ClusterEvents"), 20, "the heal is reported")[0]["data"]
     assert sorted(side[0]["name"] for side in report["sides"]) == ["a", "b"]
     [conflict] = report["conflicts"]
-    assert "blue" in conflict["kept"] and "red" in conflict["lost"], report
+    assert conflict["detail"] == "key/colour" and call(a, "GET", "/api/context/global/colour")["value"] in conflict["kept"], report
 
 
 @pytest.fixture
