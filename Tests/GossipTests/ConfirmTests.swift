@@ -174,13 +174,13 @@ struct ConfirmTests {
         #expect(world.agrees)
     }
 
-    @Test("among nodes whose members are expected: not those that left, and not those replaced at their address")
-    func expected() {
+    @Test("counts the roster, without members that left or were replaced")
+    func roster() {
         var world = LinkWorld(1, profile: .fast)
         world.hasNetwork = true
         for i in 1..<4 { world.add(ReplicaID(UInt64(i + 1)), isDurable: i == 3) }
         world.run(milliseconds: 2_000)
-        func names(_ world: LinkWorld) -> [UInt64] { world.clusters[0].expected.map(\.replica.rawValue).sorted() }
+        func names(_ world: LinkWorld) -> [UInt64] { world.clusters[0].roster.members.map(\.replica.rawValue).sorted() }
         #expect(names(world) == [1, 2, 3, 4])
         world.give(.leave, to: 1)
         world.isDown = [3]
@@ -192,6 +192,6 @@ struct ConfirmTests {
         #expect(names(world) == [1, 4, 30])
         world.restart(3, as: ReplicaID(40), isDurable: true)
         world.run(milliseconds: 5_000)
-        #expect(names(world) == [1, 30, 40], "its disk is gone, or comes back elsewhere and rejoins")
+        #expect(names(world) == [1, 30, 40], "a node with its name and address replaces it")
     }
 }

@@ -172,7 +172,7 @@ struct MembershipLifeTests {
             "whoever can come back is waited for in hours, whatever the profile")
     }
 
-    @Test("The dead are announced to as long as they are known: a durable one in the last of 72 hours, too")
+    @Test("A dead member is announced to while it is in the table, and afterwards while it is on the roster")
     func deadHear() {
         var one = OneNode()
         one.learn(peer(1, durable: true))
@@ -187,7 +187,8 @@ struct MembershipLifeTests {
         one.give(.tick)
         one.now = one.now.advanced(milliseconds: 20_000)
         one.give(.tick)
-        #expect(!one.sent.contains { $0.to == peer(1).gossip }, "and then no more")
+        #expect(one.swim.member(ReplicaID(1)) == nil)
+        #expect(one.sent.contains { $0.to == peer(1).gossip })
     }
 }
 

@@ -57,11 +57,10 @@ struct AckTests {
         world.silent = [1]
         world.deliver()
         #expect(world.answers(0).map(\.ack) == ["2"])
-        #expect(world.answers(0, to: 8).isEmpty, "three of four are a majority")
+        #expect(world.answers(0, to: 8).map(\.ack) == ["2"], "the node in memory does not vote")
         #expect(world.answers(3, to: 9).map(\.ack) == ["2"], "the disks of two others will do")
         world.silent = []
         world.deliver()
-        #expect(world.answers(0, to: 8).map(\.ack) == ["3"])
         #expect(world.write(0, as: 10, "majority")?.status == nil)
         world.deliver()
         #expect(world.answers(0, to: 10).map(\.status) == [201])
@@ -83,6 +82,7 @@ struct AckTests {
             #expect(answer?.message.contains("asks for 2 nodes with --data, and this node knows 1 among 3") == true)
             #expect(answer?.message.contains("ack=mem:2") == true)
         }
+        world.tamper(0) { $0.engine.settings.clusterSize = 3 }
         let majority = world.write(0, "majority")
         #expect(
             majority?.status == 409 && majority?.message.contains("2 nodes with --data (more than half of 3)") == true)
@@ -102,7 +102,7 @@ struct AckTests {
         #expect(world.write(0, .graph(.nodes(limit: 1)), "2", "")?.status == 200)
     }
 
-    @Test("take members for known that are dead, but not those that left or are replaced")
+    @Test("count dead members until they are removed, but not those that left")
     func members() {
         var world = NodeWorld(clocksAheadMs: [0], profile: .fast)
         world.hasNetwork = true
@@ -119,7 +119,9 @@ struct AckTests {
         world.run(milliseconds: 5_000)
         #expect(world.answers(0, to: 8).map(\.status) == [504])
         world.run(milliseconds: 40_000)
-        #expect(world.write(0, as: 9, "mem:2")?.status == 409, "it is forgotten")
+        #expect(world.write(0, as: 9, "mem:2") == nil, "no timer takes it off the roster")
+        #expect(world.ask(0, .status(.remove(member: "n2"))).status == 204)
+        #expect(world.write(0, as: 10, "mem:2")?.status == 409, "it is removed")
     }
 
     @Test("that are not reached in time are answered with what was, and the write stays")
@@ -254,7 +256,6 @@ struct AckTests {
         #expect(world.answers(0).map(\.ack) == ["2"])
         world.silent = []
         world.deliver()
-        #expect(world.answers(0, to: 8).map(\.ack) == ["3"])
     }
 
     @Test("count a disk whose node is gone since, and no memory of one")

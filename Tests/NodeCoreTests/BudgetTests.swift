@@ -48,6 +48,19 @@ struct BudgetTests {
         #expect((0..<3).map { world.spend(at: $0) } == [0, 0, 0])
     }
 
+    @Test("release the share of an absent node only when an operator removes it")
+    func removal() {
+        var world = Self.world()
+        #expect(world.spend(at: 2, most: 50) == 50)
+        world.cutOff = [2]
+        world.run(milliseconds: 45_000)
+        #expect(world.spend(at: 0) == 400)
+        #expect(world.ask(1, .status(.remove(member: "n2"))).status == 204)
+        world.run(milliseconds: 2_000)
+        #expect(world.spend(at: 0) == 100)
+        #expect(world.spend(at: 1) == 0)
+    }
+
     @Test("count reported usage without overflow")
     func saturation() {
         let huge = Usage(model: "m", promptTokens: .max, completionTokens: .max)

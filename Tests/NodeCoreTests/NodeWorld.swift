@@ -133,6 +133,10 @@ struct NodeWorld {
             held.removeAll { !silent.contains($0.from) }
         }
     }
+    /// For each node, the types of frame that never reach it. Its links stay open.
+    var lostFrames: [Int: [Frame.FrameType]] = [:]
+    /// Nodes with a journal whose disk has only its reserve left.
+    var fullDisks: Set<Int> = []
     /// What ended sessions, per node.
     private(set) var closedSessions: [[(session: SessionID, code: UInt16)]] = []
     private var inputs: [(to: Int, input: NodeCore.Input, bytes: [UInt8])] = []
@@ -140,6 +144,7 @@ struct NodeWorld {
     private var ends: [LinkID: [Int]] = [:]
     private var nextLink: UInt64 = 1
     private var repairsBySnapshot = false
+    private var journaled: Set<Int> = []
 
     /// Milliseconds since the Unix epoch on an exact clock, when a test begins.
     static let startMs: UInt64 = 1_740_000_030_123
@@ -184,6 +189,20 @@ struct NodeWorld {
         lines.append([])
         replies.append([])
         wakes.append(hasNetwork ? now : nil)
+    }
+
+    /// Adds a node with a journal. Its disk confirms every job and stores nothing.
+    mutating func addWithJournal(profile: Profile) throws {
+        add(profile: profile, isDurable: true)
+        let i = nodes.count - 1
+        let settings = nodes[i].engine.settings
+        var directory = MemoryDirectory()
+        nodes[i] = RunningNode(
+            try NodeCore.open(
+                settings, &directory, Engine.Opening(freshReplica: settings.replica),
+                wallMilliseconds: Self.startMs + now.milliseconds - 1_000, now: now, dice: Dice(seed: UInt64(i) + 1)
+            ) { _, _ in })
+        journaled.insert(i)
     }
 
     // MARK: - Asking
@@ -324,6 +343,7 @@ struct NodeWorld {
         var effects = Effects()
         nodes[i].note(input, now: now)
         nodes[i].core.handle(input, bytes.span.bytes, now: now, into: &effects)
+        if journaled.contains(i) { nodes[i].core.handle(.turnEnded, RawSpan(), now: now, into: &effects) }
         return carryOut(effects, of: i)
     }
 
@@ -408,6 +428,7 @@ struct NodeWorld {
                 guard let both = ends[link] else { break }
                 for other in both where other != i {
                     var frame = Array(effects.bytes[range])
+                    if lostFrames[other, default: []].contains(where: { $0.rawValue == frame[4] }) { continue }
                     if repairsBySnapshot { frame = Self.requestingState(frame) }
                     if silent.contains(i) {
                         held.append((i, other, .linkFrame(link), frame))
@@ -431,6 +452,9 @@ struct NodeWorld {
                 wakes[i] = at
             case .notify(let session): inputs.append((i, .sessionEmptied(session), []))
             case .stream(let request): streams[i].append(request.rawValue)
+            case .disk(.commit), .disk(.segment):
+                inputs.append((i, .disk(.committed(hasRoom: !fullDisks.contains(i))), []))
+            case .disk(.findRoom): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))
             case .disk, .leaving, .left: break
             }
         }

@@ -22,15 +22,15 @@ struct DisplayTests {
             try json(
                 """
                 {"name":"node-1","replica":"aa","members":[
-                {"name":"node-1","replica":"aa","state":"alive","url":"h:1","gossip":"g:1","incarnation":"1.0","read":{"aa":7,"bb":5}},
-                {"name":"node-2","replica":"bb","state":"dead","url":null,"gossip":"g:2","incarnation":"1.2","found":"join","read":{}}],
+                {"name":"node-1","replica":"aa","state":"alive","url":"h:1","gossip":"g:1","incarnation":"1.0","roster":"voter","read":{"aa":7,"bb":5}},
+                {"name":"node-2","replica":"bb","state":"dead","url":null,"gossip":"g:2","incarnation":"1.2","found":"join","roster":"pending","read":{}}],
                 "reachable":1,"cluster":"hypha"}
                 """))
         #expect(
             text == """
-                NAME      STATE  URL  GOSSIP  INCARNATION  READ  REPLICA  FOUND BY
-                node-1 *  alive  h:1  g:1     1.0            12  aa
-                node-2    dead        g:2     1.2             0  bb       join
+                NAME      STATE  URL  GOSSIP  INCARNATION  READ  REPLICA  FOUND BY  ROSTER
+                node-1 *  alive  h:1  g:1     1.0            12  aa                 voter
+                node-2    dead        g:2     1.2             0  bb       join      pending
                 1 of 2 reachable from node-1 (*)
 
                 """)

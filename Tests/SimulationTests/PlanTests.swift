@@ -24,7 +24,7 @@ struct PlanTests {
         let drawn = Set((1...300 as ClosedRange<UInt64>).flatMap { Plan(seed: $0).faults.map(\.fault.words[0]) })
         var menu: Set = [
             "partition", "oneway", "bridge", "heal", "crash", "pause", "leave", "join", "step", "drift", "burst",
-            "slow", "rotate",
+            "slow", "rotate", "jump",
         ]
         if Plan.drawsClones { menu.insert("clone") }
         if Plan.drawsDisks {
@@ -194,9 +194,9 @@ struct FaultTests {
         #expect(cluster.nodes[2].replica == cluster.nodes[0].replica)
         #expect(cluster.nodes[2].isRunning && cluster.nodes[2].life == life + 1)
         #expect(
-            cluster.always.origins[cluster.nodes[0].replica.rawValue] == nil,
-            "what two write under one id neither has written alone")
-        #expect(cluster.excused.contains("hypha_log_forks_total"))
+            cluster.always.origins[cluster.nodes[0].replica.rawValue] != nil,
+            "the clone writes a new log, so the original's log is still checked")
+        #expect(!cluster.excused.contains("hypha_log_forks_total"))
     }
 
     @Test("A fault that does not fit the moment does nothing")
