@@ -7,6 +7,11 @@ struct Always {
     var origins: [UInt64: Session] = [:]
     /// How many events each log's writer took as new.
     private(set) var taken: [UInt64: Int] = [:]
+    /// The number of events that were posted before the last jump of time, if logs are short. Nodes no longer remember
+    /// their ids, so a second copy of one may be shown.
+    var expiredIDs = 0
+    /// The second copies that were shown, by the witness of the node.
+    private var repeats: [SessionID: Set<EntryName>] = [:]
     /// Entries that their writers told an agent of.
     private var answered: Set<EntryName> = []
     /// Which event each entry was, as anybody was ever shown it.
@@ -23,6 +28,13 @@ struct Always {
         func here() -> String {
             "\(sighting.key.text) of log \(sighting.replica) at node \(session.node), session \(session.id.rawValue)"
         }
+        let name = EntryName(replica: sighting.replica, sequence: sighting.sequence)
+        if session === witness, place < expiredIDs, session.place[place] != nil,
+            sighting.sequence > session.lastSequence[sighting.replica] ?? 0
+        {
+            repeats[witness.id, default: []].insert(name)
+        }
+        if repeats[witness.id]?.contains(name) ?? false { return nil }
         if session.place[place] != nil { return Violation("no subscriber sees an event twice", here()) }
         if let last = session.lastSequence[sighting.replica], sighting.sequence <= last {
             return Violation(
@@ -44,7 +56,6 @@ struct Always {
                     + "\(origin?.unordered.contains(cause) == true ? "recovered" : "shown") it before, the witness here "
                     + "\(witness.place[cause] == nil ? "lacks" : "has") it")
         }
-        let name = EntryName(replica: sighting.replica, sequence: sighting.sequence)
         if let entry = entries.updateValue(place, forKey: name), entry != place {
             return Violation(
                 "a sequence number names one entry for ever", "\(ledger[entry].key.text) before \(here())")

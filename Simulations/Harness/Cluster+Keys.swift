@@ -19,7 +19,9 @@ extension Cluster {
     func secrets(of node: Node) -> Gossip.Cluster.Secrets? {
         guard let key = firstKey() else { return nil }
         let cipher = ToyCipher(Dice(seed: (seed, 0x73_616c74, UInt64(node.index), UInt64(node.life))))
-        let known = node.disk == nil ? nil : node.secrets
+        var known = node.disk == nil ? nil : node.secrets
+        // Days after a rotation, the operator has given a new machine the keys that the running nodes have.
+        if known == nil, jumped.ms > 0 { known = (running + nodes).lazy.compactMap(\.secrets).first }
         return Gossip.Cluster.Secrets(
             known?.ring ?? KeyRing([key]), sealing: known?.sealing ?? key.id, cipher: cipher)
     }

@@ -105,6 +105,7 @@ extension Cluster {
         tally.add(.jumps)
         trace.line(at: now, "\(milliseconds) ms pass at once")
         jumped = (jumped.ms + milliseconds, now)
+        if options.keptEntries > 0 { always.expiredIDs = ledger.postings.count }
         for node in nodes { node.jump(milliseconds: milliseconds) }
         for node in running { feed(node, .tick) }
     }

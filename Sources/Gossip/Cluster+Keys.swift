@@ -161,13 +161,16 @@ extension Cluster {
         effects.append(.keys(secrets))
     }
 
-    /// Drops keys that were replaced long ago, unless a member is away that may have only those.
+    /// Drops keys that were replaced long ago, once every member of the roster has the newer one.
     mutating func dropOldKeys(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let secrets, !secrets.isDerived, now >= holders.nextCheck else { return }
         holders.nextCheck = now.advanced(milliseconds: 3_600_000)
         let live = secrets.ring.live
         guard let sealing = secrets.ring[secrets.sealing], live.count > 1,
-            roster.members.allSatisfy({ $0.isPresent || !$0.isDurable }),
+            roster.members.allSatisfy({ member in
+                member.replica == membership.me.replica
+                    || holders.keys[member.replica]?.contains(sealing.id) ?? (member.isPresent && !mesh.isFull)
+            }),
             sealing.createdMs + membership.limits.forgetAfterMs < clock.milliseconds(monotonicMs: now.milliseconds)
         else { return }
         var ring = secrets.ring

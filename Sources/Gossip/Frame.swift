@@ -112,7 +112,7 @@ public struct Hello: Sendable {
 
     /// The name of the sender's cluster.
     public var cluster: String
-    /// The sender: replica, versions, addresses, incarnation, nonce, and whether its log is on disk.
+    /// The sender: replica, versions, addresses, incarnation, nonce, and whether it is durable, pending or impaired.
     public var member: Member
     /// What the sender expects in datagrams from its peer (`Membership.cookie`).
     public var cookie: UInt64 = 0
@@ -153,7 +153,8 @@ public struct Hello: Sendable {
         out.append(varint: UInt64(member.incarnation.counter))
         out.append(littleEndian: member.nonce)
         out.append(littleEndian: cookie)
-        out.append(member.isDurable ? 1 : 0)
+        let standing: UInt8 = (member.isPending ? 2 : 0) | (member.isImpaired ? 4 : 0)
+        out.append((member.isDurable ? 1 : 0) | standing)
         out.append(text: member.name)
         out.append(text: member.http)
         member.gossip.encode(into: &out)
@@ -186,13 +187,14 @@ public struct Hello: Sendable {
         let counter = UInt32(truncatingIfNeeded: try cursor.varint(bytes))
         let nonce = try cursor.u64(bytes)
         cookie = try cursor.u64(bytes)
-        let isDurable = try cursor.u8(bytes) & 1 == 1
+        let flags = try cursor.u8(bytes)
         let name = try cursor.text(bytes, limit: Member.nameLimit)
         let http = try cursor.text(bytes, limit: Member.httpLimit)
         member = Member(
             replica: replica, name: name, gossip: try Address(&cursor, bytes), http: http,
-            incarnation: Incarnation(epoch: epoch, counter: counter), isDurable: isDurable, nonce: nonce,
+            incarnation: Incarnation(epoch: epoch, counter: counter), isDurable: flags & 1 != 0, nonce: nonce,
             protocols: protocols)
+        (member.isPending, member.isImpaired) = (flags & 2 != 0, flags & 4 != 0)
         clockMs = try cursor.u64(bytes)
         lastTime = try cursor.u64(bytes)
         startedMs = try cursor.u64(bytes)
