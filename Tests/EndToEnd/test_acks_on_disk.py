@@ -128,4 +128,6 @@ def test_a_dead_disk_counts_as_known_and_confirms_when_it_is_back(durable):
     assert again.headers["Hypha-Ack"] == "3"
     c.child.send_signal(signal.SIGTERM)
     assert c.child.wait(5) == 0
-    poll(lambda: a.post("/api/events?ack=3", event()).status_code == 409, 20, "who has left is not waited for")
+    assert a.post("/api/events?ack=3", event()).status_code == 504, "a stopped node stays on the roster"
+    poll(lambda: a.request("DELETE", "/api/cluster/members/n3").status_code == 204, 20, "it is removed")
+    assert a.post("/api/events?ack=3", event()).status_code == 409

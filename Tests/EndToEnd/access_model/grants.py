@@ -7,8 +7,9 @@ must never allow more.
 from dataclasses import dataclass
 
 DATA_KINDS = ("scope", "topic", "context", "chat", "task", "group", "memory", "agent")
-READER = ["read cluster status", "read cluster registry", *(f"read {kind} >" for kind in DATA_KINDS)]
-AGENT = [*READER, "act agent {me}", "write cluster registry", *(f"write {kind} >" for kind in DATA_KINDS)]
+READER = ["read cluster status", "read cluster registry", "read cluster votes", *(f"read {kind} >" for kind in DATA_KINDS)]
+AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster votes",
+         *(f"write {kind} >" for kind in DATA_KINDS)]
 ROLES = {"reader": READER, "agent": AGENT}
 
 # Only nodes publish on topics that start with one of these segments.
