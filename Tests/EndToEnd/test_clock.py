@@ -165,7 +165,7 @@ def test_the_log_of_a_restarted_peer_is_not_reported_as_lost(make_cluster):
     cluster.wait_ready()
     written = b.emit(event())
     assert written["replica"] != replica(b)
-    read = a.get("/api/events", headers={"Hypha-Clock": token((written["replica"], written["seq"] + 1))})
+    read = a.get("/api/events", headers={"Hypha-Clock": token((written["replica"], written["seq"] + 1000))})
     assert read.status_code == 503 and "Hypha-Clock-Lost" not in read.headers
 
 
