@@ -153,6 +153,15 @@ def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, dur
     assert conflict["detail"] == "key/colour" and call(a, "GET", "/api/context/global/colour")["value"] in conflict["kept"], report
 
 
+def test_a_restart_is_not_reported_as_a_heal(world):
+    first, *_ = nodes = world.launch("a b c")
+    first.end()
+    first.start()
+    settle(nodes)
+    world.elapse(1)
+    assert call(first, "GET", "/api/events/topic/ClusterEvents") == []
+
+
 @pytest.fixture
 def small_disk(tmp_path):
     """A file system of 64 MiB in the place of the data directory of the node `full`."""
