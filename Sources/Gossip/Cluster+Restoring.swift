@@ -90,7 +90,7 @@ extension Cluster {
         replication.setRelaying(false)
         replication.node = settings.me.replica
         setLead(leadMs)
-        (outbox, tableSenders) = (Outbox(), [])
+        (outbox, tableSenders, cofounders) = (Outbox(), [], [])
         notices.begin(as: membership.me, inPlaceOf: old)
         membershipWake = now
         return links

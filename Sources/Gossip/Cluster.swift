@@ -154,6 +154,8 @@ public struct Cluster: Sendable {
     public private(set) var memberChanges = 0
     /// The peers whose member tables this node has read while it was pending.
     var tableSenders: Set<ReplicaID> = []
+    /// The members that this pending node has met before there was any voter.
+    var cofounders: Set<ReplicaID> = []
     /// The nodes that an operator has removed from the roster. The caller replicates them.
     public var removed: Set<ReplicaID> = [] {
         didSet { if removed != oldValue { memberChanges += 1 } }
@@ -322,7 +324,7 @@ public struct Cluster: Sendable {
         case .remove(let replica):
             tellMembership(.remove(replica), bytes, now: now, into: &effects, &out)
         case .declare(let isPending, let isImpaired):
-            if !isPending { tableSenders = [] }
+            if !isPending { (tableSenders, cofounders) = ([], []) }
             tellMembership(
                 .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave:
@@ -371,7 +373,10 @@ public struct Cluster: Sendable {
             case .table:
                 tellMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
-                if membership.me.isPending, tableSenders.insert(peer).inserted { memberChanges += 1 }
+                if membership.me.isPending {
+                    noteTable(from: peer)
+                    memberChanges += 1
+                }
             case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
             case .purpose: try receivePurpose(cursor, bytes, on: link)
             case .notice: try receiveNotice(cursor, bytes, on: link, into: &effects, &out)

@@ -461,8 +461,7 @@ extension Membership {
             if !records.beliefs[at].isPresent {
                 let member = records[at].member
                 mayWrite = member.state != .left || member.isDurable
-                // If another process runs at a dead member's address, the member is gone for good, or rejoins elsewhere under a
-                // new id.
+                // If another process runs at a dead member's address, the member is gone for good, or returns elsewhere.
                 if mayWrite, member.gossip == me.gossip || isPresent(at: member.gossip) { continue }
             }
             known.append(records.replica(at))

@@ -39,10 +39,13 @@ public struct Roster: Sendable {
     /// Whether a pending node that reaches these members may become a voter.
     ///
     /// Pending nodes found a cluster only if `mayFound`: they have looked for long enough to have met an existing one.
-    public func admits(mayFound: Bool, where isReachable: (Member) -> Bool) -> Bool {
+    /// `cofounders` are the members that the node has met before there was any voter.
+    public func admits(mayFound: Bool, cofounders: Set<ReplicaID> = [], where isReachable: (Member) -> Bool) -> Bool {
         // The first node with a disk is admitted by nodes without one.
         let admitted = Self.electorate(of: members.filter { !$0.isPending })
-        guard !admitted.isEmpty else { return mayFound && members.count(where: isReachable) > 1 }
+        let isFounding = admitted.allSatisfy { cofounders.contains($0.replica) }
+        if isFounding, mayFound, members.count(where: isReachable) > 1 { return true }
+        guard !admitted.isEmpty else { return false }
         let needsDisk = admitted[0].isDurable
         let unsure = members.count { $0.isPending && !isReachable($0) && ($0.isDurable || !needsDisk) }
         return admitted.count(where: isReachable) * 2 > admitted.count + unsure
@@ -102,6 +105,13 @@ extension Cluster {
             })
     }
 
+    /// Notes that this pending node has read the member table of a peer.
+    mutating func noteTable(from peer: ReplicaID) {
+        tableSenders.insert(peer)
+        let members = roster.members
+        if members.allSatisfy(\.isPending) { cofounders.formUnion(members.map(\.replica)) }
+    }
+
     /// The other members, in the groups that replication needs.
     var others: Replication.Others {
         var others = membership.others
@@ -113,7 +123,7 @@ extension Cluster {
     /// voters that are absent. In a large cluster, a node has links to few voters, and trusts the gossip about the others.
     public func isAdmitted(mayFound: Bool) -> Bool {
         guard !tableSenders.isEmpty else { return false }
-        return roster.admits(mayFound: mayFound) { member in
+        return roster.admits(mayFound: mayFound, cofounders: cofounders) { member in
             member.replica == membership.me.replica
                 || member.state == .alive && (!mesh.isFull || tableSenders.contains(member.replica))
         }

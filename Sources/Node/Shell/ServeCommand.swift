@@ -165,7 +165,7 @@ struct ServeCommand: Command, Equatable {
             .toggle("safe-mode", \.isSafeMode, "Decide nothing, so that a harmful document can be removed"),
             .value("cluster", "NAME", \.cluster, "Peers of another cluster are refused", default: "hypha", Read.name),
             .value(
-                "cluster-size", "COUNT", \.clusterSize, "How many nodes ack=majority takes for granted", default: "1",
+                "cluster-size", "COUNT", \.clusterSize, "The fewest nodes that majorities count", default: "1",
                 Read.integer(1...16_384)),
             .value(
                 "mesh-limit", "COUNT", \.meshLimit, "The most nodes that are all linked to each other", default: "128",
@@ -189,7 +189,7 @@ struct ServeCommand: Command, Equatable {
                 "log-age", "DURATION", \.logAgeMs, "How long events are kept", default: "no bound",
                 Read.duration(60_000...10 * 365 * 86_400_000)),
             .value(
-                "forget-after", "DURATION", \.forgetAfterMs, "How long a dead durable member is waited for",
+                "forget-after", "DURATION", \.forgetAfterMs, "How long data is kept for a dead durable member",
                 default: "72h", Read.duration(24 * 3_600_000...365 * 86_400_000)),
             .value(
                 "mailbox-size", "COUNT", \.mailboxSize, "The most messages that wait for one agent", default: "1000",

@@ -13,7 +13,8 @@ package struct PartitionTracker: Sendable {
     /// A member that was found dead, until it is back and everything it wrote was read.
     package struct Separation: Sendable {
         package let name: String
-        package let epoch: UInt64
+        /// Nil for a member that this node remembers from before its own start, and has not lost since.
+        package let epoch: UInt64?
         package let sinceMs: UInt64
         /// What this node had read when the member was lost.
         package let known: VersionVector
@@ -21,7 +22,7 @@ package struct PartitionTracker: Sendable {
         package var read: VersionVector
         /// Since when it is a member that is present again.
         package var returned: Instant?
-        /// It has started again meanwhile: perhaps it was only down.
+        /// It or this node has started again meanwhile: perhaps one was only down.
         package var wasRestarted = false
     }
 
@@ -42,6 +43,7 @@ package struct PartitionTracker: Sendable {
     package private(set) var due: Instant?
     /// What the membership had changed to when it was followed last.
     package var seenMembers = -1
+    private var hasFollowed = false
     /// Some conflicts were not looked at.
     package var isPartial = false
     package var counters = Counters()
@@ -76,7 +78,8 @@ package struct PartitionTracker: Sendable {
             switch (member.state, separations[id]) {
             case (.dead, nil):
                 separations[id] = Separation(
-                    name: member.name, epoch: member.incarnation.epoch, sinceMs: nowMs, known: vector, read: read(id))
+                    name: member.name, epoch: hasFollowed ? member.incarnation.epoch : nil, sinceMs: nowMs,
+                    known: vector, read: read(id))
             case (.dead, .some): separations[id]?.returned = nil
             case (.alive, .some(let separation)) where separation.returned == nil:
                 separations[id]?.returned = now
@@ -89,6 +92,7 @@ package struct PartitionTracker: Sendable {
         }
         for id in separations.keys where !known.contains(id) { separations[id] = nil }
         if returned.isEmpty { due = nil }
+        hasFollowed = true
     }
 
     /// Notes the causes of an entry that a member wrote after it was lost. Returns all that it had read by then.
