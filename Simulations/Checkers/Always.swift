@@ -29,8 +29,8 @@ struct Always {
             "\(sighting.key.text) of log \(sighting.replica) at node \(session.node), session \(session.id.rawValue)"
         }
         let name = EntryName(replica: sighting.replica, sequence: sighting.sequence)
-        if session === witness, place < expiredIDs, session.place[place] != nil,
-            sighting.sequence > session.lastSequence[sighting.replica] ?? 0
+        if place < expiredIDs, witness.place[place] != nil,
+            sighting.sequence > witness.lastSequence[sighting.replica] ?? 0
         {
             repeats[witness.id, default: []].insert(name)
         }
