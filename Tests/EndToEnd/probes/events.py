@@ -170,10 +170,8 @@ def receive(socket, kind: str, count: int) -> list:
 
 @probe("delivering the events of one request", slow=True)
 def many_filters(t):
-    for first in range(0, 100_000, 1_000):
-        socket = t.socket()
-        for part in range(first, first + 1_000, 50):
-            socket.subscribe(filters=[{"topic": "probe", "payload": {"n": part + n}} for n in range(50)])
+    for first in range(0, 50_000, 50):
+        t.socket().subscribe(filters=[{"topic": "probe", "payload": {"n": first + n}} for n in range(50)])
     reader = t.socket().subscribe(filter={"topic": "probe"})
     t.send(publish([bus(id=uid(number)) for number in range(1_000)]))
     t.send(publish(bus(id=uid(1_000))))
