@@ -88,10 +88,11 @@ extension Cluster {
 
 /// What a node says of itself must agree with what it answers.
 extension Cluster {
-    /// A node that says that it is catching up answers no reads: it would show half a state.
+    /// An unhealthy node answers no reads, unless its status says that its state is complete.
     func silent(_ node: Node, health: [UInt8]) throws(Violation) {
         let status = (try? JSONReader.parse(health))?["status"]?.text
-        guard status == "catching up" || status == Ailment.recovering.rawValue else { return }
+        let complete: [Ailment] = [.diskFull, .farBehind, .notReplicating, .removed]
+        if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [AnyRequest] = [
             .events(.newest(.init(limit: 1))), .graph(.nodes(limit: 1)),
             .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)),
@@ -121,8 +122,8 @@ extension Cluster {
     /// Nobody is believed to have read what it has not. A log that a node does not name it has read to the end, as far
     /// as its own vector tells.
     func nobodyOverestimated() throws(Violation) {
-        // Nobody can know that a machine was started from an image before it has called.
-        guard !startedImages else { return }
+        // A node that starts from an image has read less than its peers remember.
+        let setBack = Set(nodes.filter { startedImages && $0.harm.wasEver }.map(\.replica.description))
         var seen: [String: (node: Int, read: [String: JSON])] = [:]
         var told: [(node: Int, opinions: [Opinion])] = []
         for node in running where !node.isPaused {
@@ -133,7 +134,9 @@ extension Cluster {
         }
         for (node, opinions) in told {
             for opinion in opinions {
-                guard let truth = seen[opinion.replica], truth.node != node else { continue }
+                guard let truth = seen[opinion.replica], truth.node != node, !setBack.contains(opinion.replica) else {
+                    continue
+                }
                 for (log, number) in opinion.read.sorted(by: { $0.key < $1.key }) {
                     guard let believed = number.number, let read = truth.read[log]?.number, believed > read else {
                         continue

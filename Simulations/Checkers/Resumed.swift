@@ -136,7 +136,7 @@ extension Cluster {
         }?.index
     }
 
-    /// Where a log was lost in part, no cursor can tell what was seen of it.
+    /// Cursors are unreliable for a log that has lost entries.
     private var isExcused: Bool { hadHoles }
 
     /// All clients go on without delay and are shown everything that they asked for of what their node has.

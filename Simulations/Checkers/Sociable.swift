@@ -107,12 +107,10 @@ extension Cluster {
         let all = shown.filter { $0.key.hasPrefix("messages of") || $0.key == Cluster.allMail }
         society.messageCount =
             views.count < Cluster.societyViews.count ? nil : all.values.reduce(0) { $0 + ($1.array?.count ?? 0) }
-        guard !hadHoles else { return }
         try lastWritesShow(shown, survives)
         try membersAreRight(shown, survives)
         try tasksAreRight(shown, survives)
-        // The retention of messages has run out in a short log.
-        guard options.keptEntries == 0 else { return }
+        guard views.count == Cluster.societyViews.count else { return }
         try messagesAreThere(shown, survives)
         try mailIsThere(shown, survives)
     }
@@ -264,7 +262,9 @@ extension Cluster {
         let completed = done(survives) { if case .complete = $0 { true } else { false } }
         for case (.complete(let id, _, _), let done) in completed {
             // Finished tasks are kept for a week.
-            if jumped.ms >= 7 * 86_400_000, !tasks.contains(where: { $0["id"]?.text == id }) { continue }
+            if jumped.ms >= 7 * 86_400_000, done.at < jumped.at, !tasks.contains(where: { $0["id"]?.text == id }) {
+                continue
+            }
             guard let task = tasks.first(where: { $0["id"]?.text == id }), task["status"]?.text == "completed" else {
                 throw Violation(
                     "a task that a survivor took as completed stays completed", "\(id), by node \(done.holder.node)")

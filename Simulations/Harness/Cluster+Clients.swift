@@ -204,7 +204,7 @@ extension Cluster {
         case .subscribed(let cursor):
             client.isSubscribed = true
             if client.cursor == nil, !client.wantsAll, let cursor, let start = CompactVector(cursor: cursor) {
-                // A log stands for its predecessors.
+                // A cursor implies the predecessors of its logs.
                 let log = client.session.flatMap { nodes[$0.node].core?.engine.cluster.log }
                 client.start = start
                 client.start.merge(CompactVector(log?.known(of: start) ?? VersionVector()))

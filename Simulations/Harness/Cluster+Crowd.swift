@@ -305,7 +305,7 @@ extension Cluster {
     /// An agent that shows what it has seen reads at least that.
     private func told(_ subject: Memory.Subject, _ answer: Answer, _ call: Call) {
         guard answer.status == 200 || answer.status == 404 else { return refused(answer, call) }
-        // What only a dead log held, the answer says, is lost.
+        // The answer names the entries that were lost with their only holder.
         // Whoever has accepted a loss does not wait for what is lost.
         guard answer.lost == nil, tally[.refusedStarts] == 0 else { return }
         tally.add(.clockReads)

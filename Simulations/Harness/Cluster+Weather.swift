@@ -98,7 +98,7 @@ extension Cluster {
         }
     }
 
-    /// Time passes at once on all clocks. Agents give up what they have asked before.
+    /// Advances all clocks at once. Agents abandon their earlier requests.
     func jump(milliseconds: UInt64) {
         // A stopped process would take a request of a year ago.
         guard !nodes.contains(where: \.isPaused) else { return }

@@ -14,8 +14,7 @@ struct Plan: Equatable, Sendable {
     /// How long the agents go on after that, in milliseconds.
     var settleMs: UInt64 = 1_000
 
-    /// A wall clock is wrong by at most so much either way: what is stamped in the future waits until it is present,
-    /// and a run must end.
+    /// The largest error of a wall clock, in either direction.
     static let mostWrongMs: Int64 = 15_000
     /// The longest absence: a year.
     static let longestJumpMs: UInt64 = 365 * 86_400_000

@@ -1,6 +1,6 @@
 /// The writes that a replica has applied: for each log, the packed time of the last one.
 ///
-/// The stamps of a log rise, and replicas apply a log in order, so one time stands for a whole prefix. A join uses two
+/// The stamps of a log rise, and replicas apply a log in order, so one time identifies a whole prefix. A join uses two
 /// contexts to tell a write that the other replica never received from one that it has deleted (Bieniusa et al., "An
 /// optimized conflict-free replicated set", INRIA RR-8083, 2012).
 public struct CausalContext: Equatable, Sendable {

@@ -16,7 +16,7 @@ extension SignalMap {
         public init() {}
     }
 
-    /// The most slots that one call looks at, because many may be free.
+    /// The maximum number of slots scanned per call, because many may be free.
     private static let slotsPerChunk = 16_384
 
     /// Appends the next chunk, with at most `limit` bytes, or a single signal if it is larger (about 100 KB at most).
@@ -49,7 +49,7 @@ extension SignalMap {
     /// after it. What the sender has folded or deleted up to its target is folded or deleted here by the next
     /// `collapse`, and reads the same until then.
     ///
-    /// An operation that one side has not applied and that is older than the checkpoint that stays is lost. The two
+    /// An operation is lost if it precedes the winning checkpoint and that checkpoint does not include it. The two
     /// contexts reveal it, and it counts as an approximation. Throws and changes nothing if the chunk is malformed.
     public mutating func merge(chunk: RawSpan, contexts: (mine: CausalContext, theirs: CausalContext)? = nil)
         throws(DecodeError)

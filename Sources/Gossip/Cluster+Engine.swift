@@ -98,7 +98,7 @@ extension Cluster {
     public mutating func stopAsking() { replication.stopAsking() }
 
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
-    /// The caller may then collect what it keeps only for members that lag behind.
+    /// The caller may then collect tombstones and operations up to that time.
     public mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {
         replication.collectable(purpose, clockMs: stampFloor(now).clockMs)
     }

@@ -12,7 +12,7 @@ package enum Ailment: String, Sendable {
     case farBehind = "far behind"
     case notReplicating = "not replicating"
 
-    /// What is wrong, and what an operator can do.
+    /// The cause and its remedy, for `/health` and error messages.
     package var reason: String {
         switch self {
         case .leaving: "this node is leaving the cluster; send the request to another node"
