@@ -110,7 +110,7 @@ extension Cluster {
             history: options.isSocial || node.witness.missesHistory || node.hasRecovered
                 ? nil
                 : (
-                    accepted: always.taken[node.replica.rawValue] ?? 0,
+                    accepted: node.logs.reduce(0) { $0 + (always.taken[$1] ?? 0) },
                     readOfOthers: others.values.reduce(0) { $0 + Int($1.number ?? 0) }
                 ))
     }

@@ -135,14 +135,12 @@ extension Cluster {
     }
 
     /// Everybody trusts everybody, and has the same events, within bounds that docs/reference/limits.md allows; more where
-    /// the network needs more merely to carry it all twice, or entries are stamped `aheadMs` ahead and wait for the clocks.
-    func becomesWhole(trustMs: UInt64, eventsMs: UInt64, aheadMs: UInt64 = 0) throws(Violation) {
+    /// the network needs more merely to carry it all twice.
+    func becomesWhole(trustMs: UInt64, eventsMs: UInt64) throws(Violation) {
         try eventually("everybody trusts everybody", withinMs: trustMs) { (cluster) throws(Violation) in
             try cluster.distrust()
         }
-        // Among neighbours, surveys follow the last write, and each of them waits for the clocks, too. Nodes have neighbours only
-        // once they know each other.
-        let moreMs = carryingMs + aheadMs * (hasSurveys ? 8 : 1)
+        let moreMs = carryingMs
         try eventually("everybody has the same events", withinMs: eventsMs + moreMs) {
             (cluster) throws(Violation) in
             try cluster.disagreement()
@@ -152,7 +150,7 @@ extension Cluster {
             (cluster) throws(Violation) in
             try cluster.unrest()
         }
-        // What waited for a clock at one of them is read by all.
+        // The end of a repair may have brought more.
         try eventually("everybody has the same events", withinMs: eventsMs + moreMs) {
             (cluster) throws(Violation) in
             if let problem = try cluster.disagreement() { return problem }

@@ -35,7 +35,7 @@ enum Finally {
     ///
     /// Where a log has holes and is short besides, they may keep different copies as well (`mayDiffer`).
     static func agree(
-        _ testimonies: [Testimony], keepAll: Bool, mayDiffer: Bool = false
+        _ testimonies: [Testimony], keepAll: Bool, mayDiffer: Bool = false, areExact: Bool = true
     ) throws(Violation) {
         guard let first = testimonies.first else { return }
         for other in testimonies.dropFirst() {
@@ -47,8 +47,6 @@ enum Finally {
             if keepAll, first.pages.count != other.pages.count {
                 throw Violation("the lists of events are equal to the byte", "\(pair): one is longer")
             }
-            // What a node counts as approximate need not be equal; where that is not excused, counting it is a failure.
-            let areExact = (first.metrics[approximations] ?? 0) + (other.metrics[approximations] ?? 0) == 0
             for (a, b) in zip(first.signals, other.signals) where areExact {
                 guard let mine = a.body, let theirs = b.body, mine != theirs else { continue }
                 throw Violation(
@@ -179,18 +177,8 @@ enum Finally {
         "hypha_waiting_dropped_total", "hypha_log_forks_total", "hypha_bad_frames_total",
         "hypha_state_mismatches_total", "hypha_state_malformed_total", "hypha_copies_unresolved_total",
         "hypha_datagrams_malformed_total", "hypha_clock_corrections_total", "hypha_log_dropped_total",
+        "hypha_log_lost_total", "hypha_compacted_early_total",
     ]
-
-    /// What a node may count nevertheless where clocks are wrong: that it was set right, and that peers' entries came
-    /// in numbers while their stamps were in the future.
-    static let countedWithWrongClocks: Set = [
-        "hypha_clock_corrections_total", "hypha_waiting_dropped_total", "hypha_signal_approximations_total",
-        // Found and repaired: in the end all must be equal all the same.
-        "hypha_state_mismatches_total",
-    ]
-
-    /// What a node may count nevertheless where logs are short.
-    static let countedWithRetention: Set = ["hypha_log_dropped_total", "hypha_copies_unresolved_total"]
 
     /// A node counted nothing that never happens between honest peers, but for what is excused in its world.
     static func allHonest(_ testimony: Testimony, excused: Set<String> = []) throws(Violation) {
@@ -281,19 +269,6 @@ extension Cluster {
         return testimony
     }
 
-    /// Whether nodes may fold operations without a peer that they have forgotten or never met. The operations of that
-    /// peer are then older than their checkpoint, which is counted as an approximation.
-    private var forgetsTooSoon: Bool {
-        let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
-        let forgetMs = options.forgetMs / (options.profile == .lan ? 1 : 10)
-        // One in memory is forgotten at once when another process has its address.
-        let isForgotten =
-            forgetMs < options.operationsMs || wasCutAmongStrangers || tally[.joins] > 0
-            || tally[.restarts] > 0 && options.disks != Options.allDisks(options.size)
-        return cuts > 0 && isForgotten || tally[.jumps] > 0
-            || options.disks != 0 && options.forgetMs < Options().forgetMs
-    }
-
     /// Asks all for all they have. A node may just have told of a heal; then they are asked again when all know it.
     private func testimonies(of survivors: [Node]) throws(Violation) -> [Testimony] {
         func digests() -> Set<UInt64> { Set(survivors.compactMap { $0.core?.engine.cluster.log.digest }) }
@@ -311,14 +286,6 @@ extension Cluster {
     /// All of `Finally`, for a world that has come to rest. Nodes that left in good order count as survivors when
     /// `leftInPeace`.
     func finally(leftInPeace: Bool = false) throws(Violation) {
-        // Where a removal was forgotten, what such a peer wrote before it shows again until states are compared.
-        if forgetsTooSoon { excused.formUnion([Finally.approximations, "hypha_state_mismatches_total"]) }
-        // Of short logs a restarted node may see a document otherwise than its peers. Found by comparison, and repaired:
-        // in the end all must be equal all the same.
-        // The same holds for an id that was sent with different contents, one of which has left the log.
-        if options.keptEntries > 0, tally[.recoveries] + tally[.conflicts] > 0 {
-            excused.insert("hypha_state_mismatches_total")
-        }
         try settleDisks()
         try settleSociety()
         try agreeOnKeys()
@@ -326,15 +293,15 @@ extension Cluster {
         guard let first = survivors.first else { return }
         let testimonies = try testimonies(of: survivors)
         for testimony in testimonies {
-            let clockIsWrong = testimony.node == nodes.count - 1 && options.brokenClockMs != 0
-            try Finally.allHonest(
-                testimony, excused: clockIsWrong ? excused.union(Finally.countedWithWrongClocks) : excused)
+            try Finally.allHonest(testimony, excused: excusedCounters)
             for (trouble, metric) in Trouble.metrics { tally.add(trouble, testimony.metrics[metric] ?? 0) }
         }
         let keepAll = options.keptEntries == 0
-        // Who goes on with what is left still has what stands before a hole; whoever reads from it begins behind it.
         let hasHoles = hadHoles
-        try Finally.agree(testimonies, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles)
+        // Signals need not be exact once a node has said so, which it may only with an excuse.
+        let approximations = testimonies.reduce(pastApproximations) { $0 + ($1.metrics[Finally.approximations] ?? 0) }
+        let areExact = approximations == 0 || !excusedCounters.contains(Finally.approximations)
+        try Finally.agree(testimonies, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles, areExact: areExact)
         let events = try Finally.events(testimonies[0])
         let survives: (Acknowledgement) -> Bool = { self.survives($0, leftInPeace: leftInPeace) }
         if keepAll {
@@ -359,10 +326,8 @@ extension Cluster {
                     "\(all.count) listed, \(first.witness.shown.count) shown, not \(unseen.map { "\($0)" } ?? "others")"
                 )
             }
-            // Where a loss was accepted, the state still knows what events did that are gone. What came too late for an
-            // exact signal is counted.
-            let areExact = testimonies.allSatisfy { $0.metrics[Finally.approximations] == 0 }
-            if tally[.refusedStarts] == 0, !hasHoles, areExact {
+            // Signals keep the effects of events that are lost.
+            if !hasHoles, areExact {
                 try Finally.oneBroker(events, testimonies[0], decay: Cluster.decay)
             }
             try Ancestry(events, ledger: ledger, origins: always.origins).check(decay: Cluster.decay)

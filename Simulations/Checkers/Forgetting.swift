@@ -65,8 +65,7 @@ extension Cluster {
         let living = Set((logs + previous).map(\.description))
         for node in running {
             let own = try opinions(of: node).first { $0.replica == node.replica.description }
-            // What is missing of a damaged log may still be found.
-            let named = hadHoles ? [] : (own?.read.keys).map { $0.sorted() } ?? []
+            let named = (own?.read.keys).map { $0.sorted() } ?? []
             let left = Forgetting.left(
                 try metrics(of: node), named: named, living: living,
                 removals: removals, operations: operations, at: node.index)
@@ -91,7 +90,7 @@ extension Cluster {
     /// An unhealthy node answers no reads, unless its status says that its state is complete.
     func silent(_ node: Node, health: [UInt8]) throws(Violation) {
         let status = (try? JSONReader.parse(health))?["status"]?.text
-        let complete: [Ailment] = [.diskFull, .farBehind, .notReplicating, .removed]
+        let complete: [Ailment] = [.diskFull, .farBehind, .notReplicating, .removed, .lockedOut]
         if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [AnyRequest] = [
             .events(.newest(.init(limit: 1))), .graph(.nodes(limit: 1)),
@@ -155,7 +154,8 @@ extension Cluster {
     func isLostIndeed(_ lost: CompactVector, at node: Node) throws(Violation) {
         for opinion in try opinionsAside(of: node) where opinion.state == "alive" || opinion.state == "suspect" {
             for entry in lost.entries {
-                let wrote = UInt64(opinion.replica, radix: 16).map { entry.matches(ReplicaID($0)) } ?? false
+                let logs = nodes.first { $0.isRunning && $0.replica.description == opinion.replica }?.logs ?? []
+                let wrote = logs.contains { entry.matches(ReplicaID($0)) }
                 let read =
                     opinion.replica != node.replica.description
                     && opinion.read.contains { log, number in

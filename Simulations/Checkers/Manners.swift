@@ -63,7 +63,9 @@ extension Cluster {
         society.claims[task] = (agent, token)
         society.leases[task] = Society.Lease(agent: agent, token: token, until: until, at: now)
         // Another node may decide by now, whose clock differs.
-        guard let last, last.agent == agent, last.token == token, call.tookAt > last.at + clockSpreadMs * 1_000 else {
+        guard tally[.farClocks] == 0, let last, last.agent == agent, last.token == token,
+            call.tookAt > last.at + clockSpreadMs * 1_000
+        else {
             return
         }
         if until <= last.until {
@@ -117,8 +119,7 @@ extension Cluster {
 
     /// How far the clocks of two nodes may be apart, in milliseconds.
     var clockSpreadMs: UInt64 {
-        tally[.clockSteps] > 0 || options.brokenClockMs != 0
-            ? 2 * UInt64(Plan.mostWrongMs) : 2 * options.skewMs + 100
+        hadWrongClocks ? 2 * UInt64(Plan.mostWrongMs) : 2 * options.skewMs + 100
     }
 
     /// A node has decided about the turn in a chat, and `asked` passes that on.

@@ -42,6 +42,9 @@ extension Cluster {
     /// A node waits for what its client has seen elsewhere as long as the dead are remembered. Then the client's cursors
     /// name it no more, and should it turn up after all, it is new.
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
+        // A cursor stands for retired logs by an entry. If a disk has lost that, the client is told.
+        let isLost = client.gaps.contains { $0.to == .max } && nodes.contains { $0.disk != nil && $0.harm.wasEver }
+        if isLost, !client.resumedFrom.names(name) { return true }
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)
         guard now - since >= rememberedUs || since < jumped.at else { return false }
         return client.readAtConnect[name.replica] ?? 0 < name.sequence || !client.resumedFrom.names(name)
@@ -69,7 +72,7 @@ extension Cluster {
 
     /// An event that the accepting node had seen before it took this one, and that the client should have been shown.
     private func missingCause(of sighting: Sighting, place: Int, _ client: Client) -> Int? {
-        guard !isExcused, let origin = always.origins[sighting.replica], let taken = origin.place[place],
+        guard !hadHoles, let origin = always.origins[sighting.replica], let taken = origin.place[place],
             !origin.unordered.contains(place)
         else { return nil }
         let from = client.verified[sighting.replica] ?? 0
@@ -95,7 +98,6 @@ extension Cluster {
         guard !gaps.isEmpty else { return nil }
         tally.add(.gapsTold)
         client.gaps += gaps
-        guard !hadHoles else { return nil }
         for (name, at) in client.seen where gaps.contains(where: { $0.covers(name) }) {
             if mayBeForgotten(name, since: at, client) { continue }
             return Violation("a gap names only what was not seen", here())
@@ -136,9 +138,6 @@ extension Cluster {
         }?.index
     }
 
-    /// Cursors are unreliable for a log that has lost entries.
-    private var isExcused: Bool { hadHoles }
-
     /// All clients go on without delay and are shown everything that they asked for of what their node has.
     func everyClientHasAll() throws(Violation) {
         for client in crowd.clients {
@@ -151,7 +150,6 @@ extension Cluster {
                 guard let session = client.session, client.isSubscribed else {
                     return "client \(client.number) is not connected"
                 }
-                if cluster.isExcused { continue }
                 let missing = cluster.nodes[session.node].witness.shown.first { cluster.lacks(client, $0) }
                 if let missing {
                     return

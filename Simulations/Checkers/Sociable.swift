@@ -104,6 +104,9 @@ extension Cluster {
                         + "\(theirs)")
             }
         }
+        for view in Cluster.societyViews where !views.contains(where: { $0.name == view.name }) {
+            try heldMessagesAgree(view, survivors)
+        }
         let all = shown.filter { $0.key.hasPrefix("messages of") || $0.key == Cluster.allMail }
         society.messageCount =
             views.count < Cluster.societyViews.count ? nil : all.values.reduce(0) { $0 + ($1.array?.count ?? 0) }
@@ -113,6 +116,23 @@ extension Cluster {
         guard views.count == Cluster.societyViews.count else { return }
         try messagesAreThere(shown, survives)
         try mailIsThere(shown, survives)
+    }
+
+    /// Where nodes hold different messages, each message still has one time and content, and one place among the others.
+    private func heldMessagesAgree(_ view: View, _ survivors: [Node]) throws(Violation) {
+        var lists: [[JSON]] = []
+        for node in survivors { lists.append(try answer(view.request, at: node.index).1.array ?? []) }
+        for (node, list) in zip(survivors, lists).dropFirst() {
+            let shared = Set(list.compactMap { $0["stamp"]?.text }).intersection(
+                lists[0].compactMap { $0["stamp"]?.text })
+            let (mine, theirs) = (
+                lists[0].filter { shared.contains($0["stamp"]?.text ?? "") },
+                list.filter { shared.contains($0["stamp"]?.text ?? "") }
+            )
+            guard let (a, b) = zip(mine, theirs).first(where: { $0 != $1 }) else { continue }
+            throw Violation(
+                "a message has the same time and place at every node", "\(view.name): \(a), at node \(node.index) \(b)")
+        }
     }
 
     /// Where two texts begin to differ.

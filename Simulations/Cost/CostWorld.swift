@@ -174,6 +174,7 @@ final class CostWorld {
         case .forked, .cloned: preconditionFailure("peer \(peer.index) has a clone, which a light world never makes")
         // Documents and their snapshots belong to the node core; here are none.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
+            .resumed,
             .linked, .unlinked, .told, .frame, .keys, .seek, .left:
             break
         }

@@ -306,8 +306,7 @@ extension Cluster {
     private func told(_ subject: Memory.Subject, _ answer: Answer, _ call: Call) {
         guard answer.status == 200 || answer.status == 404 else { return refused(answer, call) }
         // The answer names the entries that were lost with their only holder.
-        // Whoever has accepted a loss does not wait for what is lost.
-        guard answer.lost == nil, tally[.refusedStarts] == 0 else { return }
+        guard answer.lost == nil, !hadHoles else { return }
         tally.add(.clockReads)
         let json = answer.status == 200 ? (try? JSONReader.parse(answer.body)) ?? .null : nil
         switch subject {

@@ -48,10 +48,12 @@ extension Cluster {
         case .rot(let bits, let downMs):
             guard takeDown(node, downMs), node.disk!.flipBits(Int(bits)) else { return }
             tally.add(.rottenDisks)
+            noteDamage(node)
             harm(node)
         case .lostFile(let downMs):
             guard takeDown(node, downMs), let gone = node.disk!.loseFile() else { return }
             tally.add(.lostFiles)
+            noteDamage(node)
             trace.line(at: now, "n\(node.index) loses \(gone)")
             harm(node)
         case .wipe(let downMs):
@@ -79,6 +81,7 @@ extension Cluster {
     /// Kills a node, if it runs, and starts it again later; false for a machine that never had one.
     private func takeDown(_ node: Node, _ downMs: UInt64) -> Bool {
         guard node.life > 0 else { return false }
+        forgetRepairedDamage()
         if node.isRunning {
             crash(node.index)
             agenda.add(.boot(node: node.index, life: node.life), at: now + downMs * 1_000)
@@ -90,10 +93,9 @@ extension Cluster {
     func harm(_ node: Node) {
         trace.line(at: now, "the disk of n\(node.index) is harmed")
         node.history += 1
+        node.readAtEnd = VersionVector()
         node.harm.isHarmed = true
         node.harm.wasEver = true
-        // A write that is lost from the middle of a log may have reached one state and not another.
-        if hadHoles { excused.insert("hypha_state_mismatches_total") }
         losses.append(Loss(at: now, node: node.index))
     }
 
@@ -124,9 +126,6 @@ extension Cluster {
         // Whoever lost anything since lost this too, and nobody got it again.
         return Set(losses.filter { $0.at >= given.at }.map(\.node)).count < given.copies
     }
-
-    /// Whether a node was started from an image of a disk, and so may spend a share of credits a second time.
-    var startedImages: Bool { tally[.clones] + tally[.staleDisks] > 0 }
 
     /// A node refuses writes because its disk is full: for as long as it is, and a little longer.
     func refusedForRoom(_ node: Node) -> Violation? {

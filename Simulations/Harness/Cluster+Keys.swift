@@ -20,8 +20,8 @@ extension Cluster {
         guard let key = firstKey() else { return nil }
         let cipher = ToyCipher(Dice(seed: (seed, 0x73_616c74, UInt64(node.index), UInt64(node.life))))
         var known = node.disk == nil ? nil : node.secrets
-        // Days after a rotation, the operator has given a new machine the keys that the running nodes have.
-        if known == nil, jumped.ms > 0 { known = (running + nodes).lazy.compactMap(\.secrets).first }
+        // Once the first key is dropped, the operator gives a new machine the current ones.
+        known = known ?? nodes.lazy.compactMap(\.secrets).first { $0.ring[key.id]?.isDropped == true }
         return Gossip.Cluster.Secrets(
             known?.ring ?? KeyRing([key]), sealing: known?.sealing ?? key.id, cipher: cipher)
     }

@@ -26,6 +26,9 @@ extension Cluster {
         if node.life > 0 { tally.add(.restarts) }
         // What a node tells in its first moment never was, if that does not reach its disk.
         if node.disk == nil || node.commitsSynced > 1 { node.lastWitness = node.sessions.first }
+        // Peers wait for a member that has died, but not for a new one or one that has left without a disk.
+        let isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
+        if isUnexpected, !network.cuts.isEmpty { startedAmongStrangers = true }
         let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }
@@ -62,15 +65,13 @@ extension Cluster {
         if options.keptEntries > 0 {
             settings.replication.retention = ReplicatedLog.Retention(bytes: 4 << 20, entries: options.keptEntries)
             settings.replication.retention.memoryMs = options.memoryMs
-            excused.formUnion(Finally.countedWithRetention)
         }
         node.secrets = secrets(of: node)
         settings.secrets = node.secrets
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
         settings.limits.forgetVolatileAfterMs = options.forgetMs
-        // Replaced keys are dropped after the same time, and the harness has no operator who hands out the new one.
-        if options.forgetMs < Options().forgetMs, !options.isSealed { settings.limits.forgetAfterMs = options.forgetMs }
+        if options.forgetMs < Options().forgetMs { settings.limits.forgetAfterMs = options.forgetMs }
         settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
@@ -134,6 +135,9 @@ extension Cluster {
 
     /// The process is gone.
     func end(_ node: Node, as state: Node.State) {
+        forgetRepairedDamage()
+        node.readAtEnd = node.disk == nil ? VersionVector() : node.read
+        pastApproximations += node.core?.engine.signals.approximations ?? 0
         node.core = nil
         node.state = state
         node.isPaused = false

@@ -59,7 +59,7 @@ extension Cluster {
             $0.undoneWork(before: $0.peaceSince + 3_000_000)
         }
         stopCrowd()
-        try becomesWhole(trustMs: 1_000, eventsMs: 10_000, aheadMs: clockSpreadMs)
+        try becomesWhole(trustMs: 1_000, eventsMs: 10_000)
     }
 
     /// The node that holds a confirmed write: the one that answered, or the coordinator if its decision has not arrived there.

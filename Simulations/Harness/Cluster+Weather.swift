@@ -7,7 +7,6 @@ import NodeCore
 extension Cluster {
     /// Plays a plan from its beginning to the end of its faults and past it: agents have stopped, everybody runs.
     func play(_ plan: Plan) throws(Violation) {
-        if plan.options.brokenClockMs != 0 { excused.formUnion(Finally.countedWithWrongClocks) }
         let late = plan.latecomers
         for node in nodes where !late.contains(node.index) { start(node.index) }
         try run(milliseconds: plan.quietMs)
@@ -29,6 +28,19 @@ extension Cluster {
         startAll()
         try run(milliseconds: plan.settleMs)
         stopCrowd()
+        if tally[.farClocks] > 0 { try correctFarClocks() }
+    }
+
+    /// An operator corrects the clocks that are wrong by days, and restarts their nodes. Then the leases run out that such
+    /// a clock has granted.
+    private func correctFarClocks() throws(Violation) {
+        for node in nodes where abs(node.skewMs) > Plan.mostWrongMs {
+            node.skewMs = 0
+            crash(node.index)
+            start(node.index)
+        }
+        try run(milliseconds: 5_000)
+        jump(milliseconds: 2 * UInt64(Plan.farWrongMs))
     }
 
     /// One fault happens, if it fits the moment.
@@ -105,7 +117,7 @@ extension Cluster {
         tally.add(.jumps)
         trace.line(at: now, "\(milliseconds) ms pass at once")
         jumped = (jumped.ms + milliseconds, now)
-        if options.keptEntries > 0 { always.expiredIDs = ledger.postings.count }
+        if options.keptEntries > 0 { always.expiredIDs = max(always.expiredIDs, ledger.postings.count) }
         for node in nodes { node.jump(milliseconds: milliseconds) }
         for node in running { feed(node, .tick) }
     }
@@ -113,9 +125,14 @@ extension Cluster {
     /// A machine's wall clock jumps. Whatever runs there must not notice: stamps follow the monotonic clock.
     func step(_ index: Int, byMs: Int64) {
         tally.add(.clockSteps)
-        excused.formUnion(Finally.countedWithWrongClocks)
         let node = nodes[index]
-        node.skewMs = min(max(node.skewMs + byMs, -Plan.mostWrongMs), Plan.mostWrongMs)
+        let limit = max(abs(byMs), abs(node.skewMs)) > Plan.mostWrongMs ? Plan.farWrongMs : Plan.mostWrongMs
+        node.skewMs = min(max(node.skewMs + byMs, -limit), limit)
+        if abs(node.skewMs) > Plan.mostWrongMs {
+            tally.add(.farClocks)
+            // Stamps may jump by days at any moment from now on.
+            if options.keptEntries > 0 { always.expiredIDs = .max }
+        }
         trace.line(at: now, "the wall clock of n\(index) jumps; it is off by \(node.skewMs) ms")
     }
 

@@ -31,8 +31,8 @@ final class Cluster {
     var tally = Tally()
     /// A node left while others could not hear it, and may have taken entries with it.
     var hasLeftUnheard = false
-    /// The network was cut before all nodes had heard of each other, so the sides may be two clusters.
-    private(set) var wasCutAmongStrangers = false
+    /// A node may have been cut off before the others had heard of it, so the sides may be two clusters.
+    var startedAmongStrangers = false
     var trace = Trace()
     /// The first promise that was broken.
     var violation: Violation?
@@ -40,11 +40,10 @@ final class Cluster {
     var recorder: Recorder?
     /// Bytes that nodes handed to the network so far.
     var traffic = Traffic()
-    /// Whether a disk has lost bytes from the middle of its history. Writes that no other disk held are then gone, while
-    /// later writes that depend on them may remain.
-    var hadHoles: Bool { tally[.rottenDisks] + tally[.lostFiles] > 0 }
-    /// What honest nodes never count, and may in this world.
-    var excused: Set<String> = []
+    /// Damaged disks that have not been repaired.
+    var damages: [Damage] = []
+    /// The approximations that nodes had counted when they ended.
+    var pastApproximations = 0
     /// Lines for people about what a story measured.
     var figures: [String] = []
     /// How long nodes let a request wait for its clock: less than an agent's patience, so that it hears of it.
@@ -341,7 +340,8 @@ final class Cluster {
         feed(node, .request(RequestID(queries), request, by: caller), body)
         if let violation { throw violation }
         let patience = now + 2_000_000
-        while queryAnswer == nil, node.isRunning, node.disk != nil || request.mayBeForwarded, now < patience {
+        let mayWait = node.disk != nil || request.mayBeForwarded || node.core?.postponesClients == true
+        while queryAnswer == nil, node.isRunning, mayWait, now < patience {
             try run(until: now + 500)
         }
         guard let queryAnswer else {
@@ -357,7 +357,7 @@ final class Cluster {
         network.cuts = cuts
         for node in running where !cuts.isEmpty {
             for other in running where node.core?.engine.cluster.membership.member(other.replica) == nil {
-                wasCutAmongStrangers = true
+                startedAmongStrangers = true
             }
         }
         recorder?.note(.cut(cuts), at: now)

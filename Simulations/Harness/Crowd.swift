@@ -131,9 +131,6 @@ struct Crowd {
         [Interest(scope: "api.auth", agents: [0, 2]), Interest(topic: "tasks.test.done")],
     ]
 
-    /// Whether agents ask for more than one node: once the core confirms it.
-    static let asksLevels = true
-
     let options: Options
     var agents: [Agent] = []
     var calls: [Call] = []
@@ -160,7 +157,6 @@ struct Crowd {
 
     /// How many nodes must have what an agent writes next. `2` and more count disks, so there must be some.
     mutating func level(by agent: Int) -> AckLevel {
-        guard Crowd.asksLevels else { return .local }
         return switch agents[agent].roll(options.disks == 0 ? 24 : 12) {
         case 0: .memory(2)
         case 1: options.disks == 0 ? .memory(3) : .disks(2)

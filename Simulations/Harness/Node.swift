@@ -56,6 +56,10 @@ final class Node {
     var disk: Disk?
     /// What nodes here have had is one history until it is lost: with a life in memory, with harm to the disk otherwise.
     var history = 0
+    /// How far the node on its disk had read when it ended.
+    var readAtEnd = VersionVector()
+    /// How far this machine has read each log.
+    var read: VersionVector { core?.engine.cluster.log.everKnown ?? readAtEnd }
     /// What it knows is more than its witness was shown.
     var missesHistory = false
     /// What happened to the disk since a node last started from it.

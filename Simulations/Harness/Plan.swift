@@ -16,13 +16,10 @@ struct Plan: Equatable, Sendable {
 
     /// The largest error of a wall clock, in either direction.
     static let mostWrongMs: Int64 = 15_000
+    /// The error of a clock that is wrong by days.
+    static let farWrongMs: Int64 = 3 * 86_400_000
     /// The longest absence: a year.
     static let longestJumpMs: UInt64 = 365 * 86_400_000
-    /// Whether random weather has copied data directories in it: once the core tells a clone from its original.
-    static let drawsClones = true
-
-    /// Whether random weather has machines with disks in it: once the core keeps a log on them.
-    static let drawsDisks = true
 
     /// Machines whose first node starts later.
     var latecomers: Set<Int> {
@@ -33,9 +30,6 @@ struct Plan: Equatable, Sendable {
     var hasWrongClocks: Bool {
         options.brokenClockMs != 0 || faults.contains { if case .step = $0.fault { true } else { false } }
     }
-
-    /// How far two stamp clocks may be apart, in milliseconds, beyond the skew that nodes tolerate.
-    var clockSpreadMs: UInt64 { hasWrongClocks ? 2 * UInt64(Plan.mostWrongMs) : 0 }
 
     /// The same without one machine.
     func without(_ node: Int) -> Plan {
@@ -107,6 +101,7 @@ extension Plan {
             faults.append(TimedFault(atMs: keys.below(max(at, 1)), fault: .rotate(node)))
         }
         if let jump = jump(seed: seed) { faults.append(jump) }
+        faults += farClock(seed: seed)
         // Stable for equal times, because sorting by time and then by place is a total order.
         faults = faults.enumerated().sorted { ($0.element.atMs, $0.offset) < ($1.element.atMs, $1.offset) }
             .map(\.element)
@@ -140,6 +135,15 @@ extension Plan {
         return TimedFault(atMs: start.atMs + 1 + dice.below(start.lastsMs), fault: .jump(ms: ms))
     }
 
+    /// In one of eight plans, a machine restarts with a clock that is days ahead or behind.
+    private func farClock(seed: UInt64) -> [TimedFault] {
+        var dice = Dice(seed: (seed, 0x63_6c6f_636b, 0, 0))
+        guard options.size > 1, dice.below(8) == 0 else { return [] }
+        let (node, atMs) = (Int(dice.below(UInt64(options.size))), dice.below(durationMs))
+        let step = Fault.step(node, byMs: dice.below(2) == 0 ? Plan.farWrongMs : -Plan.farWrongMs)
+        return [step, Plan.crash(node, &dice)].map { TimedFault(atMs: atMs, fault: $0) }
+    }
+
     private static func options(_ dice: inout Dice) -> Options {
         func one<T>(of choices: [T]) -> T { choices[Int(dice.below(UInt64(choices.count)))] }
         var options = Options()
@@ -165,7 +169,7 @@ extension Plan {
         options.operationsMs = one(of: [600_000, 8_000, 15_000])
         options.tombstonesMs = one(of: [86_400_000, 2_000, 8_000, 20_000])
         options.forgetMs = one(of: [300_000, 4_000, 20_000])
-        switch drawsDisks ? dice.below(3) : 0 {
+        switch dice.below(3) {
         case 0: options.disks = 0
         case 1: options.disks = Options.allDisks(options.size)
         default: options.disks = dice.next() & Options.allDisks(options.size)
@@ -207,7 +211,7 @@ extension Plan {
             let step = Fault.step(node, byMs: dice.below(2) == 0 ? byMs : -byMs)
             return dice.below(2) == 0 ? [step] : [step, crash(node, &dice)]
         case 23:
-            if drawsClones, let (of, on) = pair(), dice.below(2) == 0 { return [.clone(of: of, on: on)] }
+            if let (of, on) = pair(), dice.below(2) == 0 { return [.clone(of: of, on: on)] }
             return [.drift(any(), ppm: Int64(dice.below(401)) - 200)]
         case 24:
             let burst = Burst(

@@ -69,6 +69,7 @@ enum Trouble: String, CaseIterable, Sendable {
     case clockReads = "reads elsewhere of what a clock came from"
     case clockWaits = "requests that waited for their clock"
     case clockSteps = "wall clocks that jumped"
+    case farClocks = "of these by days"
     case wrongStarts = "starts with a wrong wall clock"
     case clockCorrections = "clocks set right by peers"
     case driftChanges = "clocks that changed their speed"

@@ -1,4 +1,7 @@
+import CRDT
+import Engine
 import Gossip
+import NodeCore
 
 /// Five peers, each killed and started again, empty, so many times, while a few agents go on.
 private struct Treadmill {
@@ -135,4 +138,49 @@ struct ManyRestartsByDefault: Scenario {
 
     func options(_ dice: inout Dice) -> Options { .treadmill(isShort: false) }
     func run(_ cluster: Cluster) throws(Violation) { try Treadmill(rounds: 500).run(cluster) }
+}
+
+/// Three durable nodes restart in turn, and each start writes a log of its own.
+struct CrashLoop: Scenario {
+    static let name = "crash-loop"
+    static let promise = "After 10,000 restarts, version vectors and cursors are as short as after 30."
+    static let isLong = true
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.durable(3, &dice)
+        (options.profile, options.keptEntries, options.memoryMs) = (.fast, 40, 5_000)
+        (options.subscribersPerNode, options.segmentBytes) = (0, 32 << 10)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.startAll()
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
+        let early = try restart(0..<30, cluster)
+        let late = try restart(30..<10_000, cluster)
+        cluster.figures = [
+            "after 30 restarts: \(early.logs) logs in a vector, \(early.cursor) characters in a cursor",
+            "after 10,000 restarts: \(late.logs) logs in a vector, \(late.cursor) characters in a cursor",
+        ]
+        try check(cluster, Self.promise) { _ in late.logs <= early.logs && late.cursor <= early.cursor }
+    }
+
+    /// Restarts a node and writes there in each round. Returns the longest vector and cursor at the end.
+    private func restart(_ rounds: Range<Int>, _ cluster: Cluster) throws(Violation) -> (logs: Int, cursor: Int) {
+        for round in rounds {
+            cluster.crash(round % 3)
+            cluster.start(round % 3)
+            try cluster.run(milliseconds: 100)
+            try cluster.act(.context(key: 0), at: round % 3, place: round)
+        }
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 10_000)
+        try cluster.run(milliseconds: 5_000)
+        let logs = cluster.running.compactMap { $0.core?.engine.cluster.log }
+        let cursors = logs.map { log in
+            var text: [UInt8] = []
+            CompactVector(log.seen(through: log.end - 1)).encode(into: &text)
+            return text.count
+        }
+        return (logs.map(\.vector.entries.count).max() ?? 0, cursors.max() ?? 0)
+    }
 }

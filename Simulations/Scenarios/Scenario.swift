@@ -36,7 +36,7 @@ enum Scenarios {
         FutureStamps.self,
         StoppedProcess.self, SuspendedMachine.self,
         SameIDAtTwoPeers.self, ManyPeers.self, Restarts.self, HastyRestarts.self, ManyRestarts.self,
-        ManyRestartsByDefault.self,
+        ManyRestartsByDefault.self, CrashLoop.self,
         PowerLoss.self, RestartOfAll.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
         HoppingClients.self, FieldOnBothSides.self, RoleOfRemoved.self, TurnOnBothSides.self, TaskOnBothSides.self,
         RetiredAndChatting.self, ThrownOut.self, RevokedOnOneSide.self, ExecutionsInWeather.self,

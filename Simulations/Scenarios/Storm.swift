@@ -16,15 +16,10 @@ struct Storm: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.play(weather)
-        try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000, aheadMs: weather.clockSpreadMs)
+        try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
         try cluster.goOnInPeace()
         try cluster.finally()
-        if weather.hasWrongClocks {
-            // A dead node's last words may still wait for a clock where only one node holds them.
-            try cluster.run(milliseconds: weather.clockSpreadMs)
-            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
-        }
-        try cluster.forgets(withinMs: 60_000 + weather.clockSpreadMs)
+        try cluster.forgets(withinMs: 60_000 + cluster.clockSpreadMs)
         // Nodes look every ten seconds for rewards that they have inherited from a log that has ended.
         if weather.options.isSocial { try cluster.run(milliseconds: 11_000) }
     }

@@ -8,6 +8,7 @@
 /// | 1 | remove the document |
 /// | 2 | set a field: its name as varint length and UTF-8, the value as varint length and bytes |
 /// | 3 | remove a field: its name |
+/// | 4 | expire a write: its field's name, and 8 bytes each of its stamp's time and replica |
 /// | owner | 4 bytes, if the put has one |
 extension DocumentMap {
     /// One change of a document in a put.
@@ -20,6 +21,9 @@ extension DocumentMap {
         case set(field: String, value: [UInt8])
         /// Remove a field.
         case unset(field: String)
+        /// Remove the write with this stamp, as if right after it. Any later write stays, even one that the remover
+        /// has not read. So a timer that acts on old data destroys nothing.
+        case expire(field: String, written: HybridTimestamp)
     }
 
     /// Appends the body of a put. It may have at most `maximumChanges`, with names and values within their limits.
@@ -40,6 +44,11 @@ extension DocumentMap {
             case .unset(let field):
                 out.append(3)
                 out.append(text: field)
+            case .expire(let field, let written):
+                out.append(4)
+                out.append(text: field)
+                out.append(littleEndian: written.time)
+                out.append(replica: written.replica)
             }
         }
         if let owner { out.append(littleEndian: owner.rawValue) }
@@ -61,6 +70,7 @@ extension DocumentMap {
                 let bytes = put.extracting(value).withUnsafeBytes { Array($0) }
                 changes.append(.set(field: text(field), value: bytes))
             case .unset(let field): changes.append(.unset(field: text(field)))
+            case .expire(let field, let written): changes.append(.expire(field: text(field), written: written))
             }
         }
         return (document, changes)
@@ -94,6 +104,9 @@ extension DocumentMap {
         case .set(let field, let value):
             _ = write(slot, hash, put.extracting(field), put.extracting(value), at: stamp, by: owner)
         case .unset(let field): _ = write(slot, hash, put.extracting(field), nil, at: stamp, by: owner)
+        case .expire(let field, let written):
+            let next = HybridTimestamp(time: written.time, replica: ReplicaID(written.replica.rawValue &+ 1))
+            _ = write(slot, hash, put.extracting(field), nil, at: min(max(next, written), stamp), by: owner)
         }
     }
 
@@ -102,6 +115,7 @@ extension DocumentMap {
         case create, remove
         case set(field: Range<Int>, value: Range<Int>)
         case unset(field: Range<Int>)
+        case expire(field: Range<Int>, written: HybridTimestamp)
 
         @inline(__always) init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
             switch try cursor.u8(bytes) {
@@ -111,6 +125,11 @@ extension DocumentMap {
                 let field = try DocumentMap.name(&cursor, bytes)
                 self = .set(field: field, value: try cursor.block(bytes, limit: maximumValueBytes))
             case 3: self = .unset(field: try DocumentMap.name(&cursor, bytes))
+            case 4:
+                let field = try DocumentMap.name(&cursor, bytes)
+                let written = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes))
+                guard written > .never else { throw .badValue(field: "stamp") }
+                self = .expire(field: field, written: written)
             default: throw .badValue(field: "change")
             }
         }

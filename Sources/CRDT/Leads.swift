@@ -16,6 +16,12 @@ public struct Leads: Equatable, Sendable {
     /// The changes of each log that ever had a lead, by rising time.
     public private(set) var changes: [ReplicaID: [Change]] = [:]
 
+    /// The lead of this node, which may not have written under it yet.
+    public private(set) var own = Change(from: 0, leadMs: 0)
+
+    /// Two nodes whose leads differ by more than this, in milliseconds, disagree about the wall time.
+    private static let toleranceMs: UInt64 = 60_000
+
     /// No log has a lead.
     public init() {}
 
@@ -24,6 +30,11 @@ public struct Leads: Equatable, Sendable {
         guard self.leadMs(of: log, at: time) != leadMs else { return }
         let others = (changes[log] ?? []).filter { $0.from != time }
         changes[log] = (others + [Change(from: time, leadMs: leadMs)]).sorted { $0.from < $1.from }
+    }
+
+    /// Notes the lead of this node from a packed time on.
+    public mutating func setOwn(_ leadMs: UInt64, from time: UInt64) {
+        if leadMs != own.leadMs { own = Change(from: time, leadMs: leadMs) }
     }
 
     /// The lead of a log at a packed time, in milliseconds.
@@ -46,7 +57,11 @@ public struct Leads: Equatable, Sendable {
         min(wallMs + latestLeadMs { $0.from >> 16 <= wallMs + $0.leadMs }, 1 << 48 - 1)
     }
 
+    /// Uses the leads in the logs, so that nodes whose clocks agree convert alike. A much greater lead than this node's
+    /// belongs to a clock that is behind, and is left out.
     private func latestLeadMs(where isWanted: (Change) -> Bool) -> UInt64 {
-        changes.values.joined().filter(isWanted).max { ($0.from, $0.leadMs) < ($1.from, $1.leadMs) }?.leadMs ?? 0
+        var known = changes.values.joined().filter { $0.leadMs <= own.leadMs + Self.toleranceMs }
+        if own.leadMs > Self.toleranceMs + (known.map(\.leadMs).max() ?? 0) { known.append(own) }
+        return known.filter(isWanted).max { ($0.from, $0.leadMs) < ($1.from, $1.leadMs) }?.leadMs ?? 0
     }
 }

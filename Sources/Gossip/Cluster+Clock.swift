@@ -13,6 +13,9 @@ extension Cluster {
     /// How far the stamp clock runs ahead of the wall clock, in milliseconds.
     public var leadMs: UInt64 { replication.log.leadMs }
 
+    /// Whether this node may delete data for its age: peers have confirmed its wall clock, or it has none.
+    public var trustsClock: Bool { clock.isFarAhead.map { !$0 } ?? (roster.members.count <= 1) }
+
     /// Returns the stamp for the next entry of this node. First writes the entries that must precede it, so the caller
     /// has to read on in `log` afterwards.
     public mutating func nextStamp(now: Instant) -> HybridTimestamp {
@@ -44,7 +47,7 @@ extension Cluster {
     }
 
     mutating func setLead(_ leadMs: UInt64) {
-        replication.log.leadMs = leadMs
+        replication.log.leads.setOwn(leadMs, from: hybrid.last)
         owesWriterEntry = log.node(of: log.me) != replication.node || log.leads.leadMs(of: log.me) != leadMs
     }
 

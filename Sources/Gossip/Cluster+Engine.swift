@@ -97,6 +97,10 @@ extension Cluster {
     /// Ends all requests made with `ask`.
     public mutating func stopAsking() { replication.stopAsking() }
 
+    /// Whether `collectable` leaves out a member of the roster, because it has been away for long. Collect only to
+    /// stay within memory then.
+    public var awaitsAbsent: Bool { replication.stability.hasAbsent }
+
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
     /// The caller may then collect tombstones and operations up to that time.
     public mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {

@@ -157,7 +157,8 @@ extension Cluster {
             return
         }
         guard let secrets = self.secrets else { return }
-        seal?.use(live, sealing: secrets.sealing)
+        seal?.use(secrets.ring.ordered, sealing: secrets.sealing)
+        isLockedOut = seal?.isLockedOut ?? false
         effects.append(.keys(secrets))
     }
 
@@ -202,13 +203,11 @@ extension Cluster {
             effects.append(.datagram(to: from, start..<out.count))
             // It has a key, and did not read what it was sent: they may be strangers yet.
             guard isProof else { break }
-            if mesh.isFull || !membership.isPresent(at: from) {
-                mesh.visit(from, isSeed: false, now: now, into: &meshEffects)
-            }
+            if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
             tellMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
         // One of the seeds may be this node itself: a link shows it.
         case .own: mesh.visit(from, isSeed: false, now: now, into: &meshEffects)
-        case .nothing: break
+        case .nothing: isLockedOut = seal!.isLockedOut
         }
     }
 

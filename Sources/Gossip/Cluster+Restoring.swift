@@ -27,7 +27,7 @@ extension Cluster {
         try replication.cover(heads)
     }
 
-    /// Counts all history as read. The floor of a log moves up if some of its history is missing.
+    /// Counts all history as read. Appends placeholders for the entries that are missing.
     public mutating func settleHistory() { replication.settleHistory() }
 
     /// Appends an entry with its bytes unchanged. Throws if it is malformed.
@@ -68,6 +68,15 @@ extension Cluster {
         return known.allSatisfy { peer in replication.links.contains { $0.peer == peer } }
     }
 
+    /// Whether this node has learnt the roster from a peer, and can read from every member of it.
+    public var reachesRoster: Bool {
+        guard !replication.links.isEmpty, !membership.me.isPending || !tableSenders.isEmpty else { return false }
+        return roster.members.allSatisfy { member in
+            member.replica == replication.node
+                || (replication.isRelaying ? member.isPresent : mesh.link(to: member.replica) != nil)
+        }
+    }
+
     /// Sets whether this node reads entries of peers. It must not while the disk takes none.
     public mutating func setReading(_ isReading: Bool) { replication.isReading = isReading }
 
@@ -89,6 +98,7 @@ extension Cluster {
         (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, dice: dice)
         replication.setRelaying(false)
         replication.node = settings.me.replica
+        replication.log.expiresByAge = false
         setLead(leadMs)
         (outbox, tableSenders, cofounders) = (Outbox(), [], [])
         notices.begin(as: membership.me, inPlaceOf: old)

@@ -77,6 +77,8 @@ public struct Cluster: Sendable {
         case compare(LinkID)
         /// This log was found to be forked. If it is this node's own, call `beginLog`.
         case forked(ReplicaID)
+        /// This process was suspended for so long that it may be the clone of one. Call `beginLog`.
+        case resumed
         /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
         case cloned(Address)
         /// Call `handle` with `tick` at this time or earlier.
@@ -104,7 +106,7 @@ public struct Cluster: Sendable {
         public var replication: Replication.Settings
         /// Bounds on the memory about other members.
         public var limits: Membership.Limits
-        /// Durable members known from an earlier start.
+        /// The roster of an earlier start.
         public var remembered: [Member] = []
         /// The cluster's keys; nil for a cluster without.
         public var secrets: Secrets?
@@ -129,6 +131,8 @@ public struct Cluster: Sendable {
 
     /// A leaving node waits this long for its peers to read its last entries, in milliseconds.
     private static let leaveGraceMs: UInt64 = 4_000
+    /// After a pause of this length, in milliseconds, a node writes a new log.
+    private static let longPauseMs: UInt64 = 30_000
 
     /// The members and their states.
     public internal(set) var membership: Membership
@@ -143,6 +147,8 @@ public struct Cluster: Sendable {
     public let hasKeys: Bool
     /// Seals datagrams; nil without keys.
     public internal(set) var seal: DatagramSeal?
+    /// Whether peers have dropped every key of this node. It is stored, because every write asks.
+    public internal(set) var isLockedOut = false
     /// The wall clock.
     public private(set) var clock: DisciplinedClock
     /// The hybrid clock that gives out stamps.
@@ -185,6 +191,7 @@ public struct Cluster: Sendable {
     /// When `leave` was handled.
     private var leavingSince: Instant?
     private var lastWake: Instant?
+    private var lastInput: Instant?
     /// When this node started, by its wall clock, in milliseconds.
     private let startedMs: UInt64
     let maxSkewMs: UInt64
@@ -201,7 +208,7 @@ public struct Cluster: Sendable {
             settings: settings.replication, profile: settings.profile, now: now)
         secrets = settings.secrets
         hasKeys = settings.secrets != nil
-        if let secrets { seal = DatagramSeal(secrets.cipher, secrets.ring.live, sealing: secrets.sealing) }
+        if let secrets { seal = DatagramSeal(secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing) }
         maxSkewMs = settings.replication.maxSkewMs
         meshLimit = settings.meshLimit
         clock = DisciplinedClock(wallMs: wallMs, monotonicMs: now.milliseconds, maxSkewMs: maxSkewMs)
@@ -282,6 +289,8 @@ public struct Cluster: Sendable {
     public mutating func handle(
         _ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
+        if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }
+        lastInput = now
         replication.log.makeRoom()
         switch input {
         case .tick:
@@ -292,7 +301,9 @@ public struct Cluster: Sendable {
             keepNeighbours(now: now, into: &effects, &out)
             mesh.tick(now: now, into: &meshEffects)
             let others = replication.isChoreDue(now) ? self.others : nil
-            if others != nil { replication.needsSurveys = mesh.isPartialSomewhere }
+            if others != nil {
+                (replication.needsSurveys, replication.log.expiresByAge) = (mesh.isPartialSomewhere, trustsClock)
+            }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
             reportSkew(now: now, into: &effects)
             dropOldKeys(now: now, into: &effects, &out)
@@ -349,7 +360,7 @@ public struct Cluster: Sendable {
         // define the side.
         Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
-            clockMs: clock.milliseconds(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
+            clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
             members: mesh.isFull ? replication.links.count + 1 : membership.presentCount)
     }
 
@@ -411,7 +422,7 @@ public struct Cluster: Sendable {
         _ input: Membership.Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         let summary = Membership.Summary(
-            digest: syncedDigest ?? log.digest, clockMs: clock.milliseconds(monotonicMs: now.milliseconds))
+            digest: syncedDigest ?? log.digest, clockMs: clock.announced(monotonicMs: now.milliseconds))
         membership.handle(input, bytes, summary: summary, now: now, into: &memberEffects)
         guard !memberEffects.list.isEmpty else { return }
         var hasNewMembers = false
@@ -433,7 +444,7 @@ public struct Cluster: Sendable {
             case .proven(let peer): mesh.prove(peer, now: now)
             case .seek: effects.append(.seek)
             case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
-            case .meet(let address): mesh.visit(address, isSeed: false, now: now, into: &meshEffects)
+            case .meet(let address): meet(address, now: now)
             case .rosterChanged: memberChanges += 1
             case .forgotten(let member):
                 memberChanges += 1
@@ -459,6 +470,11 @@ public struct Cluster: Sendable {
         if hasNewMembers { followSize(now: now, into: &effects, &out) }
     }
 
+    /// Opens a link to the sender of a datagram. A failed dial during a partition must not delay the healing.
+    mutating func meet(_ address: Address, now: Instant) {
+        mesh.visit(address, isSeed: false, isExpected: membership.expects(address), now: now, into: &meshEffects)
+    }
+
     private mutating func receiveSummary(
         _ summary: Membership.Summary, of peer: ReplicaID, ageMs: UInt64?, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
@@ -468,7 +484,8 @@ public struct Cluster: Sendable {
             discipline(peer, clockMs: summary.clockMs, ageMs: ageMs, now: now, into: &effects)
         }
         replication.receiveDigest(
-            digest: summary.digest, clockMs: summary.clockMs, of: peer, clock: stampFloor(now), now: now,
+            digest: summary.digest, clockMs: DisciplinedClock.milliseconds(announced: summary.clockMs), of: peer,
+            clock: stampFloor(now), now: now,
             into: &replicationEffects, &out)
     }
 
@@ -482,7 +499,9 @@ public struct Cluster: Sendable {
         effects.append(
             .log(
                 .warning,
-                "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"))
+                clock.isFollowing
+                    ? "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"
+                    : "most peers no longer contradict this machine's clock; this node returns to it"))
     }
 
     private mutating func reportSkew(now: Instant, into effects: inout [Effect]) {
@@ -504,6 +523,7 @@ public struct Cluster: Sendable {
                 discipline(hello.member.replica, clockMs: hello.clockMs, ageMs: nil, now: now, into: &effects)
                 // A peer's clock alone gives this node no lead; only its writes do.
                 if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
+                noteName(of: hello.member)
                 tellMembership(.linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
                 replication.linkUp(
                     link, hello: hello, sent: sent, clockMs: stampFloor(now).clockMs, now: now,

@@ -87,6 +87,9 @@ public struct KeyRing: Equatable, Sendable {
         keys.filter { !$0.isDropped }.sorted { ($1.createdMs, $1.id) < ($0.createdMs, $0.id) }
     }
 
+    /// The keys in use, the newest first, and then the dropped ones.
+    var ordered: [ClusterKey] { live + keys.filter(\.isDropped) }
+
     /// The key with this id.
     public subscript(id: ClusterKey.ID) -> ClusterKey? { keys.first { $0.id == id } }
 

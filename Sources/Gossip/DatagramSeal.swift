@@ -15,6 +15,10 @@ import CRDT
 /// Under each salt, each counter is accepted once (`ReplayWindow`). An unknown salt may belong to a recording. So its sender
 /// is asked to prove that it is there: it has to send back what a `challenge` to its address contained. The challenge is
 /// not stored here, but computed again. Peers that are linked tell each other their salts over the link.
+///
+/// A node that was away during an eviction has only dropped keys, so no link can tell it. Its datagrams are answered with
+/// a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these under `ClusterKey.content`,
+/// which outlives the key.
 public struct DatagramSeal: Sendable {
     /// Counts since the start.
     public struct Counters: Equatable, Sendable {
@@ -54,7 +58,7 @@ public struct DatagramSeal: Sendable {
     /// Datagrams with unknown salts that are looked at in one second: each costs a new key, which takes microseconds.
     static let strangersPerSecond = 200
 
-    private enum Kind: UInt8 { case datagram = 0x68, challenge, proof }
+    private enum Kind: UInt8 { case datagram = 0x68, challenge, proof, refusal }
 
     private struct Sender: Sendable {
         var window: ReplayWindow
@@ -68,7 +72,10 @@ public struct DatagramSeal: Sendable {
     public internal(set) var counters = Counters()
 
     private let cipher: any DatagramCipher
-    private var keys: [ClusterKey]
+    private var keys: [ClusterKey] = []
+    private var droppedKeys: [ClusterKey] = []
+    /// The keys that are in use here, and that a peer has dropped.
+    private var refusedKeys: Set<ClusterKey.ID> = []
     /// The key for datagrams that answer nothing.
     private var sealing: ClusterKey.ID
     private var own: [(id: ClusterKey.ID, key: any SenderKey)] = []
@@ -82,10 +89,14 @@ public struct DatagramSeal: Sendable {
     private var answering: (to: Address, under: ClusterKey.ID)?
 
     init(_ cipher: any DatagramCipher, _ keys: [ClusterKey], sealing: ClusterKey.ID) {
-        (self.cipher, self.keys, self.sealing) = (cipher, keys, sealing)
+        (self.cipher, self.sealing) = (cipher, sealing)
         challengeSecret = cipher.random(32)
         salt = Self.newSalt(cipher)
+        use(keys, sealing: sealing)
     }
+
+    /// Whether peers have dropped every key of this node.
+    public var isLockedOut: Bool { !refusedKeys.isEmpty && keys.allSatisfy { refusedKeys.contains($0.id) } }
 
     private static func newSalt(_ cipher: any DatagramCipher) -> DatagramSalt {
         while true {
@@ -103,9 +114,10 @@ public struct DatagramSeal: Sendable {
             && bytes.unsafeLoadUnaligned(fromByteOffset: 4, as: UInt16.self) == Datagram.magic.littleEndian
     }
 
-    /// Uses these keys from now on.
-    mutating func use(_ keys: [ClusterKey], sealing: ClusterKey.ID) {
-        (self.keys, self.sealing) = (keys, sealing)
+    /// Uses these keys from now on, and refuses the dropped ones among them.
+    mutating func use(_ all: [ClusterKey], sealing: ClusterKey.ID) {
+        let keys = all.filter { !$0.isDropped }
+        (self.keys, droppedKeys, self.sealing) = (keys, all.filter { $0.isDropped && !$0.content.isEmpty }, sealing)
         func isLive(_ id: ClusterKey.ID) -> Bool { keys.contains { $0.id == id } }
         own.removeAll { !isLive($0.id) }
         for salt in senders.keys { senders[salt]?.keys.removeAll { !isLive($0.id) } }
@@ -183,6 +195,10 @@ public struct DatagramSeal: Sendable {
             first: UInt64(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 2, as: UInt64.self)),
             last: UInt32(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 10, as: UInt32.self)))
         let counter = UInt64(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 14, as: UInt64.self))
+        if kind == .refusal {
+            if salt == self.salt, mayLook(now) { noteRefusal(bytes) }
+            return .nothing
+        }
         guard salt != self.salt else { return .own }
         let isKnown = senders[salt] != nil
         if isKnown {
@@ -196,9 +212,13 @@ public struct DatagramSeal: Sendable {
         }
         guard let (id, key, text) = decrypt(bytes, salt, counter) else {
             counters.refused += 1
-            return .nothing
+            let mark = bytes.unsafeLoad(fromByteOffset: 1, as: UInt8.self)
+            let dropped = droppedKeys.filter { UInt8(truncatingIfNeeded: $0.id.rawValue) == mark }
+            guard !dropped.isEmpty, !isKnown || mayLook(now) else { return .nothing }
+            return .answer(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), isProof: false)
         }
         switch kind {
+        case .refusal: return .nothing
         case .datagram where isKnown:
             accept(salt, counter, id, key, now: now)
             answering = (from, id)
@@ -219,6 +239,20 @@ public struct DatagramSeal: Sendable {
             if !isKnown { add(salt, after: counter, now: now) }
             accept(salt, counter, id, key, now: now)
             return .nothing
+        }
+    }
+
+    private func refusal(of datagram: RawSpan, under key: ClusterKey) -> [UInt8] {
+        let head = [Kind.refusal.rawValue] + datagram.extracting(1..<Self.headBytes).withUnsafeBytes { Array($0) }
+        return head + cipher.mac(key.content, head).prefix(16)
+    }
+
+    private mutating func noteRefusal(_ bytes: RawSpan) {
+        let received = bytes.withUnsafeBytes { Array($0) }
+        for key in keys where !key.content.isEmpty {
+            // Takes the same time wherever the two differ.
+            let difference = zip(refusal(of: bytes, under: key), received).reduce(0) { $0 | ($1.0 ^ $1.1) }
+            if difference == 0 { refusedKeys.insert(key.id) }
         }
     }
 

@@ -4,7 +4,7 @@ import CRDT
 ///
 /// | numbers | belong to |
 /// |---|---|
-/// | 7, 9, 10 | this module: `retirement`, `survey`, `writer` |
+/// | 7, 9, 10, 11 | this module: `retirement`, `survey`, `writer`, `lost` |
 /// | all others | the engine, which declares its own in an extension |
 ///
 /// Entries of kinds that this build does not know are stored and forwarded like all others.
@@ -21,6 +21,9 @@ public struct EntryKind: RawRepresentable, Hashable, Sendable {
     /// Names the node that writes a log, and its lead from here on: 8 bytes of the node's id, and a varint of
     /// milliseconds. A log without one has no lead, and its id is that of its node. Clients never see these entries.
     public static let writer = EntryKind(rawValue: 10)
+    /// A placeholder without a body for an entry that a disk has lost and no peer has. It keeps the log contiguous, so
+    /// the entries on both sides of a hole stay readable. It travels only in snapshots.
+    public static let lost = EntryKind(rawValue: 11)
 }
 
 /// The fixed part of one log entry. The body lies behind it in the same bytes.

@@ -11,7 +11,7 @@ public struct Membership: Sendable {
     public struct Summary: Equatable, Sendable {
         /// A hash of the node's logs: how far each was read, and the content (`ReplicatedLog.digest`).
         public var digest: UInt64
-        /// The node's wall clock, in milliseconds since the Unix epoch.
+        /// The node's wall clock (`DisciplinedClock.announced`).
         public var clockMs: UInt64
 
         /// A summary from its parts.
@@ -222,6 +222,8 @@ public struct Membership: Sendable {
     var records: MemberTable
     /// Members of the roster that have been gone for too long to be in `records`. There are at most `Limits.gone`.
     var absent: [ReplicaID: Member] = [:]
+    /// The names under which this node has seen two nodes run at once, as nodes on one host do by default.
+    var sharedNames: Set<String> = []
     /// Members that were sent a state that they disagree with, during the last gossip interval.
     var corrected: [(replica: ReplicaID, at: Instant)] = []
     var seeds: [Seed]

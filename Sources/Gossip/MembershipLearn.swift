@@ -108,11 +108,11 @@ extension Membership {
                 forgetAt: now.advanced(milliseconds: lifetimeMs(of: member))))
     }
 
-    /// Appends the durable members as rumors, and this node if it is pending. A durable node stores them for its next
+    /// Appends the members of the roster as rumors, and this node if it is pending. A durable node stores them for its next
     /// start.
     public func encodeRemembered(into out: inout [UInt8]) {
         let all = records.map(\.member) + absentMembers + (me.isPending ? [me] : [])
-        for var member in all where member.isDurable && member.state != .removed {
+        for var member in all where member.isOnRoster && (member.isDurable || !isReplaced(member)) {
             member.state = .dead
             Rumor(member: member, accuser: member.replica).encode(into: &out)
         }
@@ -201,7 +201,7 @@ extension Membership {
                     "\(claim.name) (\(claim.replica)) advertises this node's address \(me.gossip); fix --advertise"))
         }
         for other in records.all(at: claim.gossip).map(\.member)
-        where other.isOnRoster && claim.replaces(other) {
+        where other.isOnRoster && claim.replaces(other, isNameShared: false) {
             remove(other.replica, now: now, into: &effects)
         }
     }

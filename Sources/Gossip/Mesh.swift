@@ -195,9 +195,14 @@ public struct Mesh: Sendable {
     }
 
     /// Dials an address once, to find out why a seed does not answer, or who speaks from there. An address that said no hello
-    /// is dialled again only after `Profile.visitIntervalMs`.
-    public mutating func visit(_ address: Address, isSeed: Bool, now: Instant, into effects: inout [Effect]) {
-        visits.removeAll { now.milliseconds(since: $0.at) >= profile.visitIntervalMs }
+    /// is dialled again only after `Profile.visitIntervalMs`, or after a dial interval if it `isExpected`.
+    public mutating func visit(
+        _ address: Address, isSeed: Bool, isExpected: Bool = false, now: Instant, into effects: inout [Effect]
+    ) {
+        visits.removeAll {
+            now.milliseconds(since: $0.at)
+                >= (isExpected && $0.address == address ? profile.dialIntervalMs : profile.visitIntervalMs)
+        }
         // A seed that was looked for in vain may have started since.
         guard !isLeaving, visits.count < Self.maximumVisits,
             !visits.contains(where: { $0.address == address && $0.isSeed == isSeed }),

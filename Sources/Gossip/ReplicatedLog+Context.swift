@@ -59,6 +59,14 @@ extension ReplicatedLog {
         leads.set(min(leadMs, time >> 16), of: log, from: time)
     }
 
+    // MARK: - Holes
+
+    /// Notes that an entry is a placeholder.
+    mutating func noteHole(in slot: Int, at sequence: UInt64) {
+        let last = logs[slot].holes.last.flatMap { $0.upperBound + 1 == sequence ? logs[slot].holes.popLast() : nil }
+        logs[slot].holes.append((last?.lowerBound ?? sequence)...sequence)
+    }
+
     // MARK: - Snapshots
 
     private func tip(of slot: Int) -> Tip {
@@ -134,26 +142,45 @@ extension Replication {
         isReportDue = true
     }
 
-    /// Counts all history as read. The floor of a log moves up if no peer has supplied its entries.
+    /// Counts all history as read. Entries that no peer has supplied are lost.
     mutating func settleHistory() {
-        for (replica, tip) in exchange(&log.covered, with: [:]).sorted(by: { $0.key < $1.key }) {
+        for (replica, tip) in log.covered.sorted(by: { $0.key < $1.key }) {
             guard let slot = log.knownSlot(of: replica) else { continue }
+            fillHole(slot, through: tip.sequence)
             log.advance(slot, to: tip)
-            reorderBuffer.remove(slot: slot, through: tip.sequence)
+            log.covered[replica] = nil
             log.free(slot)
         }
+        log.covered = [:]
         isReportDue = true
     }
 
-    /// Counts a log as read up to an entry although entries are lost, as far as no snapshot has brought their effects.
+    /// Counts a log as read up to an entry although entries are lost.
     mutating func closeGap(in replica: ReplicaID, through sequence: UInt64) throws(DecodeError) {
         guard !log.hasRead(replica, sequence), replica != log.me, VersionVector.sequences.contains(sequence) else {
             return
         }
-        let slot = try slot(ofPeers: replica)
-        if let tip = log.covered[replica], tip.sequence <= sequence { log.advance(slot, to: tip) }
-        if log.head(of: slot) < sequence { skip(slot, to: sequence + 1, hash: RunningHash.unknown) }
-        reorderBuffer.remove(slot: slot, through: sequence)
+        fillHole(try slot(ofPeers: replica), through: sequence)
+    }
+
+    /// The most placeholders for one hole. The floor of the log moves past a larger one.
+    private static let largestHole: UInt64 = 1 << 20
+
+    /// Appends placeholders to a log up to a number.
+    private mutating func fillHole(_ slot: Int, through sequence: UInt64) {
+        let head = log.head(of: slot)
+        guard head < sequence else { return }
+        guard sequence - head <= Self.largestHole else {
+            if let tip = log.covered[log.replica(in: slot)], tip.sequence <= sequence { log.advance(slot, to: tip) }
+            if log.head(of: slot) < sequence { skip(slot, to: sequence + 1, hash: RunningHash.unknown) }
+            counters.lost += Int(sequence - head)
+            return
+        }
+        var entry: [UInt8] = []
+        let time = log.position(slot: slot, sequence: head).map { log.record(at: $0).time } ?? log.logs[slot].time
+        LogEntry.encodeHeader(kind: .lost, time: time, dependencies: [], into: &entry)
+        guard let header = try? LogEntry(entry.span.bytes) else { return }
+        for number in head + 1...sequence { append(slot: slot, sequence: number, header, entry: entry.span.bytes) }
     }
 
     private mutating func skip(_ slot: Int, to floor: UInt64, hash: UInt64) {

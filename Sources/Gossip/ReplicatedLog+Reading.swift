@@ -83,11 +83,15 @@ extension ReplicatedLog {
         var gaps: [(replica: ReplicaID, from: UInt64, to: UInt64)] = []
         for log in logs where log.replica.rawValue != 0 {
             let next = covered[log.replica] + 1
-            if next < UInt64(log.positions.start) { gaps.append((log.replica, next, UInt64(log.positions.start) - 1)) }
+            let floor = UInt64(log.positions.start)
+            if next < floor { gaps.append((log.replica, next, floor - 1)) }
+            for hole in log.holes where hole.upperBound >= max(next, floor) {
+                gaps.append((log.replica, max(hole.lowerBound, next, floor), hole.upperBound))
+            }
         }
         for (replica, tip) in ended where covered[replica] < tip.sequence {
             gaps.append((replica, covered[replica] + 1, tip.sequence))
         }
-        return gaps.sorted { $0.replica < $1.replica }
+        return gaps.sorted { ($0.replica, $0.from) < ($1.replica, $1.from) }
     }
 }

@@ -59,6 +59,8 @@ public struct ReplicatedLog: Sendable {
         var marks = ChunkedQueue<UInt64>(start: 1)
         /// The approximate times of its entries.
         var timeline = Timeline()
+        /// The numbers of its placeholders for lost entries, in rising order.
+        var holes: [ClosedRange<UInt64>] = []
         /// The number of its records, including those of dropped entries.
         var records = 0
         /// The number at which it was retired; zero if it was not.
@@ -104,7 +106,9 @@ public struct ReplicatedLog: Sendable {
     /// The leads of all logs.
     public internal(set) var leads = Leads()
     /// This node's lead, in milliseconds.
-    var leadMs: UInt64 = 0
+    var leadMs: UInt64 { leads.own.leadMs }
+    /// Whether entries are dropped for their age. They are not while the wall clock may be ahead.
+    var expiresByAge = true
 
     /// The id of this node's own log.
     public private(set) var me: ReplicaID
@@ -178,6 +182,8 @@ public struct ReplicatedLog: Sendable {
     public func hash(of slot: Int) -> UInt64 { logs[slot].hash }
     /// The oldest number still held of the log in a slot; one past the head if there is none.
     public func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
+    /// The first number from which the log in a slot is held without a hole. A peer that has read less needs a snapshot.
+    func firstUnbroken(of slot: Int) -> UInt64 { max(floor(of: slot), (logs[slot].holes.last?.upperBound ?? 0) + 1) }
     /// The running hash just before `floor(of:)`.
     public func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
     /// The position of an entry; nil if it is not held.
@@ -449,8 +455,10 @@ public struct ReplicatedLog: Sendable {
     }
 
     private func isOverdue(_ slab: Slab, _ clockMs: UInt64) -> Bool {
-        heldBytes > retention.bytes || heldEntries > retention.entries
-            || (retention.ageMs < .max && slab.youngestMs + retention.ageMs + leadMs < clockMs)
+        if heldBytes > retention.bytes || heldEntries > retention.entries { return true }
+        // A writer's clock may be behind, or may have pushed the stamps ahead, so both ages count.
+        return expiresByAge && retention.ageMs < .max
+            && max(slab.youngestMs + leadMs, slab.opened >> 16) + retention.ageMs < clockMs
     }
 
     private func firstPosition(after slab: Int) -> Int {
@@ -535,6 +543,8 @@ enum RunningHash {
     static func isIntact(_ hash: UInt64) -> Bool { hash >= empty }
 
     @inline(__always) static func next(_ hash: UInt64, _ entry: RawSpan) -> UInt64 {
-        isIntact(hash) ? max(empty, XXH64.hash(entry, seed: hash)) : hash
+        guard isIntact(hash) else { return hash }
+        return entry.unsafeLoad(as: UInt8.self) == EntryKind.lost.rawValue
+            ? unknown : max(empty, XXH64.hash(entry, seed: hash))
     }
 }

@@ -45,7 +45,8 @@ extension Replication {
                 entry = next
             }
             if isRelaying { links[i].vector.advance(entry.replica, to: entry.sequence) }
-            guard let first = request.first else { continue }
+            // The sender's state may include the effects of a lost entry, so only a snapshot brings its placeholder.
+            guard let first = request.first, first.header.kind != .lost else { continue }
             let slot = try slot(ofPeers: entry.replica)
             // Only a clone of this process can have written more of its log.
             guard slot != log.mine else { return fork(slot, seenAt: i, into: &effects) }
@@ -97,7 +98,7 @@ extension Replication {
     mutating func interpret(_ kind: EntryKind, _ body: RawSpan, at position: Int) {
         let record = log.record(at: position)
         if kind != .survey { survey.lastWrite = max(survey.lastWrite, record.time) }
-        guard kind == .survey || kind == .retirement || kind == .writer else { return }
+        guard kind == .survey || kind == .retirement || kind == .writer || kind == .lost else { return }
         let name = VersionVector.Entry(replica: log.replica(in: Int(record.slot)), sequence: record.sequence)
         do throws(DecodeError) {
             switch kind {
@@ -105,6 +106,9 @@ extension Replication {
             case .retirement:
                 log.retire(try Retirement(body, by: name))
                 counters.retirements += 1
+            case .lost:
+                log.noteHole(in: Int(record.slot), at: record.sequence)
+                counters.lost += 1
             default: try log.noteWriter(body, of: name.replica, from: record.time)
             }
         } catch {

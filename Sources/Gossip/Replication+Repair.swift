@@ -116,7 +116,7 @@ extension Replication {
         guard links[i].snapshot == nil else { return }
         let read = log.expanded(theirs)
         let next = (0..<log.slotCount).map { max(read[log.replica(in: $0)], waiting[log.replica(in: $0)]) + 1 }
-        guard !wantsState, next.indices.allSatisfy({ next[$0] >= log.floor(of: $0) }),
+        guard !wantsState, next.indices.allSatisfy({ next[$0] >= log.firstUnbroken(of: $0) }),
             log.ended.allSatisfy({ max(read[$0.key], waiting[$0.key]) >= $0.value.sequence })
         else { return beginSnapshot(i, for: read, now: now, into: &effects) }
         links[i].repair = next
@@ -133,7 +133,7 @@ extension Replication {
         while links[i].unsentBytes < Self.unsentLimitBytes {
             // The slots with entries left to send.
             var lacking = next.indices.filter { next[$0] <= log.head(of: $0) }
-            if lacking.contains(where: { next[$0] < log.floor(of: $0) }) {
+            if lacking.contains(where: { next[$0] < log.firstUnbroken(of: $0) }) {
                 // The log has dropped the next entry to send.
                 var theirs = VersionVector()
                 for slot in next.indices { theirs.advance(log.replica(in: slot), to: next[slot] - 1) }

@@ -64,6 +64,8 @@ public struct Replication: Sendable {
         public var adoptions = 0
         /// Forked logs found.
         public var forks = 0
+        /// Entries that are lost here for good.
+        public var lost = 0
         /// Logs retired.
         public var retirements = 0
         /// Malformed retirements.
@@ -198,6 +200,8 @@ public struct Replication: Sendable {
     var burst: Burst?
     /// The entries of the request that is being received. Empty between calls, and kept for its memory.
     var received: [ReceivedEntry] = []
+    /// The first peer of this start, and how far it had read.
+    private var firstPeer: (id: ReplicaID, vector: VersionVector)?
     /// Per log, since when its writer is not a known member.
     var goneSince: [ReplicaID: Instant] = [:]
 
@@ -249,6 +253,17 @@ public struct Replication: Sendable {
     /// Whether a linked peer has reported entries that this node has not read.
     public var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
 
+    /// Whether this node has read all that its linked peers had when their links opened; nil without a link.
+    public var hasReadHandshakes: Bool? {
+        links.isEmpty ? nil : links.indices.allSatisfy { log.hasRead(links[$0].hello.vector) }
+    }
+
+    /// Whether this node holds entries of other nodes, and may lack what the cluster had when it came.
+    public var isJoining: Bool {
+        if let firstPeer { return !log.hasRead(firstPeer.vector) }
+        return log.vector.entries.contains { log.node(of: $0.replica) != node }
+    }
+
     /// The link over which this node gets a repair.
     public var repairLink: LinkID? { repairing?.link }
     /// Whether this node gets a repair.
@@ -297,6 +312,10 @@ public struct Replication: Sendable {
         links.sort { $0.id < $1.id }
         if !isRelaying { stability.meet(hello.member.replica) }
         guard let i = index(of: id) else { return }
+        // A peer without entries may be just as new.
+        if firstPeer == nil || firstPeer?.vector.entries.isEmpty == true && log.end == 0 {
+            firstPeer = (links[i].peer, hello.vector)
+        }
         lastReported[links[i].peer] = nil
         reportCount &+= 1
         checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
@@ -451,7 +470,7 @@ public struct Replication: Sendable {
         public let writing: [ReplicaID]
         /// Members that are alive or suspect.
         public let present: [ReplicaID]
-        /// Whether the roster has members that are not in `known`, because they have been away for too long.
+        /// Whether the roster has members that are not in `known`, or this node has yet to learn the roster.
         public var hasAbsent = false
 
         /// The groups.
@@ -501,12 +520,16 @@ public struct Replication: Sendable {
             // Naming thousands of members takes its time.
             let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
             nextChore = now.advanced(milliseconds: pause)
+            if stability.note(hasAbsent: others.hasAbsent) { survey.lastWrite = max(survey.lastWrite, clock.time) }
+            // Probes carry the wall clock, which tells little about the stamps of a node with a lead.
+            if log.leadMs > 0, !isRelaying { isReportDue = true }
             if needsSurveys, !isMerging { advanceSurvey(others, now: now, into: &effects) }
             if !isRelaying {
                 stability.advance(known: others.known, ownFloor: clock.time, log: log)
             }
             log.askForRoom(clockMs: clock.clockMs)
             advanceRetirements(others)
+            if let peer = firstPeer?.id, !others.known.contains(peer) { firstPeer?.vector = VersionVector() }
             forgetLastReports(but: others.known)
             forgetOrphans(known: others.known, now: now)
             if !isMerging { retireGone(others, now: now, into: &effects) }
@@ -532,7 +555,7 @@ public struct Replication: Sendable {
         for entry in vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {
             news.advance(entry.replica, to: entry.sequence)
         }
-        guard whole || !news.entries.isEmpty else { return }
+        guard whole || !news.entries.isEmpty || log.leadMs > 0 && !isRelaying else { return }
         links[i].reported = vector
         let start = Frame.begin(.have, into: &out)
         out.append(whole ? 1 : 0)

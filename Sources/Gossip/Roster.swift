@@ -57,19 +57,21 @@ extension Member {
     var isOnRoster: Bool { state <= .dead || state == .left && isDurable }
 
     /// Whether this running member takes the place of another on the roster. A member without a disk is replaced by one
-    /// with its name or its address. A member with a disk can come back elsewhere, so both have to match.
-    func replaces(_ other: Member) -> Bool {
+    /// with its address, or with its name unless several nodes use that. A member with a disk can come back elsewhere, so both have to match.
+    func replaces(_ other: Member, isNameShared: Bool) -> Bool {
         let (hasName, hasAddress) = (name == other.name, gossip == other.gossip)
-        return replica != other.replica && (other.isDurable ? hasName && hasAddress : hasName || hasAddress)
+        return replica != other.replica
+            && (other.isDurable ? hasName && hasAddress : hasName && !isNameShared || hasAddress)
     }
 }
 
 extension Membership {
     /// Whether this node or a present member has replaced a member that is not present.
     func isReplaced(_ member: Member) -> Bool {
-        me.replaces(member)
+        let isShared = sharedNames.contains(member.name)
+        return me.replaces(member, isNameShared: isShared)
             || (records.all(at: member.gossip) + records.all(named: member.name)).contains {
-                $0.member.isPresent && $0.member.replaces(member)
+                $0.member.isPresent && $0.member.replaces(member, isNameShared: isShared)
             }
     }
 
@@ -79,6 +81,12 @@ extension Membership {
         guard known.map(member.supersedes) ?? (absent.count < limits.gone) else { return }
         absent[member.replica] = member.isOnRoster && !isReplaced(member) ? member : nil
         if absent[member.replica] != known { effects.list.append(.rosterChanged) }
+    }
+
+    /// Whether an address is a seed, or belongs to a member that is away and cannot have been made up.
+    func expects(_ address: Address) -> Bool {
+        seeds.contains { $0.address == address } || absent.values.contains { $0.gossip == address }
+            || records.all(at: address).contains { !$0.member.isPresent && ($0.isProven || $0.finding == .memory) }
     }
 
     /// The members that have been gone for too long to be in the table, ordered by replica.
@@ -105,6 +113,13 @@ extension Cluster {
             })
     }
 
+    /// Notes whether a peer with a new link runs under the name of this node or of another linked peer.
+    mutating func noteName(of peer: Member) {
+        let namesakes = membership.records.all(named: peer.name).map(\.member).filter { $0.gossip != peer.gossip }
+        let isShared = peer.name == membership.me.name || namesakes.contains { mesh.link(to: $0.replica) != nil }
+        if isShared, membership.sharedNames.count < membership.limits.gone { membership.sharedNames.insert(peer.name) }
+    }
+
     /// Notes that this pending node has read the member table of a peer.
     mutating func noteTable(from peer: ReplicaID) {
         tableSenders.insert(peer)
@@ -115,7 +130,12 @@ extension Cluster {
     /// The other members, in the groups that replication needs.
     var others: Replication.Others {
         var others = membership.others
-        others.hasAbsent = membership.absent.keys.contains { !removed.contains($0) }
+        if membership.me.isPending, !membership.seeds.isEmpty, !membership.hasJoined {
+            others.hasAbsent = true
+        } else if !membership.absent.isEmpty || others.known.count < membership.records.count {
+            let known = Set(others.known + [membership.me.replica])
+            others.hasAbsent = roster.members.contains { !known.contains($0.replica) }
+        }
         return others
     }
 

@@ -43,6 +43,8 @@ struct Stability: Sendable {
     /// The members passed to the last `advance`.
     private var known: Set<ReplicaID> = []
     private var rings: [Ring]
+    /// Whether the cuts leave out a member of the roster.
+    private(set) var hasAbsent = false
 
     init(operationsMs: UInt64, tombstonesMs: UInt64) {
         rings = [Ring(windowMs: operationsMs), Ring(windowMs: tombstonesMs)]
@@ -70,6 +72,14 @@ struct Stability: Sendable {
         for i in rings.indices { rings[i].stable = 0 }
     }
 
+    /// Notes whether a member of the roster is not among the known ones. When the last one returns, the cuts that left
+    /// it out are void, because its entries may be older. Returns true then.
+    mutating func note(hasAbsent: Bool) -> Bool {
+        guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return false }
+        rings = rings.map { Ring(windowMs: $0.windowMs) }
+        return true
+    }
+
     /// Takes new cuts and finds out which are stable. `known` are all other members that may still send entries. All
     /// later stamps of this node are above `ownFloor`.
     mutating func advance(known: [ReplicaID], ownFloor: UInt64, log: borrowing ReplicatedLog) {
@@ -91,7 +101,10 @@ struct Stability: Sendable {
             take(complete, i, log)
             while rings[i].stable < rings[i].cuts.count {
                 let cut = rings[i].cuts[rings[i].stable]
-                guard known.allSatisfy({ log.covers(peers[$0]?.vector ?? VersionVector(), cut.vector) }) else { break }
+                // A member that is newer than the cut may bring older entries.
+                guard cut.time <= complete,
+                    known.allSatisfy({ log.covers(peers[$0]?.vector ?? VersionVector(), cut.vector) })
+                else { break }
                 rings[i].stable += 1
             }
         }

@@ -83,6 +83,8 @@ struct DocumentModel {
                     if fields[field].map({ $0.stamp < put.stamp }) ?? true { fields[field] = (value, put.stamp) }
                 case .unset(let field):
                     if fields[field].map({ $0.stamp < put.stamp }) ?? true { fields[field] = (nil, put.stamp) }
+                case .expire(let field, let written):
+                    if fields[field].map({ $0.stamp <= written }) ?? true { fields[field] = (nil, written) }
                 }
             }
         }

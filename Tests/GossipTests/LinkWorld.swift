@@ -357,7 +357,7 @@ struct LinkWorld {
                 forks[i].append(log)
                 if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
             case .cloned: return rename(i)
-            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .told, .frame, .left: break
+            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .told, .frame, .left, .resumed: break
             }
         }
     }

@@ -17,6 +17,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private var earlyStreams: [RequestID] = []
     /// Requests for lists that wait until their service has worked off its backlog, each with that backlog's round.
     private var earlyLists: [(id: RequestID, round: Int)] = []
+    private var postponed = PostponedInputs()
     /// What services follow next; kept so that no input allocates anew.
     private var changes: [Change] = []
     private var occurrences: [Occurrence] = []
@@ -100,9 +101,12 @@ package struct NodeCore: ~Copyable, Sendable {
         engine.checkReading()
     }
 
-    /// What an input leads to, whether or not any of it may leave yet.
-    private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
-        engine.meter.begin(allowing: Meter.stepsPerUnit)
+    /// Whether inputs of clients wait for a merge, or for their turn after it.
+    package var postponesClients: Bool { engine.postponesClients || !postponed.isEmpty }
+
+    /// Hands an input to the engine or to a service.
+    @inline(__always)
+    private mutating func dispatch(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         switch input {
         case .request(let id, let request, let claim, let token, let ack):
             admit(id, request, claim, after: token, ack, bytes, &reaction)
@@ -145,26 +149,46 @@ package struct NodeCore: ~Copyable, Sendable {
         case .authenticationFailed(let host, let reason):
             services.noteFailedAuthentication(from: host, reason, reaction.now)
         // Only a durable node has a disk.
-        case .turnEnded, .disk: return
+        case .turnEnded, .disk: break
         }
+    }
+
+    /// Handles postponed inputs: those over the limit, and after the merge as many as a turn allows.
+    private mutating func resumeClients(_ reaction: inout Reaction) {
+        let slice = engine.meter.slice()
+        while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
+            let (input, bytes) = postponed.removeFirst()
+            dispatch(input, bytes.span.bytes, &reaction)
+            follow(&reaction)
+        }
+    }
+
+    /// What an input leads to, whether or not any of it may leave yet.
+    private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        if case .turnEnded = input { return }
+        engine.meter.begin(allowing: Meter.stepsPerUnit)
+        if !postponesClients || !postponed.keep(input, bytes) { dispatch(input, bytes, &reaction) }
         if background.turn != reaction.now { background = (reaction.now, 0) }
         let before = engine.meter.total
         defer { background.steps += engine.meter.total - before }
         engine.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
         follow(&reaction)
-        answerWaiters(&reaction)
+        if !engine.postponesClients { answerWaiters(&reaction) }
         if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
         engine.advance(&reaction)
         services.schedule(&engine, &reaction)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
         follow(&reaction)
-        if !earlyLists.isEmpty { answerEarlyLists(&reaction) }
+        if !postponed.isEmpty { resumeClients(&reaction) }
+        if !earlyLists.isEmpty, !engine.postponesClients { answerEarlyLists(&reaction) }
         if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
         engine.advanceSessions(&reaction)
         follow(&reaction)
         services.schedule(&engine, &reaction)
         var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
-        if !earlyLists.isEmpty { wake = .earliest(wake, reaction.now.advanced(milliseconds: 1)) }
+        if !earlyLists.isEmpty || !postponed.isEmpty {
+            wake = .earliest(wake, reaction.now.advanced(milliseconds: 1))
+        }
         engine.finish(wake, &reaction)
     }
 
@@ -315,8 +339,7 @@ package struct NodeCore: ~Copyable, Sendable {
         do throws(NodeError) {
             try services.admit(claim, request, bodyBytes: stage == .new ? bytes.byteCount : nil, &engine, reaction)
             goal = try engine.goal(of: ack)
-            if traits.needsState, !isWrite { try engine.checkReadable() }
-            if traits.needsState, engine.isCatchingUp { throw .catchingUp }
+            if traits.needsState, !isWrite || engine.isCatchingUp { try engine.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
                 guard earlyLists.count < Self.maximumEarly else { throw .catchingUp }
                 earlyLists.append((id, round))

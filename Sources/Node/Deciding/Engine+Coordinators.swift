@@ -26,7 +26,7 @@ extension Engine {
 
     /// Whether this node may decide anything now. One that has not read everything, cannot write, is about to go or is
     /// in safe mode must not.
-    package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && (try? checkWritable()) != nil }
+    package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
 
     /// This node and the members that are present.
     package var presentNodes: Set<ReplicaID> {

@@ -76,7 +76,8 @@ extension Engine {
         var gone = counter.holders.filter { node in
             node != replica && (cluster.removed.contains(node) || !isPresent(node) && cluster.log.hasEnded(node: node))
         }
-        guard !gone.isEmpty else { return counter }
+        // A restored node that has not met its cluster does not know what was spent after the backup.
+        guard !gone.isEmpty, !isStranger else { return counter }
         let roster = cluster.roster
         let isStrict = documents.value(of: BoundedCounter.noTakeOverField, in: document) != nil
         gone.removeAll { roster.contains($0) || isStrict && !cluster.removed.contains($0) || !knowsAll(of: $0, roster) }

@@ -6,6 +6,7 @@ import JSON
 package enum Ailment: String, Sendable {
     case leaving
     case removed
+    case lockedOut = "locked out"
     case recovering = "waiting for a peer that has what is lost here"
     case catchingUp = "catching up"
     case diskFull = "read-only"
@@ -19,8 +20,13 @@ package enum Ailment: String, Sendable {
         case .removed:
             "an operator has removed this node from the cluster, so it takes no writes; to join as a new node, stop it and "
                 + "start it with an empty --data directory, or with one from `hypha data restore`"
-        case .recovering: "the data directory is damaged; start a peer that has the data, or start with --accept-loss"
-        case .catchingUp: "this node is merging a peer's state, and serves again when it is done"
+        case .lockedOut:
+            "the cluster has dropped all keys of this node, as an eviction does, so it takes no writes; to join again, "
+                + "start it with the cluster's current key (HYPHA_KEY or --key-file)"
+        case .recovering:
+            "the data directory is damaged, and an absent member may have the lost entries; start all members, or start "
+                + "this node with --accept-loss"
+        case .catchingUp: "this node is reading a peer's state, and serves when it has all of it"
         case .diskFull: "the disk of this node is full; free some space there"
         case .farBehind: "this node has not applied what a linked peer has long had; check its disk and its network"
         case .notReplicating: "no linked peer applies the writes of this node; check the logs of the peers"
@@ -79,9 +85,10 @@ extension Engine {
     package var ailment: Ailment? {
         if isLeaving { return .leaving }
         if isRemoved { return .removed }
+        if cluster.isLockedOut { return .lockedOut }
         if recovering != nil { return .recovering }
         if journal?.hasRoom == false { return .diskFull }
-        return isCatchingUp ? .catchingUp : lag.ailment
+        return isCatchingUp && !postponesClients ? .catchingUp : lag.ailment
     }
 
     /// Whether an operator has removed this node from the roster.
@@ -127,9 +134,10 @@ extension Engine {
         lag.check(cluster, settings.profile, now: reaction.now)
         let (me, ailment) = (cluster.membership.me, ailment)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
-        let isImpaired = ailment?.impairs ?? false
+        // A clock that is ahead would end leases and deadlines early.
+        let isImpaired = ailment?.impairs ?? false || cluster.clock.isFarAhead == true
         guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
-        if let ailment, isImpaired, !me.isImpaired {
+        if let ailment, ailment.impairs, !me.isImpaired {
             reaction.log(.warning, "other nodes take over what this node coordinates: \(ailment.reason)")
         }
         receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)

@@ -86,10 +86,13 @@ package struct Engine: ~Copyable, Sendable {
     var outgoing: [LinkID: Snapshot] = [:]
     var incoming: IncomingSnapshot?
     var merge: Merge?
+    /// Set while a peer's snapshot is merged into a state that this node was serving.
+    var isMergingIntoState = false
     /// The last turn in which the merge was continued.
     private var mergeTurn: Instant?
     var recovering: Recovering?
     var lag = ReplicationLag()
+    var staleness = Staleness()
     /// The put that is being applied changes the roster.
     var hasNewRemovals = false
     /// When a peer's state last differed, and the number of merges before the present series of such differences.
@@ -136,6 +139,7 @@ package struct Engine: ~Copyable, Sendable {
         cluster = Cluster(
             settings, nonce: dice.next(), wallMs: wallMilliseconds, now: now, dice: Dice(seed: dice.next()))
         self.dice = dice
+        staleness.until = settledAt
     }
 
     /// This node's id as a member. Its logs have ids of their own (`cluster.log.me`), except for the first one.
@@ -193,7 +197,7 @@ package struct Engine: ~Copyable, Sendable {
         // All parts say again when they want to be woken.
         (givenWake, clusterWake) = (nil, nil)
         receive(.tick, RawSpan(), &reaction)
-        collect(&reaction)
+        choreWake = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
         declareStanding(&reaction)
@@ -216,6 +220,7 @@ package struct Engine: ~Copyable, Sendable {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // A new node votes as soon as it has its links, not only at the next tick.
         if hasOccurrences || presence.seenMembers != cluster.memberChanges { declareStanding(&reaction) }
+        if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
         advancePartitions(&reaction)
         if wasCatchingUp != isCatchingUp {
@@ -243,10 +248,11 @@ package struct Engine: ~Copyable, Sendable {
         var due = clusterWake
         func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
         consider(choreWake)
-        consider(waits.wake(reaction.now))
+        if !postponesClients { consider(waits.wake(reaction.now)) }
         consider(acks.wake)
         consider(storeWake)
         if merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
+        if staleness.isStale, let until = staleness.until, until > reaction.now { consider(until) }
         consider(heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
@@ -332,6 +338,11 @@ package struct Engine: ~Copyable, Sendable {
                     receiveFrame(type, from: peer, bytes.extracting(range), &reaction)
                 case .compare(let link): compareState(with: link, &reaction)
                 case .forked(let log): noteFork(of: log, &reaction)
+                case .resumed:
+                    beginLog(&reaction)
+                    staleness = Staleness(until: reaction.now.advanced(milliseconds: settlingMs), isStale: true)
+                    // A clone has the same links, and only a handshake announces a log.
+                    for link in cluster.mesh.linkIDs { close(link, &reaction) }
                 case .cloned(let other): return takeNewID(besides: other, &reaction)
                 }
             }
@@ -358,31 +369,6 @@ package struct Engine: ~Copyable, Sendable {
         cluster.handle(.linkClosed(link), RawSpan(), now: reaction.now, into: &clusterEffects, &reaction.bytes)
         reaction.effects.append(.hangUp(link, flush: false))
     }
-
-    /// Folds and forgets what every known member has, a little at a time.
-    private mutating func collect(_ reaction: inout Reaction) {
-        guard !isCatchingUp else { return choreWake = nil }
-        var hasMore = false
-        let areMany = documents.tombstoneCount > settings.replication.maximumTombstones
-        let old =
-            signals.count > 0 || areMany ? cluster.collectable(.operations, now: reaction.now) ?? 0 : 0
-        if signals.count > 0 {
-            let through = max(old, signals.target)
-            let before = signals.operationCount
-            hasMore = through > 0 && signals.collapse(through: through, atMost: Self.choresPerTurn)
-            counters.foldedOperations += before - signals.operationCount
-        }
-        if documents.tombstoneCount > 0 {
-            let dayOld = cluster.collectable(.tombstones, now: reaction.now) ?? 0
-            tombstonesThrough = max(tombstonesThrough, areMany ? max(old, dayOld) : dayOld)
-            counters.collectedTombstones += documents.collect(through: tombstonesThrough, atMost: Self.choresPerTurn)
-            if documents.isCollectionDue(through: tombstonesThrough) { hasMore = true }
-        }
-        choreWake = hasMore ? reaction.now.advanced(milliseconds: 2) : nil
-    }
-
-    /// Operations or tombstones collected in one turn, so that none of them is long.
-    private static let choresPerTurn = 2_048
 
     /// The work of writing, applying and sending an entry, apart from its bytes.
     private static let stepsPerEntry = 16
@@ -432,6 +418,7 @@ package struct Engine: ~Copyable, Sendable {
                 index.skip()
             }
         }
+        if documents.leads.own.leadMs != cluster.leadMs { documents.leads = cluster.log.leads }
     }
 
     /// The kind of an entry, and where its body lies in it.
@@ -555,6 +542,7 @@ package struct Engine: ~Copyable, Sendable {
     package func checkWritable() throws(NodeError) {
         guard !isLeaving else { throw NodeError(status: 503, message: Ailment.leaving.reason) }
         guard !isRemoved else { throw NodeError(status: 503, message: Ailment.removed.reason) }
+        guard !cluster.isLockedOut else { throw NodeError(status: 503, message: Ailment.lockedOut.reason) }
         guard merge == nil, recovering == nil else { throw .catchingUp }
         try checkDisk()
     }

@@ -18,6 +18,9 @@ extension Shell {
             log(.info, "serves the tenant \(identity.name) no longer")
             feed(.leave, to: tenant)
         }
+        for tenant in tenants.instances.values where tenant.core.engine.settings.clusterSize != tenantClusterSize {
+            useSettings(in: tenant)
+        }
         for identity in identities where tenants.instances[identity.id] == nil {
             var settings = settings
             (settings.tenant, settings.replica) = (identity.name, Self.freshReplica())
@@ -25,7 +28,7 @@ extension Shell {
             settings.secrets = Instance.secrets(of: identity.id, from: secrets, library)
             settings.searchesNetwork = false
             (settings.anonymous, settings.networkAnonymous) = (.none, .none)
-            settings.seeds = peers
+            (settings.seeds, settings.clusterSize) = (peers, tenantClusterSize)
             settings.joins = settings.joins || !peers.isEmpty
             do {
                 guard let number = tenants.freeNumber else {
@@ -42,6 +45,18 @@ extension Shell {
                 log(.error, "the tenant \(identity.name) is not served: \(error)")
             }
         }
+    }
+
+    /// A tenant's core knows only the nodes that it has met, but it runs on every node of the cluster's roster.
+    private var tenantClusterSize: Int { max(settings.clusterSize, own.core.engine.cluster.roster.electorate.count) }
+
+    /// Gives a core the settings that count without a restart.
+    func useSettings(in instance: Instance, isKeyOptional: Bool = false) {
+        feed(
+            .settings(
+                clusterSize: instance === own ? settings.clusterSize : tenantClusterSize,
+                clockWaitMs: settings.clockWaitMs, ackTimeoutMs: settings.ackTimeoutMs, isKeyOptional: isKeyOptional),
+            to: instance)
     }
 
     /// Where other nodes are: each has the cores of all tenants, too.

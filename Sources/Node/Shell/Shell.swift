@@ -466,13 +466,8 @@ final class Shell {
         seeds.look()
         (settings.clusterSize, settings.clockWaitMs) = (options.clusterSize, options.clockWaitMs)
         settings.ackTimeoutMs = options.ackTimeoutMs
-        for instance in [own!] + tenants.instances.values {
-            feed(
-                .settings(
-                    clusterSize: options.clusterSize, clockWaitMs: options.clockWaitMs,
-                    ackTimeoutMs: options.ackTimeoutMs,
-                    isKeyOptional: options.isKeyOptional && instance === own), to: instance)
-        }
+        useSettings(in: own, isKeyOptional: options.isKeyOptional)
+        for tenant in tenants.instances.values { useSettings(in: tenant) }
     }
 
     /// Passes on the addresses of the seeds, if they have changed.

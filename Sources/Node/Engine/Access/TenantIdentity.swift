@@ -5,7 +5,7 @@
 /// with it.
 package struct TenantIdentity: Equatable, Sendable {
     package let name: String
-    /// The name, a dot, and a suffix that is unique to this creation. Tenants that version 0.1.0 created have no suffix.
+    /// The name, a dot, and the number of this tenant among those of its name.
     package let id: String
     /// Credentials that name the tenant but were issued before this time belong to an earlier tenant of the same name. In
     /// milliseconds since the Unix epoch; 0 if there was no earlier one.

@@ -139,7 +139,7 @@ extension DocumentMap.Change {
     fileprivate var field: String? {
         switch self {
         case .create, .remove: nil
-        case .set(let field, _), .unset(let field): field
+        case .set(let field, _), .unset(let field), .expire(let field, _): field
         }
     }
 }
@@ -153,7 +153,7 @@ extension [DocumentMap.Change] {
         for change in reversed() {
             switch change {
             case .create, .remove: kept.append(change)
-            case .set(let field, _), .unset(let field):
+            case .set(let field, _), .unset(let field), .expire(let field, _):
                 if seen.insert(Array<UInt8>(field.utf8)).inserted { kept.append(change) }
             }
         }

@@ -92,6 +92,7 @@ extension Replication {
         out.counter("repairs_total", "Repairs asked for.", counters.repairs)
         out.counter("snapshots_sent_total", "Snapshots begun for a peer.", counters.snapshots)
         out.counter("snapshots_read_total", "Snapshots of peers read to the end.", counters.adoptions)
+        out.counter("log_lost_total", "Entries that a disk has lost and no peer has supplied.", counters.lost)
         out.counter("log_forks_total", "Logs that a peer holds differently.", counters.forks)
         out.gauge("retired_logs", "Logs that have ended.", retiredCount)
         out.counter("retirements_total", "Logs found to have ended.", counters.retirements)

@@ -17,6 +17,11 @@ extension Engine {
     /// The report of the present heal will not list everything.
     package mutating func notePartialHeal() { partitions.isPartial = true }
 
+    /// Whether retention has dropped entries that were written since a member was lost.
+    package var lacksPartitionHistory: Bool {
+        partitions.separations.values.contains { !cluster.log.gaps(behind: cluster.log.expanded($0.known)).isEmpty }
+    }
+
     // MARK: - Watching
 
     /// An entry of a peer's is about to be applied while members are lost or have just come back.
@@ -44,7 +49,7 @@ extension Engine {
         switch change {
         case .set(let name, let bytes): (field, value) = (name, bytes)
         case .unset(let name): (field, value) = (name, nil)
-        case .create: return
+        case .create, .expire: return
         case .remove:
             // Whatever was written here meanwhile goes with the document.
             let late = documents.fields(of: document).filter { isConcurrent($0.stamp, with: stamp, context) }

@@ -84,7 +84,8 @@ extension Engine {
     }
 
     /// A node that has just started has found its cluster by then, and been found by it.
-    package var settledAt: Instant { startedAt.advanced(milliseconds: settings.profile.dialIntervalMs * 3 / 2) }
+    package var settledAt: Instant { startedAt.advanced(milliseconds: settlingMs) }
+    var settlingMs: UInt64 { settings.profile.dialIntervalMs * 3 / 2 }
 
     /// The first frame after a resume.
     package mutating func sendResumed(_ session: SessionID, _ reaction: inout Reaction) {
@@ -149,6 +150,11 @@ extension Engine {
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
         // Logs may have become known since.
         resume.covered.merge(cluster.log.known(of: resume.seen))
+        // A cursor leaves out retired logs. A new node may hold one and still lack its retirement.
+        if settings.epoch == 1, resume.lost.isEmpty, cluster.replication.isJoining, isAhead(resume, now: reaction.now) {
+            sessions.setResume(session, resume)
+            return .done
+        }
         if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
         while resume.at < resume.positions.count || resume.through < index.end {
             guard resume.at < resume.positions.count else {

@@ -106,9 +106,11 @@ extension Engine {
     private mutating func finish(_ done: Merge, _ reaction: inout Reaction) {
         // A damaged node may still have a part of the missing history among its blocked entries.
         if recovering == nil {
-            journal?.note(.settled) { _ in }
             settleHistory()
+            noteEntries()
+            journal?.note(.settled) { _ in }
         }
+        isMergingIntoState = false
         counters.droppedByMerges += done.documents.dropped
         noteConflicts(done.documents.conflicts)
         dismissReaders(&reaction)
@@ -125,7 +127,11 @@ extension Engine {
         applyNewEntries(&reaction)
         noteEntries()
         journal?.note(.forked) { $0.append(replica: log) }
-        guard log == cluster.log.me else { return }
+        if log == cluster.log.me { beginLog(&reaction) }
+    }
+
+    /// Writes a new log from now on, because a clone of this process may continue the present one.
+    mutating func beginLog(_ reaction: inout Reaction) {
         // The clone has the same random generator, but hardly the same clock.
         cluster.beginLog(ReplicaID(dice.next() ^ reaction.now.microseconds << 1 | 1))
         occurrences.append(.membersChanged)
@@ -143,7 +149,7 @@ extension Engine {
         journal?.note(.renewed) { $0.append(replica: replica) }
         if !settings.seeds.contains(other) { settings.seeds.append(other) }
         settings.joins = true
-        let remembered = cluster.roster.members.filter { $0.isDurable && $0.replica != old }
+        let remembered = cluster.roster.members.filter { $0.replica != old }
         let links = cluster.assume(
             Cluster.Settings(
                 settings, nonce: dice.next(), remembered: remembered),

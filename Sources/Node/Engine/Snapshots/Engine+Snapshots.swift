@@ -120,9 +120,14 @@ extension Engine {
         var parts: [SnapshotPart] = []
     }
 
-    /// Whether this node cannot serve its state now: it has none yet, it is merging another one, or it lacks entries
-    /// that its disk has lost.
-    package var isCatchingUp: Bool { merge != nil || incoming?.isFirst == true || recovering != nil }
+    /// Whether this node cannot serve its state now: it has none yet, it is merging another one, it lacks entries
+    /// that its disk has lost, or it has just started after a long absence.
+    package var isCatchingUp: Bool {
+        merge != nil || incoming?.isFirst == true || recovering != nil || staleness.refusesReads
+    }
+
+    /// Whether requests wait for a merge to end. They are refused instead if a full disk has stopped it.
+    package var postponesClients: Bool { isMergingIntoState && journal?.hasRoom ?? true }
 
     // MARK: - Sending
 
@@ -170,7 +175,7 @@ extension Engine {
 
     /// The heads have arrived that complete a snapshot.
     mutating func snapshotArrived(on link: LinkID, _ heads: Heads, _ reaction: inout Reaction) {
-        guard incoming?.link == link, let parts = incoming.take()?.parts else {
+        guard incoming?.link == link, let (isFirst, parts) = incoming.take().map({ ($0.isFirst, $0.parts) }) else {
             return cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         }
         applyNewEntries(&reaction)
@@ -180,6 +185,7 @@ extension Engine {
             heads.encode(into: &out)
         }
         merge = Merge(parts, heads, into: cluster.log)
+        isMergingIntoState = !isFirst && recovering == nil
     }
 
     /// A repair made no progress for too long. Only a new link stops a snapshot that may still be on its way.

@@ -54,6 +54,11 @@ extension Engine {
             Cluster.Settings(settings, nonce: dice.next(), remembered: remembered), now: now,
             dice: Dice(seed: dice.next()))
         self.journal = journal
+        let hasPeers = remembered.contains { $0.replica != node }
+        let awayMs = cluster.stampMs(now) - cluster.hybrid.last >> 16
+        staleness = Staleness(
+            until: now.advanced(milliseconds: settlingMs), isStale: hasPeers,
+            refusesReads: hasPeers && awayMs > Staleness.longAbsenceMs)
         recordSeal = settings.secrets.map { RecordSeal($0) }
         documents.leads = cluster.log.leads
         noteEverything()

@@ -5,12 +5,15 @@ import Gossip
 /// written when the node stopped.
 ///
 /// The node repairs from its peers like any node that is behind, and serves nothing meanwhile. Then it applies the
-/// blocked entries that no peer had. If a gap remains before one, the context of that log ends at the gap.
+/// blocked entries that no peer had. If a hole remains before one, the context of that log ends at the hole. A state with
+/// holes may show a part of a batch or a transfer, so a damaged node first asks every member of the roster.
 struct Recovering: Sendable {
     var blocked: [SnapshotPart]
-    /// The disk is damaged, so the node does not continue without having asked a peer.
+    /// The last blocked entry of each log.
+    let ends: VersionVector
+    /// The disk is damaged, and the operator has not accepted a loss.
     let needsPeer: Bool
-    /// From this time on it no longer waits for members that are absent.
+    /// Otherwise it waits for absent members only until this time.
     let until: Instant
 }
 
@@ -18,17 +21,25 @@ extension Engine {
     /// A recovering node waits this many repair delays for absent members.
     static let recoveryPatience: UInt64 = 30
 
+    /// Whether a recovering node has nothing more to expect from peers that it is not linked to.
+    private func hasAskedEnough(_ recovering: Recovering, now: Instant) -> Bool {
+        let isLinked = !cluster.mesh.linkedPeers.isEmpty
+        guard cluster.log.lacksHistory || !cluster.log.hasRead(recovering.ends) else {
+            return isLinked || !recovering.needsPeer
+        }
+        guard !recovering.needsPeer || cluster.reachesRoster else { return false }
+        return now >= recovering.until || isLinked && cluster.isLinkedToAll
+    }
+
     /// Ends the wait when no peer can supply anything more.
     mutating func advanceRecovery(_ reaction: inout Reaction) {
-        guard let (needsPeer, until) = recovering.map({ ($0.needsPeer, $0.until) }), merge == nil, incoming == nil,
-            !cluster.replication.isRepairing, !cluster.replication.isBehindPeer, journal?.takesMore == true,
-            !needsPeer || !cluster.mesh.linkedPeers.isEmpty,
-            reaction.now >= until || cluster.isLinkedToAll && !cluster.mesh.linkedPeers.isEmpty,
-            let blocked = recovering.take()?.blocked
+        guard merge == nil, incoming == nil, !cluster.replication.isRepairing, !cluster.replication.isBehindPeer,
+            journal?.takesMore == true, let waiting = recovering, hasAskedEnough(waiting, now: reaction.now)
         else { return }
+        recovering = nil
         noteEntries()
         journal?.note(.closingGaps) { _ in }
         cluster.beginMerge()
-        merge = Merge(own: blocked, gaps: .close)
+        merge = Merge(own: waiting.blocked, gaps: .close)
     }
 }

@@ -416,6 +416,7 @@ struct Recovery: ~Copyable {
         case .settled:
             (gaps, damage) = (.block, [])
             if !isBeforeSnapshot { engine.settleHistory() }
+            engine.replayNewEntries()
         case .forked: engine.cluster.restoreFork(of: try cursor.replica(bytes))
         case .renewed: (node, epoch) = (try cursor.replica(bytes), 1)
         case .epoch: epoch = max(epoch, try cursor.varint(bytes))
@@ -472,8 +473,9 @@ struct Recovery: ~Copyable {
         let needsPeer = isDamaged && !opening.acceptsLoss
         if isDamaged || engine.cluster.log.lacksHistory {
             let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryPatience
+            let ends = VersionVector(blocked.reduce(into: [:]) { $0[$1.log] = max($0[$1.log] ?? 0, $1.sequence) })
             engine.recovering = Recovering(
-                blocked: blockedParts(), needsPeer: needsPeer,
+                blocked: blockedParts(), ends: ends, needsPeer: needsPeer,
                 until: now.advanced(milliseconds: engine.settings.profile.repairDelayMs * delays))
         } else {
             engine.settleHistory()

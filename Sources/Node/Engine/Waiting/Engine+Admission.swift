@@ -33,7 +33,9 @@ extension Engine {
         }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
-            areHeard && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
+            // A log that no peer has read at all may be the new one of a member without a link.
+            (entry.isNamed(in: read) ? areHeard : areAllHeard) && !present.contains(where: entry.matches)
+                && !entry.isReadSomewhere(in: read)
         }
     }
 

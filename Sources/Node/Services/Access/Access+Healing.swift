@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 
 extension Engine {
     /// The most entries that are looked through after a partition, the newest first.
@@ -11,7 +12,7 @@ extension Engine {
         let ended = revokedCallers()
         guard !ended.isEmpty else { return }
         let first = max(cluster.log.start, cluster.log.end - Self.maximumReviewed)
-        if first > cluster.log.start { notePartialHeal() }
+        if first > cluster.log.start || lacksPartitionHistory { notePartialHeal() }
         for position in first..<cluster.log.end where cluster.log.holds(position) {
             let stamp = cluster.log.stamp(at: position)
             let found = cluster.log.read(position) { bytes -> (kind: EntryKind, by: [UInt8], body: Range<Int>)? in
@@ -24,7 +25,7 @@ extension Engine {
             let subject =
                 kind == .put
                 ? cluster.log.read(position) { (try? DocumentMap.decode($0.extracting(body)))?.document }
-                : readEvent(at: position, for: .node) { EventView($0).map { "event/\($0.id)" } }
+                : readEvent(at: position, for: .node) { EventView($0).map { "event/\($0.id.text)" } }
             guard let subject else { continue }
             noteConflict(
                 Conflict(

@@ -5,46 +5,43 @@ import JSON
 
 /// Creates and removes tenants. The shell runs a separate core for each one (`Effect.tenants`).
 ///
-/// A tenant is the document `tenant/NAME`. Each creation adds a field `created.SUFFIX`, whose suffix starts with the time, and the
-/// field that sorts first gives the tenant its id. So a repeated creation at a node that is behind does not replace the tenant.
-/// A removal hides all fields, so the next creation gets a new id.
+/// A name is the document `tenant/NAME`, whose fields only grow. The tenants of that name are numbered from 1: a creation
+/// adds `created.NUMBER.LOG`, and a removal adds `removed.NUMBER`. The number is part of the tenant's id. So two sides of a
+/// partition that create the same name get one tenant, whose data merge, and a removed tenant never comes back.
 extension Access {
     /// Each has a core at every node.
     static let maximumTenants = 64
     private static let tenantPrefix = "tenant/"
-    private static let creationField = "created"
 
     private static func tenantDocument(_ name: String) -> String { DocumentKind.access.name(tenantPrefix + name) }
 
-    /// This document exists once a tenant of that name has been removed.
-    private static func removalDocument(_ name: String) -> String {
-        DocumentKind.access.name("removed-tenant/" + name)
+    /// The number of the first tenant of a name that has not been removed. It may not have been created yet.
+    private static func generation(_ name: String, _ documents: DocumentMap) -> Int {
+        documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }
 
     private static func identities(_ documents: DocumentMap) -> [TenantIdentity] {
-        var found: [TenantIdentity] = []
-        for name in names(tenantPrefix, documents) {
-            guard let creation = documents.fields(of: tenantDocument(name), prefix: creationField).first else {
-                continue
+        names(tenantPrefix, documents).compactMap { name in
+            let number = generation(name, documents)
+            let createdMs = documents.fields(of: tenantDocument(name), prefix: "created.\(number).").map(\.wallMs).min()
+            return createdMs.map {
+                TenantIdentity(name: name, id: "\(name).\(number)", notBeforeMs: number > 1 ? $0 : 0)
             }
-            let id = name + String(creation.name.dropFirst(creationField.count))
-            let isReused = documents.exists(removalDocument(name))
-            found.append(TenantIdentity(name: name, id: id, notBeforeMs: isReused ? creation.wallMs : 0))
         }
-        return found
     }
 
-    /// Notifies the shell if the tenants have changed.
+    /// Notifies the shell if the tenants have changed, or the number of nodes that they run on.
     mutating func tellTenants(_ engine: borrowing Engine, _ reaction: inout Reaction) {
         guard engine.settings.tenant == nil else { return }
         let current = Self.identities(engine.documents)
-        guard current != tenants else { return }
-        tenants = current
+        let size = current.isEmpty ? 0 : engine.cluster.roster.electorate.count
+        guard current != tenants || size != tenantClusterSize else { return }
+        (tenants, tenantClusterSize) = (current, size)
         reaction.effects.append(.tenants(current))
     }
 
     func listTenants(_ call: Call, _ engine: borrowing Engine, _ reaction: inout Reaction) {
-        reaction.reply(call.id, list: Self.names(Self.tenantPrefix, engine.documents)) { name, out in
+        reaction.reply(call.id, list: Self.identities(engine.documents).map(\.name)) { name, out in
             out += JSONValue.object([("name", .string(name))]).encoded()
             return true
         }
@@ -58,17 +55,13 @@ extension Access {
         guard engine.cluster.hasKeys else {
             throw .conflict("tenants need a cluster with a key: `hypha key new` makes one, and --key-file names it")
         }
-        let known = Self.names(Self.tenantPrefix, engine.documents)
+        let known = Self.identities(engine.documents).map(\.name)
         guard !known.contains(name) else { return reaction.reply(call.id, .object([("name", .string(name))])) }
         guard known.count < Self.maximumTenants else {
             throw NodeError(status: 507, message: "there are \(known.count) tenants, which is the most; remove one")
         }
-        let now = engine.nowMs(reaction)
-        let random = engine.newID().text.prefix(8)
-        let field = "\(Self.creationField).\(String(now, radix: 16))\(random)"
-        let stamp = try engine.put(
-            Self.tenantDocument(name), [.create, .set(field: field, value: JSONValue.number(Int(now)).encoded())],
-            &reaction)
+        let field = "created.\(Self.generation(name, engine.documents)).\(engine.cluster.log.me)"
+        let stamp = try engine.putOrCreate(Self.tenantDocument(name), [.set(field: field, value: [])], &reaction)
         audit("tenant.created", call, [("name", .string(name))], &engine, &reaction)
         reaction.reply(call.id, Reply(status: 201, stamp: stamp), .object([("name", .string(name))]))
     }
@@ -76,11 +69,11 @@ extension Access {
     mutating func removeTenant(
         _ name: String, _ call: Call, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        guard engine.documents.exists(Self.tenantDocument(name)) else {
+        guard Self.identities(engine.documents).contains(where: { $0.name == name }) else {
             throw .notFound("there is no tenant \(name.shown)")
         }
-        try engine.put(Self.removalDocument(name), [.create], &reaction)
-        let stamp = try engine.put(Self.tenantDocument(name), [.remove], &reaction)
+        let field = "removed.\(Self.generation(name, engine.documents))"
+        let stamp = try engine.put(Self.tenantDocument(name), [.set(field: field, value: [])], &reaction)
         audit("tenant.removed", call, [("name", .string(name))], &engine, &reaction)
         reaction.reply(call.id, Reply(status: 204, stamp: stamp))
     }

@@ -29,6 +29,8 @@ package struct Access: Service {
     package var refusals = RefusalAudit()
     /// The tenants that the shell was told.
     var tenants: [TenantIdentity] = []
+    /// The number of voters when the shell was last given them.
+    var tenantClusterSize = 0
     /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
     /// When the connections have to be checked, for example because a credential expires.
@@ -170,6 +172,7 @@ package struct Access: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
         if case .keysChanged = occurrence { forgetRights() }
+        if case .membersChanged = occurrence, !tenants.isEmpty, !engine.isCatchingUp { tellTenants(engine, &reaction) }
     }
 
     /// Changes the trusted keys of one source.
@@ -387,7 +390,7 @@ package struct Access: Service {
         var count = 0
         for token in Self.tokens(engine.documents) {
             let end = min(token.revokedMs ?? .max, token.untilMs)
-            if end < now, now - end > Self.memoryMs {
+            if end < now, now - end > Self.memoryMs, engine.cluster.trustsClock {
                 try engine.put(Token.document(token.id), [.remove], &reaction)
             } else {
                 count += 1

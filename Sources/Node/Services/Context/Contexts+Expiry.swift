@@ -28,14 +28,15 @@ extension Contexts {
         engine.meter.charge(steps: 4 * fields.count)
         let nowMs = engine.nowMs(reaction)
         let decides = engine.coordinator(of: namespaceKey, preferred: nil) == engine.replica && engine.canDecide
+        let doubtMs = engine.clockDoubtMs(reaction)
         var next = UInt64.max
-        var due: [String] = []
+        var due: [DocumentMap.Field] = []
         for field in fields {
             let untilMs = UInt64(String(decoding: field.value, as: UTF8.self)) ?? 0
-            if decides, untilMs <= nowMs, due.count < Self.removalsPerTurn {
-                due.append(field.name)
+            if decides, doubtMs == nil, untilMs <= nowMs, due.count < Self.removalsPerTurn {
+                due.append(field)
             } else {
-                next = min(next, untilMs)
+                next = min(next, untilMs <= nowMs ? doubtMs ?? untilMs : untilMs)
             }
         }
         expiries.follow(namespaceKey, isLive: true, dueMs: next == .max ? nil : next, engine, reaction)
@@ -45,10 +46,10 @@ extension Contexts {
         do throws(NodeError) {
             var removed: [DocumentMap.Change] = []
             let slice = engine.meter.slice()
-            for key in due where !engine.meter.isOver(slice) {
+            for field in due where !engine.meter.isOver(slice) {
                 // It may have been written again since, and not expire any more.
-                try remove(expired: key, in: namespace, nowMs: nowMs, &engine, &reaction)
-                removed.append(.unset(field: key))
+                try remove(expired: field.name, in: namespace, nowMs: nowMs, &engine, &reaction)
+                removed.append(.expire(field: field.name, written: field.stamp))
             }
             // After this write the namespace is checked again, which finds the keys that were left.
             try engine.put(name, removed, &reaction)

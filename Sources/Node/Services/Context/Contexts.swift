@@ -229,10 +229,11 @@ package struct Contexts: DecidingService {
     func remove(
         expired key: String, in namespace: String, nowMs: UInt64, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        guard let entry = Entry(key, in: namespace, engine, nowMs: 0), entry.untilMs ?? .max <= nowMs else {
-            return
-        }
-        try engine.put(DocumentKind.context.name(namespace), [.unset(field: Self.keyPrefix + key)], &reaction)
+        guard let entry = Entry(key, in: namespace, engine, nowMs: 0), entry.untilMs ?? .max <= nowMs,
+            let written = Self.stamp(of: key, in: namespace, engine.documents)
+        else { return }
+        let expiry = DocumentMap.Change.expire(field: Self.keyPrefix + key, written: written)
+        try engine.put(DocumentKind.context.name(namespace), [expiry], &reaction)
         try Self.publish(.expire, key, in: namespace, from: entry.value, to: .null, by: nil, &engine, &reaction)
     }
 

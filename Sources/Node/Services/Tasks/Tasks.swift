@@ -445,6 +445,12 @@ package struct Tasks: DecidingService {
         }
         let decides = Self.coordinator(of: task, engine) == engine.replica
         var decider = TaskDecider(state, ClusterView(engine, decides: decides, reaction))
+        var (dueMs, keptUntilMs) = (dueMs, UInt64?.none)
+        if dueMs != nil, state.status.isFinal, let end = state.dueMs {
+            keptUntilMs = engine.keptUntilMs(
+                DocumentKind.task.name(task), dueMs: end, keptMs: TaskState.keptMs, reaction)
+            dueMs = keptUntilMs == nil ? end : nil
+        }
         if engine.canDecide {
             if let since = engine.partitions.sinceMs {
                 for conflict in decider.conflicts(sinceMs: since) { engine.noteConflict(conflict) }
@@ -467,7 +473,7 @@ package struct Tasks: DecidingService {
         // A task that has ended is removed by whichever node is its coordinator by then.
         documents.follow(
             key, isLive: !status.isFinal && due != nil || decider.awaitsRevocation || owedMs != nil,
-            dueMs: owedMs ?? (decides || status.isFinal ? due : nil), engine, reaction)
+            dueMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil), engine, reaction)
     }
 
     // MARK: - Handing out

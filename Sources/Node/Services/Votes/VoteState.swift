@@ -110,7 +110,7 @@ struct VoteState: Sendable {
     static let ballotPrefix = "ballot/"
     static let resultPrefix = "result/"
     /// How long a vote is kept after its end, in milliseconds: a week.
-    private static let keptMs: UInt64 = 7 * 86_400_000
+    static let keptMs: UInt64 = 7 * 86_400_000
 
     /// All names of those who have voted have to fit into a result, also if both sides of a partition take some.
     static let maximumBallotBytes = 512 << 10

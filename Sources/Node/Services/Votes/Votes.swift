@@ -291,11 +291,14 @@ package struct Votes: Service {
         }
         let name = DocumentKind.vote.name(id)
         let decides = engine.coordinator(of: Array(name.utf8), preferred: state.created.replica) == engine.replica
+        let keptUntilMs =
+            state.status == .open
+            ? nil : engine.keptUntilMs(name, dueMs: state.dueMs, keptMs: VoteState.keptMs, reaction)
         if decides, engine.canDecide {
             do throws(NodeError) {
                 engine.beginRequest()
                 defer { engine.endRequest(&reaction) }
-                if let dueMs, state.status != .open, dueMs == state.dueMs {
+                if dueMs != nil, state.status != .open, keptUntilMs == nil {
                     try engine.put(name, [.remove], &reaction)
                     return
                 }
@@ -318,7 +321,7 @@ package struct Votes: Service {
         }
         _ = all.note(key, Entry(created: state.created, status: state.status, chat: state.terms.chat))
         if state.status != .open { waits.hurry(all: id, reaction.now) }
-        documents.follow(key, isLive: true, dueMs: decides ? state.dueMs : nil, engine, reaction)
+        documents.follow(key, isLive: true, dueMs: decides ? keptUntilMs ?? state.dueMs : nil, engine, reaction)
     }
 
     private func hasEverybodyVoted(_ state: VoteState, _ engine: borrowing Engine) -> Bool {

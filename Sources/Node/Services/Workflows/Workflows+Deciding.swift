@@ -24,7 +24,10 @@ extension Workflows {
             for conflict in execution.conflicts(sinceMs: since) { engine.noteConflict(conflict) }
         }
         if decides, engine.canDecide {
-            if let end = execution.end, end.atMs + Self.keptMs <= max(timerMs ?? 0, engine.nowMs(reaction)) {
+            let keptUntilMs = execution.end.flatMap {
+                engine.keptUntilMs(name, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, reaction)
+            }
+            if execution.end != nil, keptUntilMs == nil {
                 _ = try? engine.put(name, [.remove], &reaction)
                 return
             }
@@ -39,7 +42,7 @@ extension Workflows {
                 reaction.log(.warning, "execution \(id.shown): \(error.message)")
                 retryMs = engine.nowMs(reaction) + 1_000
             }
-            dueMs = retryMs ?? execution.end.map { $0.atMs + Self.keptMs } ?? decider.dueMs
+            dueMs = retryMs ?? keptUntilMs ?? decider.dueMs
         }
         follow(key, execution, &engine, &reaction)
         documents.follow(key, isLive: execution.end == nil, dueMs: dueMs, engine, reaction)

@@ -43,13 +43,14 @@ extension Workflows {
         switch request {
         case .schedules(let page):
             let list = try page.json(of: engine.keys(of: .schedule), within: engine.meter) { name in
-                guard let schedule = try? Self.schedule(name, engine), engine.may(.read, .task, schedule.workflow)
+                guard let schedule = try? Self.schedule(name, engine, reaction),
+                    engine.may(.read, .task, schedule.workflow)
                 else { return nil }
                 return Self.view(of: schedule, name)
             }
             reaction.reply(call.id) { $0 += list }
         case .schedule(let name):
-            let schedule = try Self.schedule(name, engine)
+            let schedule = try Self.schedule(name, engine, reaction)
             try engine.check(.read, .task, schedule.workflow)
             reaction.reply(call.id, Self.view(of: schedule, name))
         case .set(let name):
@@ -59,7 +60,7 @@ extension Workflows {
             let author = Author(call.caller, engine)
             let (terms, workflow) = try terms(of: schedule, name, by: author, engine)
             try mandate(of: terms, engine, reaction).check(workflow, engine)
-            if let old = try? Self.schedule(name, engine) { try engine.check(.write, .task, old.workflow) }
+            if let old = try? Self.schedule(name, engine, reaction) { try engine.check(.write, .task, old.workflow) }
             let document = DocumentKind.schedule.name(name)
             let isNew = !engine.documents.exists(document)
             guard !isNew || engine.keys(of: .schedule).count < Self.maximumWorkflows else {
@@ -74,15 +75,17 @@ extension Workflows {
             let stamp = try engine.putOrCreate(document, changes, &reaction)
             reaction.reply(
                 call.id, Reply(status: isNew ? 201 : 200, stamp: stamp),
-                Self.view(of: try Self.schedule(name, engine), name))
+                Self.view(of: try Self.schedule(name, engine, reaction), name))
         case .remove(let name):
-            try engine.check(.write, .task, try Self.schedule(name, engine).workflow)
+            try engine.check(.write, .task, try Self.schedule(name, engine, reaction).workflow)
             let stamp = try engine.put(DocumentKind.schedule.name(name), [.remove], &reaction)
             reaction.reply(call.id, Reply(status: 204, stamp: stamp))
         }
     }
 
-    private static func schedule(_ name: String, _ engine: borrowing Engine) throws(NodeError) -> Schedule {
+    private static func schedule(
+        _ name: String, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) throws(NodeError) -> Schedule {
         let document = DocumentKind.schedule.name(name)
         guard let plan = engine.documents.field("plan", of: document),
             let value = engine.meter.parse(plan.value.span.bytes)
@@ -94,10 +97,12 @@ extension Workflows {
             engine.documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
         }
         (schedule.author, schedule.stopped) = (Author(stored("author")), stored("stopped")?.string)
-        schedule.lastMs = engine.documents.fields(of: document, prefix: "ran/").reduce(plan.wallMs) {
-            last, field in
-            max(last, (try? JSONValue(field.value))?.whole ?? 0)
+        // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
+        let latestMs = engine.nowMs(reaction) + 60_000
+        let runs = engine.documents.fields(of: document, prefix: "ran/").compactMap {
+            (try? JSONValue($0.value))?.whole
         }
+        schedule.lastMs = runs.filter { $0 <= latestMs }.reduce(plan.wallMs, max)
         return schedule
     }
 
@@ -135,7 +140,8 @@ extension Workflows {
     mutating func checkSchedule(_ key: [UInt8], _ dueMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction) {
         let name = String(decoding: key, as: UTF8.self)
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try? Self.schedule(name, engine), let created = engine.documents.created(document),
+        guard let schedule = try? Self.schedule(name, engine, reaction),
+            let created = engine.documents.created(document),
             schedule.stopped == nil
         else { return schedules.forget(key, reaction) }
         var lastMs = schedule.lastMs

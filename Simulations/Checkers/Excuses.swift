@@ -1,0 +1,62 @@
+import CRDT
+import Engine
+import Gossip
+
+/// A disk that has lost bytes from the middle of its history.
+struct Damage {
+    let node: Int
+    /// How far its node had read.
+    let read: VersionVector
+    /// The other machines that had read as far.
+    let holders: [Acknowledgement]
+}
+
+/// The conditions under which a checker allows more than usual. Each follows from the injected faults and the options,
+/// never from how a node reacted. docs/internals/simulator.md lists them with their reasons.
+extension Cluster {
+    /// Whether writes were destroyed from the middle of a log: a disk lost them, and no other machine has kept them or an
+    /// operator has accepted the loss. Later writes that depend on them may remain.
+    var hadHoles: Bool { tally[.refusedStarts] > 0 || damages.contains(where: isBeyondRepair) }
+
+    private func isBeyondRepair(_ damage: Damage) -> Bool { !damage.holders.contains { survives($0) } }
+
+    /// Records which machines can repair a disk that is damaged now.
+    func noteDamage(_ node: Node) {
+        let others = nodes.filter { $0 !== node && $0.read.covers(node.read) }
+        let holders = others.map { Acknowledgement(node: $0.index, history: $0.history, at: now) }
+        damages.append(Damage(node: node.index, read: node.read, holders: holders))
+    }
+
+    /// Forgets the damage that a holder has repaired. Call it before a machine loses anything.
+    func forgetRepairedDamage() {
+        damages = damages.filter { isBeyondRepair($0) || !nodes[$0.node].read.covers($0.read) }
+    }
+
+    /// Whether a node was started from an image of a disk, and so may spend a share of credits a second time.
+    var startedImages: Bool { tally[.clones] + tally[.staleDisks] > 0 }
+
+    /// Whether some wall clock was wrong by more than `--max-skew`.
+    var hadWrongClocks: Bool { tally[.clockSteps] > 0 || options.brokenClockMs != 0 }
+
+    /// Whether a write may have arrived after its peers had compacted past it. They wait for every member of the roster,
+    /// so its writer was unknown to them, its stamp came from a wrong clock, or it was kept only in a copy of a disk.
+    var hadLateWrites: Bool {
+        let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
+        let copies = tally[.clones] + tally[.staleDisks] + tally[.restoredDisks]
+        return cuts > 0 && startedAmongStrangers || hadWrongClocks || copies > 0 || hadHoles
+    }
+
+    /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
+    var forgetsCopies: Bool { options.keptEntries > 0 && tally[.twins] + tally[.retries] > 0 }
+
+    /// The counters of `Finally.neverCounted` that may rise in this run.
+    var excusedCounters: Set<String> {
+        var excused: Set<String> = []
+        if options.keptEntries > 0 { excused.insert("hypha_log_dropped_total") }
+        if forgetsCopies { excused.insert("hypha_copies_unresolved_total") }
+        if hadLateWrites { excused.formUnion([Finally.approximations, "hypha_state_mismatches_total"]) }
+        if hadWrongClocks { excused.insert("hypha_clock_corrections_total") }
+        if hadHoles { excused.insert("hypha_log_lost_total") }
+        return excused
+    }
+}

@@ -1,0 +1,35 @@
+import CRDT
+import Gossip
+
+/// Keeps a node that has just started or resumed from acting on its old state.
+///
+/// Its timers are overdue: deadlines have passed and schedules are due, but its peers may know that the task was done or
+/// the schedule deleted. So it decides nothing by itself until it has read what its first peers have. If it finds no
+/// peer in a few seconds, it is in a partition and continues alone.
+struct Staleness: Sendable {
+    /// After an absence of this length, in milliseconds, a node also refuses reads while it looks for its peers. It may
+    /// hold tokens that were revoked long ago.
+    static let longAbsenceMs: UInt64 = 300_000
+
+    /// The end of the search for peers; nil once the node has caught up after that.
+    var until: Instant?
+    var isStale = false
+    var refusesReads = false
+}
+
+extension Engine {
+    /// Whether this node has yet to read what happened while it was away.
+    package var isStale: Bool { staleness.isStale }
+
+    mutating func advanceStaleness(_ reaction: inout Reaction) {
+        let (isSearching, wasStale) = (staleness.until.map { reaction.now < $0 } ?? false, staleness.isStale)
+        if let hasRead = cluster.replication.hasReadHandshakes {
+            staleness.isStale = !hasRead
+            if hasRead, !isSearching { staleness.until = nil }
+        } else if wasStale {
+            staleness.isStale = isSearching && cluster.roster.members.count > 1
+        }
+        if !isSearching || !staleness.isStale { staleness.refusesReads = false }
+        if wasStale, !staleness.isStale { occurrences.append(.membersChanged) }
+    }
+}
