@@ -49,12 +49,20 @@ extension Cluster {
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.
     var forgetsCopies: Bool { options.keptEntries > 0 && tally[.twins] + tally[.retries] > 0 }
 
+    /// Whether agents may send a request twice. An id names one event for ten minutes, which two clocks that are days apart
+    /// cannot measure.
+    var idsAreIdempotent: Bool { tally[.farClocks] == 0 }
+
+    /// Whether a node may have forgotten the id of a dropped event, and so counts a second copy of it in the signals.
+    var forgetsIDs: Bool { forgetsCopies && tally[.jumps] > 0 }
+
     /// The counters of `Finally.neverCounted` that may rise in this run.
     var excusedCounters: Set<String> {
         var excused: Set<String> = []
         if options.keptEntries > 0 { excused.insert("hypha_log_dropped_total") }
         if forgetsCopies { excused.insert("hypha_copies_unresolved_total") }
         if hadLateWrites { excused.formUnion([Finally.approximations, "hypha_state_mismatches_total"]) }
+        if forgetsIDs { excused.insert("hypha_state_mismatches_total") }
         if hadWrongClocks { excused.insert("hypha_clock_corrections_total") }
         if hadHoles { excused.insert("hypha_log_lost_total") }
         return excused

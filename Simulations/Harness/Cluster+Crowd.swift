@@ -55,7 +55,7 @@ extension Cluster {
     /// Somebody posts an event again that was taken a while ago: it is known by then, here or soon. Not where a copy may
     /// have left the log before the other is known.
     private func repost(agent: Int, at home: Int) {
-        guard !crowd.recent.isEmpty, options.keptEntries == 0 else {
+        guard !crowd.recent.isEmpty, options.keptEntries == 0, idsAreIdempotent else {
             return post(agent: agent, at: home)
         }
         let place = crowd.recent[crowd.agents[agent].roll(crowd.recent.count)]
@@ -65,7 +65,7 @@ extension Cluster {
     }
 
     private func post(agent: Int, at home: Int) {
-        let isTwin = nodes.count > 1 && crowd.agents[agent].happens(options.twinRate)
+        let isTwin = nodes.count > 1 && crowd.agents[agent].happens(options.twinRate) && idsAreIdempotent
         let isConflict = isTwin && crowd.agents[agent].happens(options.conflictRate)
         let posting = crowd.agents[agent].compose(
             number: agent, recent: crowd.recent, ledger: ledger, filler: options.filler, twin: isConflict)
@@ -337,6 +337,7 @@ extension Cluster {
         if case .event(let place, _) = last.errand, let request = crew.answers[place] {
             return answered(request, isTaken: false)
         }
+        guard idsAreIdempotent else { return }
         tally.add(.retries)
         let elsewhere = nodes.count == 1 ? 0 : (last.node + 1 + crowd.roll(nodes.count - 1)) % nodes.count
         crowd.agents[last.agent].home = elsewhere

@@ -39,7 +39,9 @@ extension Cluster {
         if case .take = what { level = .local }
         begin(.social(place), agent: 0, at: home, level: level)
         // At two nodes at once, now and then: perhaps on two sides.
-        if founding == nil, nodes.count > 1, society.roll(8) == 0, SocialAct(what: what).isRepeatable || level != nil {
+        if founding == nil, nodes.count > 1, society.roll(8) == 0,
+            SocialAct(what: what).isRepeatable && idsAreIdempotent || level != nil
+        {
             let elsewhere = (home + 1 + society.roll(nodes.count - 1)) % nodes.count
             begin(.social(place), agent: 0, at: elsewhere, level: level)
         }

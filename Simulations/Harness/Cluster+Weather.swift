@@ -117,7 +117,7 @@ extension Cluster {
         tally.add(.jumps)
         trace.line(at: now, "\(milliseconds) ms pass at once")
         jumped = (jumped.ms + milliseconds, now)
-        if options.keptEntries > 0 { always.expiredIDs = max(always.expiredIDs, ledger.postings.count) }
+        if options.keptEntries > 0 { always.expiredIDs = ledger.postings.count }
         for node in nodes { node.jump(milliseconds: milliseconds) }
         for node in running { feed(node, .tick) }
     }
@@ -128,11 +128,7 @@ extension Cluster {
         let node = nodes[index]
         let limit = max(abs(byMs), abs(node.skewMs)) > Plan.mostWrongMs ? Plan.farWrongMs : Plan.mostWrongMs
         node.skewMs = min(max(node.skewMs + byMs, -limit), limit)
-        if abs(node.skewMs) > Plan.mostWrongMs {
-            tally.add(.farClocks)
-            // Stamps may jump by days at any moment from now on.
-            if options.keptEntries > 0 { always.expiredIDs = .max }
-        }
+        if abs(node.skewMs) > Plan.mostWrongMs { tally.add(.farClocks) }
         trace.line(at: now, "the wall clock of n\(index) jumps; it is off by \(node.skewMs) ms")
     }
 

@@ -23,7 +23,8 @@ extension Engine {
     struct PeerKnowledge {
         /// The logs of present members.
         fileprivate let present: [ReplicaID]
-        fileprivate let read: VersionVector
+        /// How far the peers have read, and how far this node has.
+        fileprivate let read: VersionVector, known: VersionVector
         fileprivate let areHeard: Bool
         fileprivate let areAllHeard: Bool
 
@@ -33,8 +34,8 @@ extension Engine {
         }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
-            // A log that no peer has read at all may be the new one of a member without a link.
-            (entry.isNamed(in: read) ? areHeard : areAllHeard) && !present.contains(where: entry.matches)
+            // An unknown log may be the new one of a member without a link.
+            (entry.isNamed(in: known) ? areHeard : areAllHeard) && !present.contains(where: entry.matches)
                 && !entry.isReadSomewhere(in: read)
         }
     }
@@ -170,7 +171,7 @@ extension Engine {
             read.merge(vector)
         }
         return PeerKnowledge(
-            present: cluster.replication.logs(of: present), read: read,
+            present: cluster.replication.logs(of: present), read: read, known: cluster.log.everKnown,
             areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
             areAllHeard: others == linked || !cluster.mesh.isFull && linked > 0 && isSettled)
     }
