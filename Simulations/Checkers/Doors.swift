@@ -98,7 +98,7 @@ extension Cluster {
             }
         }
         let own = try opinions(of: node).first { $0.replica == node.replica.description }
-        let others = (own?.read ?? [:]).filter { $0.key != node.replica.description }
+        let others = (own?.read ?? [:]).filter { !node.logs.contains(UInt64($0.key, radix: 16) ?? 0) }
         try Doors.counted(
             testimony,
             events: (options.isSocial ? society.messageCount : 0).map { messages in

@@ -64,7 +64,9 @@ extension Cluster {
         if hadLateWrites { excused.formUnion([Finally.approximations, "hypha_state_mismatches_total"]) }
         if forgetsIDs { excused.insert("hypha_state_mismatches_total") }
         if hadWrongClocks { excused.insert("hypha_clock_corrections_total") }
-        if hadHoles { excused.insert("hypha_log_lost_total") }
+        if hadHoles || options.keptEntries > 0 && tally[.rottenDisks] + tally[.lostFiles] > 0 {
+            excused.insert("hypha_log_lost_total")
+        }
         return excused
     }
 }

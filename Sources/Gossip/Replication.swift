@@ -513,7 +513,7 @@ public struct Replication: Sendable {
         if isReportDue, now >= nextReport {
             isReportDue = false
             nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
-            for i in links.indices { sendReport(i, whole: false, clock, into: &effects, &out) }
+            for i in links.indices { sendReport(i, whole: false, evenIfSame: reportsTime, clock, into: &effects, &out) }
             passAnswers(into: &effects, &out)
         }
         if let others, isChoreDue(now) {
@@ -521,8 +521,7 @@ public struct Replication: Sendable {
             let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
             nextChore = now.advanced(milliseconds: pause)
             if stability.note(hasAbsent: others.hasAbsent) { survey.lastWrite = max(survey.lastWrite, clock.time) }
-            // Probes carry the wall clock, which tells little about the stamps of a node with a lead.
-            if log.leadMs > 0, !isRelaying { isReportDue = true }
+            if reportsTime { isReportDue = true }
             if needsSurveys, !isMerging { advanceSurvey(others, now: now, into: &effects) }
             if !isRelaying {
                 stability.advance(known: others.known, ownFloor: clock.time, log: log)
@@ -544,10 +543,13 @@ public struct Replication: Sendable {
 
     // MARK: - Reporting
 
+    /// Whether an idle node reports, too. Probes carry the wall clock, which tells little about stamps with a lead.
+    private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
+
     /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The
     /// peer answers a whole report with its own, and compares the running hashes.
     mutating func sendReport(
-        _ i: Int, whole: Bool, _ clock: StampFloor, into effects: inout [Effect],
+        _ i: Int, whole: Bool, evenIfSame: Bool = false, _ clock: StampFloor, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
         var news = VersionVector()
@@ -555,7 +557,7 @@ public struct Replication: Sendable {
         for entry in vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {
             news.advance(entry.replica, to: entry.sequence)
         }
-        guard whole || !news.entries.isEmpty || log.leadMs > 0 && !isRelaying else { return }
+        guard whole || !news.entries.isEmpty || evenIfSame else { return }
         links[i].reported = vector
         let start = Frame.begin(.have, into: &out)
         out.append(whole ? 1 : 0)

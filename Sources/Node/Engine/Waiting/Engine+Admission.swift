@@ -166,14 +166,16 @@ extension Engine {
         for member in present where member.replica != settings.replica {
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
-            guard let vector = cluster.replication.vector(of: member.replica) else { continue }
+            guard !member.isImpaired, let vector = cluster.replication.vector(of: member.replica) else { continue }
             linked += 1
             read.merge(vector)
         }
         return PeerKnowledge(
             present: cluster.replication.logs(of: present), read: read, known: cluster.log.everKnown,
             areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
-            areAllHeard: others == linked || !cluster.mesh.isFull && linked > 0 && isSettled)
+            // A vector that this node has not read may stand for retired logs that it does not name.
+            areAllHeard: (others == linked || !cluster.mesh.isFull && linked > 0 && isSettled)
+                && cluster.log.hasRead(read))
     }
 
     // MARK: - Completing replies
