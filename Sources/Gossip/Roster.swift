@@ -36,6 +36,15 @@ public struct Roster: Sendable {
         return (voters.count(where: isReachable), (voters.count + unsure) / 2 + 1)
     }
 
+    /// The copies on disks that make a majority, in a cluster of at least this size.
+    ///
+    /// Pending members hold copies too, but they must not make up for voters that this side lacks.
+    public func majorityOfCopies(size: Int) -> Int {
+        let (reachable, needed) = votes { $0.state == .alive }
+        let pending = reachable < needed ? electorate.count { $0.isPending && $0.state == .alive } : 0
+        return max(max(size, electorate.count) / 2 + 1, needed + pending)
+    }
+
     /// Whether a pending node that reaches these members may become a voter.
     ///
     /// Pending nodes found a cluster only if `mayFound`: they have looked for long enough to have met an existing one.

@@ -17,6 +17,21 @@ struct DisciplinedClockTests {
         #expect(clock.corrections == 1)
     }
 
+    @Test("returns to its own time when the majority that it followed has ended")
+    mutating func returns() {
+        for peer in [ada, bob] { _ = clock.observe(peer, clockMs: 20_000_000, ageMs: 1, monotonicMs: 0) }
+        #expect(clock.observe(bob, clockMs: 20_000_000, ageMs: 1, monotonicMs: 0) == nil)
+        #expect(clock.observe(ada, clockMs: 10_000_000, ageMs: 1, monotonicMs: 0) == -10_000_000)
+    }
+
+    @Test("does not count a follower as a second vote")
+    mutating func follower() {
+        var other = clock
+        for peer in [ada, bob] { _ = other.observe(peer, clockMs: 20_000_000, ageMs: 1, monotonicMs: 0) }
+        #expect(clock.observe(ada, clockMs: 20_000_000, ageMs: 1, monotonicMs: 0) == nil)
+        #expect(clock.observe(bob, clockMs: other.announced(monotonicMs: 0), ageMs: 1, monotonicMs: 0) == nil)
+    }
+
     @Test("is left alone within the allowed skew", arguments: [-2_000, 0, 2_000])
     mutating func allowed(aheadMs: Int64) {
         for peer in [ada, bob] {

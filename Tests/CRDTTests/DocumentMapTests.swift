@@ -30,6 +30,12 @@ struct DocumentMapTests {
             Put("d", [set("a", "1"), set("a", "second in one put")], stamp(11)), Put("d", [.remove], stamp(11, by: 2)),
             Put("e", [.remove, .create], stamp(12)),
         ],
+        [
+            Put("d", [.create, set("a", "expires"), set("b", "expires")], stamp(10)),
+            Put("d", [set("a", "renewed on the other side")], stamp(11, by: 2)),
+            Put("d", [set("b", "older")], stamp(9, by: 2)),
+            Put("d", [.expire(field: "a", written: stamp(10)), .expire(field: "b", written: stamp(10))], stamp(50)),
+        ],
     ]
 
     @Test("are the same after every order of their writes, each delivered twice", arguments: histories.indices)

@@ -29,6 +29,15 @@ struct LeadsTests {
         #expect(leads.changes[first]?.map(\.leadMs) == [5, 0, 5])
     }
 
+    @Test("leave out the lead of a clock that is far behind, except at its own node")
+    func clockBehind() {
+        var leads = Leads()
+        leads.set(86_400_000, of: second, from: stamp(100_000_000).time)
+        #expect(leads.stampMs(atWallMs: 100_000_500) == 100_000_500)
+        leads.setOwn(86_400_000, from: stamp(100_000_000).time)
+        #expect(leads.stampMs(atWallMs: 13_600_500) == 100_000_500)
+    }
+
     @Test("convert times without a log in both directions", arguments: [0, 999, 1_000, 1_999, 2_000, 50_000])
     func roundTrip(wallMs: UInt64) {
         var leads = Leads()

@@ -207,7 +207,7 @@ def test_chats_keep_their_order_and_dates_after_a_long_partition(world, options)
 
 
 @both_repairs
-def test_nodes_agree_on_a_write_that_arrives_after_its_tombstone_is_gone(world, options):
+def test_a_deletion_overrules_an_earlier_write_of_a_node_that_was_long_away(world, options):
     a, b, laptop = nodes = world.launch("a b laptop", *options)
     for key in "deleted", "disputed":
         call(a, "PUT", f"/api/context/global/{key}", {"value": "old"})
@@ -221,16 +221,77 @@ def test_nodes_agree_on_a_write_that_arrives_after_its_tombstone_is_gone(world, 
     make_noise(a)
     world.outlast_limits()
     world.elapse(2 * DAY)
-    assert a.metric("hypha_tombstones") == 0
 
     world.heal()
     settle(nodes)
-    # Without its tombstone, the deletion cannot overrule the concurrent write. All nodes must still agree.
-    def keys():
-        found = [{item["key"] for item in call(node, "GET", "/api/context/global")} for node in nodes]
-        assert found[0] == found[1] == found[2], found
-        return found[0]
-    assert poll(keys, 20, "all nodes have the same keys") - {"disputed"} == {"new"}
+    for node in nodes:
+        poll(lambda: {item["key"] for item in call(node, "GET", "/api/context/global")} == {"new"}, 20,
+             f"{node.name} has only the new key")
+
+
+def test_tombstones_for_an_absent_node_stay_within_their_memory_limit(world):
+    a, laptop = nodes = world.launch("a laptop", "--documents-bytes", "4194304")
+    world.cut([a], [laptop])
+    for number in range(2_500):
+        call(a, "PUT", f"/api/context/n{number % 10}/k{number}", {"value": 1})
+        call(a, "DELETE", f"/api/context/n{number % 10}/k{number}")
+    world.outlast_limits()
+    world.elapse(2 * DAY)
+    poll(lambda: a.metric("hypha_compacted_early_total") > 0, 20, "the oldest tombstones are dropped and counted")
+    assert a.metric("hypha_tombstones") <= 2_048
+    world.heal()
+    settle(nodes)
+    assert call(laptop, "GET", "/api/context/n0") == []
+
+
+@pytest.mark.parametrize("absence", ["off", "cut"])
+def test_the_timers_of_a_node_that_was_away_destroy_no_later_write(world, absence):
+    a, laptop = nodes = world.launch("a laptop")
+    spaces = [f"space{number}" for number in range(8)]
+    for space in spaces:
+        call(laptop, "PUT", f"/api/context/{space}/plan", {"value": "draft", "ttl_ms": DAY * 1_000})
+    settle(nodes)
+    laptop.end() if absence == "off" else world.cut([a], [laptop])
+    for space in spaces:
+        call(a, "PUT", f"/api/context/{space}/plan", {"value": "final"})
+    world.elapse(2 * DAY, HOUR)
+
+    laptop.start() if absence == "off" else world.heal()
+    settle(nodes)
+    for node in nodes:
+        assert [call(node, "GET", f"/api/context/{space}/plan")["value"] for space in spaces] == ["final"] * len(spaces)
+
+
+def test_a_node_that_starts_reads_its_peers_before_it_acts(world):
+    a, laptop = nodes = world.launch("a laptop")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/manifests/{agent}", {})
+    call(laptop, "POST", "/api/workflows", {"name": "w", "steps": [{"id": "one", "agent": "bob"}]})
+    call(laptop, "PUT", "/api/schedules/daily", {"workflow": "w", "every_ms": DAY * 1_000})
+    deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + DAY))
+    call(laptop, "POST", "/api/tasks", {"id": "t", "created_by": "ada", "description": "d", "deadline": deadline})
+    token = call(a, "POST", "/api/access/tokens", {"subject": "mallory", "roles": ["operator"]})
+    settle(nodes)
+    laptop.end()
+    settle([a])
+    call(a, "DELETE", "/api/schedules/daily")
+    call(a, "DELETE", f"/api/access/tokens/{token['id']}")
+    claim = call(a, "POST", "/api/tasks/t/claim", {"agent_id": "bob"})
+    call(a, "POST", "/api/tasks/t/complete", {"agent_id": "bob", "token": claim["token"], "result": 1})
+    world.elapse(2 * DAY, HOUR)
+
+    def use_revoked_token() -> int | None:
+        try:
+            status = laptop.get("/api/access/tokens", headers={"Authorization": f"Bearer {token['token']}"}).status_code
+        except requests.ConnectionError:
+            return None
+        return None if status == 503 else status
+
+    laptop.start()
+    assert poll(use_revoked_token, 20, "the laptop responds", every=0.001) == 401
+    settle(nodes)
+    assert call(a, "GET", "/api/executions") == [], "a deleted schedule has run"
+    assert "TaskExpired" not in [event["type"] for event in call(a, "GET", "/api/events/topic/TaskEvents")]
 
 
 @both_repairs

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 
 import pytest
@@ -203,11 +204,80 @@ def test_healthy_nodes_take_over_from_a_node_with_a_full_disk(small_disk, world)
         call(b, "POST", f"/api/bus/mailbox/{agent}/take")
 
 
-def test_an_evicted_node_refuses_writes(world, tmp_path):
-    key = tmp_path / "key"
-    key.write_text(hypha("key", "new").split()[0])
-    key.chmod(0o600)
-    a, _, out = world.launch("a b out", "--key-file", str(key))
+@pytest.fixture
+def key(tmp_path) -> str:
+    """The path of a new cluster key."""
+    file = tmp_path / "key"
+    file.write_text(hypha("key", "new").split()[0])
+    file.chmod(0o600)
+    return str(file)
+
+
+@pytest.mark.parametrize("is_off", [False, True], ids=["running", "off"])
+def test_an_evicted_node_refuses_writes(world, key, is_off):
+    a, b, out = world.launch("a b out", "--key-file", key)
+    if is_off:
+        out.end()
+        settle([a, b])
     hypha("key", "rotate", "--data", str(a.data), "--node", a.url, "--evict", "out")
-    poll(lambda: out.get("/health").status_code == 503, 20, "it reports its eviction")
+    if is_off:
+        settle([a, b])
+        out.start()
+    status = "locked out" if is_off else "removed"
+    poll(lambda: out.get("/health").json()["status"] == status, 20, "it reports its eviction")
     assert out.post("/api/events", bus("jobs")).status_code == 503
+
+
+def test_a_tenant_that_both_sides_create_has_one_majority_and_keeps_both_writes(world, key):
+    a, b, c = nodes = world.launch("a b c", "--key-file", key)
+    token = hypha("key", "show", "--token", "--key-file", key).split()[0]
+    operator = {"Authorization": f"Bearer {token}"}
+    twin = operator | {"Hypha-Tenant": "twin"}
+    world.cut([a], [b, c])
+    for node in a, b:
+        assert node.request("PUT", "/api/access/tenants/twin", headers=operator).status_code == 201
+        poll(lambda: node.request("PUT", f"/api/context/global/{node.name}", json={"value": 1}, headers=twin).ok, 20,
+             "the tenant is served")
+    assert a.post("/api/events?ack=majority", bus("jobs"), headers=twin).status_code == 409
+
+    world.heal()
+    settle(nodes)
+    for node in nodes:
+        poll(lambda: all(node.get(f"/api/context/global/{name}", headers=twin).ok for name in "ab"), 30,
+             f"{node.name} has the writes of both sides")
+
+
+def test_nodes_with_one_name_do_not_replace_each_other(world):
+    nodes = [world.machine(name, durable=False) for name in "abc"]
+    for node in nodes:
+        node.command[node.command.index("--name") + 1] = "host"
+        node.start()
+    a, b, c = nodes
+    poll(lambda: all([m["roster"] for m in call(node, "GET", "/api/cluster")["members"]] == ["voter"] * 3 for node in nodes),
+         20, "all three vote")
+    call(a, "PUT", "/api/manifests/bob", {})
+    call(a, "POST", "/api/tasks?ack=mem:3", {"id": "t", "created_by": "eve", "description": "d", "strict": True})
+    world.separate([a, b], [c])
+    poll(lambda: sum(m["state"] in ("alive", "suspect") for m in call(c, "GET", "/api/cluster")["members"]) == 1, 30,
+         "the cut is noticed")
+    assert c.post("/api/tasks/t/claim", {"agent_id": "bob"}).status_code == 503
+
+
+def test_a_restored_node_that_has_not_met_its_cluster_spends_nothing(world, tmp_path):
+    a, = world.launch("a")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/manifests/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    hypha("data", "backup", str(a.data), str(tmp_path / "backup"))
+    b = world.machine("b").start()
+    settle([a, b])
+    call(a, "POST", "/api/accounts/ada/transfers?ack=2", {"to": "bob", "amount": 100})
+    a.kill()
+    shutil.rmtree(a.data)
+    hypha("data", "restore", str(tmp_path / "backup"), str(a.data))
+    world.cut([a], [b])
+    a.command += ["--join", b.gossip_address]
+    a.start()
+    settle([a])
+    poll(lambda: a.metric("hypha_retired_logs") > 0, 20, "the old id is known to have ended")
+    assert respond(a, "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 100}).status_code == 409

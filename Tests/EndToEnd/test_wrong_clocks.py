@@ -8,7 +8,7 @@ import pytest
 
 from cluster import LOOPBACK, Node, free_ports, poll
 from test_stream import bus, topic
-from world import DAY, compile_preload, settle
+from world import DAY, call, compile_preload, settle
 
 SOURCE = r"""
 #define _GNU_SOURCE
@@ -130,3 +130,43 @@ def test_writes_reach_all_nodes_after_two_wrong_clocks_were_corrected(shifted):
             poll(lambda: all(has(node, event) for event in written), 10, f"{node.name} has the write of {writer.name}")
     stamps = [event["stamp"] for event in written]
     assert max(stamps[:3]) < stamps[3] < stamps[4] < stamps[5]
+
+
+def test_a_wrong_time_ends_when_its_machines_are_corrected_in_turn(shifted):
+    right = shifted("right", 0, durable=True)
+    wrong = [shifted(name, DAY, [right.gossip_address], durable=True) for name in ("second", "third")]
+    nodes = [right, *wrong]
+    poll(lambda: right.get("/health").json()["clock_corrections"], 20, "the majority has set the right clock wrong")
+    for node in wrong:
+        node.end()
+        node.shift(0, 0)
+        node.start()
+        settle(nodes)
+    for node in nodes:
+        poll(lambda: abs(age_s(node.emit(bus("dates")))) < 600, 20, f"{node.name} has the right time", every=0.2)
+
+
+def test_a_node_that_starts_a_year_ahead_expires_nothing(shifted):
+    a = shifted("a", 0, durable=True)
+    b, wrong = [shifted(name, 0, [a.gossip_address], durable=True) for name in ("b", "wrong")]
+    nodes = [a, b, wrong]
+    settle(nodes)
+    call(wrong, "PUT", "/api/manifests/bob", {})
+    deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 5 * DAY))
+    for task in "done", "open":
+        call(wrong, "POST", "/api/tasks", {"id": task, "created_by": "ada", "description": "d", "deadline": deadline})
+    claim = call(wrong, "POST", "/api/tasks/done/claim", {"agent_id": "bob"})
+    call(wrong, "POST", "/api/tasks/done/complete", {"agent_id": "bob", "token": claim["token"], "result": 1})
+    spaces = [f"space{number}" for number in range(8)]
+    for space in spaces:
+        call(wrong, "PUT", f"/api/context/{space}/lock", {"value": 1, "ttl_ms": DAY * 1_000})
+    settle(nodes)
+
+    wrong.end()
+    wrong.shift(365 * DAY, 0)
+    wrong.start()
+    settle(nodes)
+    poll(lambda: wrong.get("/health").json()["clock_corrections"], 20, "its peers have corrected it")
+    assert [call(a, "GET", f"/api/tasks/{task}")["status"] for task in ("done", "open")] == ["completed", "open"]
+    for space in spaces:
+        call(a, "GET", f"/api/context/{space}/lock")

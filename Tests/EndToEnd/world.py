@@ -118,12 +118,16 @@ class World(Cluster):
         settle(nodes)
         return nodes
 
-    def cut(self, *sides: list[Node]):
-        """Cuts the network between the sides, and waits until the running nodes of each side have noticed."""
+    def separate(self, *sides: list[Node]):
+        """Cuts the network between the sides."""
         for number, side in enumerate(sides, 1):
             for node in side:
                 self.shared[SIDES_AT + node.gossip] = number
         self.increase(CUTS_AT, 1)
+
+    def cut(self, *sides: list[Node]):
+        """Cuts the network, and waits until the running nodes of each side have noticed."""
+        self.separate(*sides)
         for side in sides:
             settle([node for node in side if node.running])
 

@@ -35,7 +35,7 @@ private func trio() -> NodeWorld {
 
 @Suite("Merging after a long absence")
 struct MergeTests {
-    /// Node 2 was away until the others had forgotten it and collected their tombstones. Both sides kept writing.
+    /// Node 2 was away until the others had forgotten it. Both sides kept writing.
     private static func comeBack() -> NodeWorld {
         var world = trio()
         _ = world.post(0, id: id(1), "reward", #"{"pattern":"shared","value":0.5}"#)
@@ -61,7 +61,7 @@ struct MergeTests {
     func bothSides() {
         var world = Self.comeBack()
         let (old, written) = (world.nodes[2].engine.replica, world.ask(2, .events(.event(id: id(20)))).text)
-        #expect(world.metric(0, "operations_folded_total")! > 0, "something was collected meanwhile")
+        #expect(world.metric(0, "tombstones") == 1, "a tombstone waits for every member of the roster")
         world.run(milliseconds: 20_000)
         #expect(world.nodes[2].engine.replica == old)
         for i in 0..<3 {

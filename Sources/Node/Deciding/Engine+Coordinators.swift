@@ -45,7 +45,7 @@ extension Engine {
         let (reachable, needed) = roster.votes(where: isReachable)
         let nodes = Majority(
             reachable: roster.members.count(where: isReachable),
-            needed: max(settings.clusterSize / 2 + 1, isStranger ? 2 : 1))
+            needed: leastClusterSize / 2 + 1)
         return nodes.isHere || reachable < needed && needed >= nodes.needed
             ? Majority(reachable: reachable, needed: needed) : nodes
     }

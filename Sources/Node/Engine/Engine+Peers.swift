@@ -8,7 +8,7 @@ extension Engine {
     mutating func linked(_ peer: ReplicaID, nonce: UInt64, _ reaction: inout Reaction) {
         presence.linked(peer, nonce: nonce, now: reaction.now)
         let presence = presence
-        introduce(.roster, to: peer, &reaction) { presence.whole() }
+        introduce(.presence, to: peer, &reaction) { presence.whole() }
         occurrences.append(.linked(peer, nonce: nonce))
     }
 
@@ -22,7 +22,7 @@ extension Engine {
     mutating func receiveFrame(
         _ type: Frame.FrameType, from peer: ReplicaID, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
-        guard type == .roster else {
+        guard type == .presence else {
             return occurrences.append(.frame(type, from: peer, bytes.withUnsafeBytes { Array($0) }))
         }
         do throws(DecodeError) { try presence.hear(peer, bytes) } catch {
@@ -67,5 +67,5 @@ extension Engine {
 
 extension Frame.FrameType {
     /// Which clients are connected to the sender.
-    package static let roster = Frame.FrameType(rawValue: 16)
+    package static let presence = Frame.FrameType(rawValue: 16)
 }

@@ -52,6 +52,9 @@ extension Engine {
     /// Whether this node is to join a cluster, and has never met a member of it.
     package var isStranger: Bool { cluster.membership.me.isPending && !hasJoined }
 
+    /// The number of nodes that majorities assume at least. A node that has never met its cluster is no majority of it.
+    package var leastClusterSize: Int { max(settings.clusterSize, isStranger ? 2 : 1) }
+
     /// The other members with this name or id; several may have one name.
     func others(named name: String) -> [Member] {
         listedMembers.filter { $0.replica != replica && ($0.name == name || $0.replica.description == name) }

@@ -241,7 +241,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Ends an input: tells the peers which clients are connected here, and sets one wake-up for all parts, never in the
     /// past. `wake` is the services' own.
     package mutating func finish(_ wake: Instant?, _ reaction: inout Reaction) {
-        if presence.hasDelta { sendRosters(&reaction) }
+        if presence.hasDelta { sendPresence(&reaction) }
         cluster.sendWaiting(into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         // No array of them: this ends every input.

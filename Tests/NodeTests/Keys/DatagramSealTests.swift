@@ -123,6 +123,31 @@ struct DatagramSealTests {
         }
     }
 
+    @Test("A node whose key was dropped is told so, and a changed refusal counts for nothing")
+    func lockedOut() throws {
+        let ends = try Ends()
+        var ring = KeyRing([Ends.key])
+        ring.prepareContents(ends.cipher)
+        var evicted = ends.seal(ring.ordered)
+        ring.drop(Ends.key.id)
+        ring.add(Ends.other)
+        var (peer, bytes) = (ends.seal(ring.ordered), [UInt8]())
+        evicted.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: true, into: &bytes)
+        guard case .answer(let refusal, _) = peer.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
+            Issue.record("no refusal")
+            return
+        }
+        #expect(refusal.count <= bytes.count)
+        for at in refusal.indices {
+            var changed = refusal
+            changed[at] ^= 0x10
+            _ = evicted.open(changed.span.bytes, from: Ends.address(2), now: ends.now)
+        }
+        #expect(!evicted.isLockedOut)
+        _ = evicted.open(refusal.span.bytes, from: Ends.address(2), now: ends.now)
+        #expect(evicted.isLockedOut)
+    }
+
     @Test("Another key is refused, and one of several will do; the answer comes under the key that was used")
     func keys() throws {
         let ends = try Ends()

@@ -23,10 +23,10 @@ extension Engine {
     }
 
     /// Tells the peers what changed of this node's sessions.
-    mutating func sendRosters(_ reaction: inout Reaction) {
-        let isWhole = cluster.isWholeDue(.roster)
+    mutating func sendPresence(_ reaction: inout Reaction) {
+        let isWhole = cluster.isWholeDue(.presence)
         let changes = presence.takeDelta()
-        announce(.roster, isWhole ? presence.whole() : changes, isWhole: isWhole, &reaction)
+        announce(.presence, isWhole ? presence.whole() : changes, isWhole: isWhole, &reaction)
     }
 
     // MARK: - Requests

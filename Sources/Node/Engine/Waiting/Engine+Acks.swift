@@ -26,18 +26,13 @@ extension Engine {
         guard level != .local else { return nil }
         let roster = cluster.roster
         let members = roster.members
-        let votes = roster.votes { $0.state == .alive }
-        let size = max(settings.clusterSize, roster.electorate.count)
-        // Copies at pending members count, but they must not make up for voters that this side lacks.
-        let pending =
-            votes.reachable < votes.needed ? roster.electorate.count { $0.isPending && $0.state == .alive } : 0
-        // A node that has never met the cluster that it joins is no majority of it.
-        let needed = max(size / 2 + 1, votes.needed + pending, isStranger ? 2 : 1)
+        let size = max(leastClusterSize, roster.electorate.count)
         let goal: AckWaits.Goal
         switch level {
         case .local: return nil
         case .disks(let count): goal = AckWaits.Goal(level: level, countsDisks: true, needed: count)
-        case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: needed)
+        case .majority:
+            goal = AckWaits.Goal(level: level, countsDisks: true, needed: roster.majorityOfCopies(size: size))
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)
         }
         let known = goal.countsDisks ? members.count(where: \.isDurable) : members.count
