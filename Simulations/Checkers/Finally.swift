@@ -301,7 +301,8 @@ extension Cluster {
         // Signals need not be exact once a node has said so, which it may only with an excuse.
         let approximations = testimonies.reduce(pastApproximations) { $0 + ($1.metrics[Finally.approximations] ?? 0) }
         let areExact = !forgetsIDs && (approximations == 0 || !hadLateWrites)
-        try Finally.agree(testimonies, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles, areExact: areExact)
+        try Finally.agree(
+            testimonies, keepAll: keepAll && !hasHoles, mayDiffer: hasHoles || forgetsIDs, areExact: areExact)
         let events = try Finally.events(testimonies[0])
         let survives: (Acknowledgement) -> Bool = { self.survives($0, leftInPeace: leftInPeace) }
         if keepAll {

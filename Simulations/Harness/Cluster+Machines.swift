@@ -28,8 +28,9 @@ extension Cluster {
         if node.disk == nil || node.commitsSynced > 1 { node.lastWitness = node.sessions.first }
         // Peers wait for a member that has died, but not for a new one or one that has left without a disk.
         let isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
-        // The only seed founds a second cluster if it has forgotten the first.
-        let isFounder = index == 0 && !options.knowsAll && (node.disk == nil || node.harm.isHarmed)
+        // A node without memory founds a second cluster if it reaches nobody, or is the only seed.
+        let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
+        let isFounder = isAlone && (node.disk == nil || node.harm.isHarmed)
         if isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
         let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))

@@ -91,19 +91,21 @@ struct DisciplinedClockPeerTests {
     mutating func median() {
         #expect(read(ada, aheadMs: 9_000_000, at: 1) == nil)
         #expect(read(bob, aheadMs: 50_000, at: 1) == nil)
-        #expect(read(cyd, aheadMs: 51_000, at: 1) == 51_000)
+        #expect(read(cyd, aheadMs: 51_000, at: 1) == nil, "two of four nodes")
+        #expect(read(dee, aheadMs: 52_000, at: 1) == 51_000)
         #expect(clock.milliseconds(monotonicMs: 1) == 1_051_001)
         #expect(clock.medianAheadMs == 0, "after a correction they are read again")
         #expect(read(dee, aheadMs: 50_000, at: 2) == nil, "one alone, again")
     }
 
-    @Test("need a majority among those read")
+    @Test("need a majority of the nodes that were read, this one included")
     mutating func majority() {
         #expect(read(ada, aheadMs: 60_000, at: 1) == nil)
         #expect(read(cyd, aheadMs: 0, at: 1) == nil)
         #expect(read(dee, aheadMs: 0, at: 1) == nil)
-        #expect(read(bob, aheadMs: 60_000, at: 1) == nil, "two of four")
-        #expect(read(ReplicaID(5), aheadMs: 60_000, at: 1) == 60_000, "three of five")
+        #expect(read(bob, aheadMs: 60_000, at: 1) == nil, "two of five")
+        #expect(read(ReplicaID(5), aheadMs: 60_000, at: 1) == nil, "three of six")
+        #expect(read(ReplicaID(6), aheadMs: 60_000, at: 1) == 60_000, "four of seven")
     }
 
     @Test("are forgotten after two minutes, or when they are gone")

@@ -12,7 +12,7 @@ private struct Entry {
     /// The field that it writes; nil for the creation or removal of a document.
     var field: String? {
         switch change {
-        case .set(let field, _), .unset(let field): field
+        case .set(let field, _), .unset(let field), .expire(let field, _): field
         case .create, .remove: nil
         }
     }
@@ -139,7 +139,7 @@ private struct RandomHistory {
             switch entry.change {
             case .create: present = maps[0].created(entry.document)
             case .set(let field, _): present = revealed[0].fields(of: entry.document).first { $0.name == field }?.stamp
-            case .remove, .unset: continue
+            case .remove, .unset, .expire: continue
             }
             let later = entries.filter { $0.replaces(entry) }
             if present != entry.stamp, later.isEmpty { return .lost }

@@ -67,7 +67,7 @@ struct CausalContextTests {
         #expect(coveredCount == 5 && receiver.log.digest == source.digest)
     }
 
-    @Test("of a snapshot marks its entries as history; missing history raises the floor", arguments: [0, 2, 5])
+    @Test("of a snapshot marks its entries as history; missing history leaves a gap", arguments: [0, 2, 5])
     mutating func history(supplied: Int) throws {
         try receiver.cover(source.heads, now: now)
         #expect(coveredCount == 5 && receiver.log.isHistory(ada, 5) && !receiver.log.isHistory(ada, 6))
@@ -75,7 +75,7 @@ struct CausalContextTests {
         #expect(receiver.log.lacksHistory == (supplied < 5))
         receiver.settleHistory()
         #expect(coveredCount == 5 && receiver.log.digest == source.digest)
-        #expect(receiver.log.floor(of: try #require(receiver.log.knownSlot(of: ada))) == (supplied < 5 ? 6 : 1))
+        #expect(receiver.log.gaps(behind: VersionVector()).map { Int($0.from) } == (supplied < 5 ? [supplied + 1] : []))
         #expect(receiver.nextStamp(now: now) > source.stamp(at: 4))
     }
 

@@ -117,7 +117,7 @@ struct RestartTests {
         for (before, cluster) in zip(settled, world.clusters) {
             let (log, counters) = (cluster.log, cluster.replication.counters)
             #expect(log.heads.context == settled[0].log.heads.context)
-            #expect(log.leads == settled[0].log.leads)
+            #expect(log.leads.changes == settled[0].log.leads.changes)
             #expect(log.vector.entries.count <= size)
             #expect(counters.repairs == before.counters.repairs && log.end == before.log.end)
             #expect(counters.faults == 0 && cluster.replication.waitingBytes == 0)

@@ -107,6 +107,8 @@ struct RegistryTests {
         world.give(.sessionOpened(SessionID(5), by: Claim("w", .loopback)), [], to: 0)
         world.deliver()
         world.pass(milliseconds: 400_000)
+        // A node that stood still for so long closes its links.
+        world.link(0, 1)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }
         #expect(world.ask(0, .setStatus("w"), #"{"status":"offline"}"#).text.contains(#""status":"offline""#))
         world.deliver()

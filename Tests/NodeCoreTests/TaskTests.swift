@@ -1,3 +1,4 @@
+import CRDT
 import Gossip
 import Testing
 
@@ -113,7 +114,8 @@ struct TaskTests {
             world.announced(1, "TaskEvents").filter { $0["eventType"] as? String == "TaskRevoked" }
                 .compactMap { $0["agentId"] as? String }
         }
-        let recovering = Recovering(blocked: [], needsPeer: true, until: world.now.advanced(milliseconds: 1 << 40))
+        let recovering = Recovering(
+            blocked: [], ends: VersionVector(), needsPeer: true, until: world.now.advanced(milliseconds: 1 << 40))
         for i in 0..<3 { world.tamper(i) { $0.engine.recovering = recovering } }
         world.cutOff = []
         world.run(milliseconds: 20_000)

@@ -73,7 +73,7 @@ struct MinimumsTests {
     @Test("A sweep of 1,000 seeds that lacks a trouble says which; a smaller one may lack anything")
     func lacking() {
         var tally = Tally()
-        let demanded = Minimums.per1000Seeds.filter(\.isDemanded)
+        let demanded = Minimums.per1000Seeds
         #expect(Minimums.lacking(tally, seeds: 1_000).count == demanded.count)
         #expect(Minimums.lacking(tally, seeds: 999).isEmpty)
         for row in demanded { tally.add(row.trouble, row.least) }

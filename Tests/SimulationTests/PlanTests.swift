@@ -19,19 +19,15 @@ struct PlanTests {
         }
     }
 
-    @Test("Every kind of fault is drawn; copies of a data directory only once the core can tell them")
+    @Test("Every kind of fault is drawn")
     func menu() {
         let drawn = Set((1...300 as ClosedRange<UInt64>).flatMap { Plan(seed: $0).faults.map(\.fault.words[0]) })
-        var menu: Set = [
+        let menu: Set = [
             "partition", "oneway", "bridge", "heal", "crash", "pause", "leave", "join", "step", "drift", "burst",
-            "slow", "rotate", "jump",
+            "slow", "rotate", "jump", "clone", "power", "slowdisk", "stuckdisk", "fulldisk", "baddisk", "rot",
+            "lostfile",
+            "wipe", "stale", "restore",
         ]
-        if Plan.drawsClones { menu.insert("clone") }
-        if Plan.drawsDisks {
-            menu.formUnion([
-                "power", "slowdisk", "stuckdisk", "fulldisk", "baddisk", "rot", "lostfile", "wipe", "stale", "restore",
-            ])
-        }
         #expect(drawn == menu)
         #expect((1...300 as ClosedRange<UInt64>).contains { Plan(seed: $0).options.brokenClockMs != 0 })
     }
@@ -142,8 +138,8 @@ struct FaultTests {
         try cluster.run(milliseconds: 2_000)
         #expect(stampedAhead(1) > 7_000)
         #expect(cluster.tally[.clockSteps] == 1 && cluster.tally[.wrongStarts] == 1)
-        #expect(cluster.excused == Finally.countedWithWrongClocks)
-        cluster.strike(.step(1, byMs: 3_600_000))
+        #expect(cluster.excusedCounters.contains("hypha_clock_corrections_total"))
+        cluster.strike(.step(1, byMs: Plan.mostWrongMs))
         #expect(cluster.nodes[1].skewMs == Plan.mostWrongMs)
     }
 
@@ -196,7 +192,7 @@ struct FaultTests {
         #expect(
             cluster.always.origins[cluster.nodes[0].replica.rawValue] != nil,
             "the clone writes a new log, so the original's log is still checked")
-        #expect(!cluster.excused.contains("hypha_log_forks_total"))
+        #expect(!cluster.excusedCounters.contains("hypha_log_forks_total"))
     }
 
     @Test("A fault that does not fit the moment does nothing")

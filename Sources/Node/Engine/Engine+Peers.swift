@@ -18,7 +18,7 @@ extension Engine {
         occurrences.append(.unlinked(peer))
     }
 
-    /// A peer's frame came: a roster, or one for a service.
+    /// A peer's frame came: a session list, or one for a service.
     mutating func receiveFrame(
         _ type: Frame.FrameType, from peer: ReplicaID, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
@@ -26,7 +26,7 @@ extension Engine {
             return occurrences.append(.frame(type, from: peer, bytes.withUnsafeBytes { Array($0) }))
         }
         do throws(DecodeError) { try presence.hear(peer, bytes) } catch {
-            closeLink(to: peer, "a bad roster (\(error))", &reaction)
+            closeLink(to: peer, "a bad session list (\(error))", &reaction)
         }
         if presence.hasChanges { occurrences.append(.consumersChanged) }
     }

@@ -47,7 +47,7 @@ package struct Presence: Sendable {
         package var nonce: UInt64
         package var isLinked = true
         package var sessions: [SessionID: Session] = [:]
-        /// The parts that came of a whole roster that is still coming.
+        /// The parts that came of a whole session list that is still coming.
         package var coming: [SessionID: Session]?
         /// Since when it is no member that is present.
         package var goneSince: Instant?
@@ -196,7 +196,7 @@ package struct Presence: Sendable {
         setWake()
     }
 
-    /// Reads a roster. Throws if it is malformed; what was read of it by then stays.
+    /// Reads a session list. Throws if it is malformed; what was read of it by then stays.
     package mutating func hear(_ peer: ReplicaID, _ bytes: RawSpan) throws(DecodeError) {
         guard peers[peer] != nil else { return }
         counters.rosters += 1
@@ -206,7 +206,7 @@ package struct Presence: Sendable {
             return
         }
         if flags.contains(.first) { peers[peer]?.coming = [:] }
-        guard peers[peer]?.coming != nil else { throw .badValue(field: "order of roster parts") }
+        guard peers[peer]?.coming != nil else { throw .badValue(field: "order of the parts of a session list") }
         for (id, session) in entries {
             guard (peers[peer]?.coming?.count ?? 0) < Self.maximumSessions else {
                 counters.refused += 1
@@ -243,7 +243,7 @@ package struct Presence: Sendable {
         }
     }
 
-    /// In a large cluster, a new link replays the peer's rosters from the last whole one on. A consumer that only a later one names
+    /// In a large cluster, a new link replays the session lists of a peer from the last whole one on. A consumer that only a later one names
     /// has not left in between, and keeps its events. What came before the link is about an earlier start.
     private mutating func cancelLeaving(_ seat: ConsumerID, _ group: String) {
         for at in changes.indices.reversed() {

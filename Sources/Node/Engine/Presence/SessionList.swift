@@ -1,6 +1,6 @@
 import CRDT
 
-/// The body of a roster frame: which sessions its sender has.
+/// The body of a presence frame: which sessions its sender has.
 ///
 /// | field | bytes | |
 /// |---|---|---|

@@ -28,15 +28,18 @@ extension Engine {
         fileprivate let areHeard: Bool
         fileprivate let areAllHeard: Bool
 
+        /// A vector that this node has not read may stand for retired logs that it does not name.
+        fileprivate let isBehind: Bool
+
         /// Whether no present node has written or read any of a log.
         func neverHeard(of entry: CompactVector.Entry) -> Bool {
-            areAllHeard && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
+            areAllHeard && !isBehind && !present.contains(where: entry.matches) && !entry.isNamed(in: read)
         }
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
             // An unknown log may be the new one of a member without a link.
-            (entry.isNamed(in: known) ? areHeard : areAllHeard) && !present.contains(where: entry.matches)
-                && !entry.isReadSomewhere(in: read)
+            let isSure = entry.isNamed(in: known) ? areHeard : areAllHeard && (!isBehind || entry.isNamed(in: read))
+            return isSure && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
     }
 
@@ -170,12 +173,13 @@ extension Engine {
             linked += 1
             read.merge(vector)
         }
+        // The neighbours of a new node may be just as new, so it needs longer to hear of every log.
+        let hasHeardOfAll = isSettled && now.milliseconds(since: startedAt) >= 6 * settlingMs
         return PeerKnowledge(
             present: cluster.replication.logs(of: present), read: read, known: cluster.log.everKnown,
             areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
-            // A vector that this node has not read may stand for retired logs that it does not name.
-            areAllHeard: (others == linked || !cluster.mesh.isFull && linked > 0 && isSettled)
-                && cluster.log.hasRead(read))
+            areAllHeard: others == linked || !cluster.mesh.isFull && linked > 0 && hasHeardOfAll,
+            isBehind: !cluster.log.hasRead(read))
     }
 
     // MARK: - Completing replies
