@@ -1,11 +1,9 @@
+import Engine
+import Mailboxes
+import NodeCore
+
 /// Messages between agents: each one waits until it is taken, and then it is gone.
 extension Cluster {
-    /// Whether nodes know all that they were ever told, so that nothing but a fault explains what is missing.
-    var knowsAll: Bool { options.keptEntries == 0 && !hadHoles }
-
-    /// And all have right clocks: what is stamped in the future is applied later.
-    var isTrustworthy: Bool { knowsAll && tally[.clockSteps] == 0 && options.brokenClockMs == 0 }
-
     /// A node gives an agent messages from its mailbox.
     func took(_ answer: JSON, by agent: Int, most: Int, _ number: Int) throws(Violation) {
         let (call, name) = (crowd.calls[number], SocialAct.name(agent))
@@ -28,20 +26,56 @@ extension Cluster {
             last = message
             ids.insert(id)
             let copy = Mail.Copy(id: id, agent: agent)
-            if isPeaceful, isTrustworthy, let earlier = society.mail.taken[copy]?.first(where: { survives($0) }) {
+            if society.mail.taken[copy]?.contains(where: { $0.node == call.node && $0.history == call.history }) == true
+            {
+                throw Violation("no node gives out a message twice", "\(name) took \(id) at node \(call.node)")
+            }
+            if isPeaceful, let earlier = society.mail.taken[copy]?.first(where: { survives($0) }) {
                 throw Violation(
                     "nobody takes a message twice while the nodes see each other",
                     "\(name) took \(id) at node \(earlier.node), and then at node \(call.node)")
             }
             society.mail.taken[copy, default: []].append(call.acknowledgement(nodes.count))
         }
-        guard list.count < most, knowsAll, society.mail.wasAlone(number, agent) else { return }
+        guard list.count < most, society.mail.wasAlone(number, agent) else { return }
         for kept in society.mail.kept where kept.copy.agent == agent && society.mail.taken[kept.copy] == nil {
             guard kept.node == call.node, kept.history == call.history, kept.at < call.tookAt else { continue }
             // Of two copies, the one that counts may come a little later.
             guard let place = society.mail.letters[kept.copy.id], !society.twins.contains(place) else { continue }
+            if mayHaveLeftRetention(kept) { continue }
             throw Violation(
                 "whoever takes at the node that accepted a message gets it", "\(name) missed \(kept.copy.id)")
+        }
+    }
+
+    /// A node has accepted a message for one agent.
+    func noteAccepted(_ copy: Mail.Copy, _ call: Call) {
+        let read = readAside(nodes[call.node]).values.reduce(0, +)
+        society.mail.kept.append(
+            Mail.Kept(copy: copy, node: call.node, history: call.history, at: now, entriesRead: read))
+    }
+
+    /// Whether so many entries may follow a message that a short log has dropped it. Logs drop whole slabs, and the
+    /// response may have come a few entries after the message, so half of the limit counts as enough.
+    private func mayHaveLeftRetention(_ kept: Mail.Kept) -> Bool {
+        guard options.keptEntries > 0 else { return false }
+        for node in running { society.mail.heads.merge(readAside(node), uniquingKeysWith: max) }
+        return society.mail.heads.values.reduce(0, +) > kept.entriesRead + UInt64(options.keptEntries / 2)
+    }
+
+    /// Once all nodes are equal, none of them offers a message that was taken, however short the logs are.
+    func takenMailStaysTaken() throws(Violation) {
+        for node in running {
+            for agent in Society.agents {
+                let peek = look(node, .mailboxes(.peek(agent: SocialAct.name(agent), type: nil, most: 1_000)))
+                let waiting = peek.flatMap { try? JSONReader.parse($0) }?.array ?? []
+                for id in waiting.compactMap({ $0["id"]?.text })
+                where society.mail.taken[.init(id: id, agent: agent)]?.contains(where: { survives($0) }) ?? false {
+                    throw Violation(
+                        "a message that was taken does not come back",
+                        "\(id) for \(SocialAct.name(agent)) at node \(node.index)")
+                }
+            }
         }
     }
 
@@ -52,6 +86,7 @@ extension Cluster {
 
     /// What every node shows of all mailboxes in the end.
     func mailIsThere(_ shown: [String: JSON], _ survives: (Acknowledgement) -> Bool) throws(Violation) {
+        try takenMailStaysTaken()
         var stamps: [String: String] = [:]
         for message in shown[Cluster.allMail]?.array ?? [] {
             if let id = message["id"]?.text { stamps[id] = message["stamp"]?.text }
@@ -59,10 +94,6 @@ extension Cluster {
         let sent = done(survives) { if case .send = $0 { true } else { false } }
         for agent in Society.agents {
             let waiting = Set((shown["messages for \(agent)"]?.array ?? []).compactMap { $0["id"]?.text })
-            for id in waiting.sorted()
-            where society.mail.taken[.init(id: id, agent: agent)]?.contains(where: survives) ?? false {
-                throw Violation("a message that was taken does not come back", "\(id) for \(SocialAct.name(agent))")
-            }
             // A node may have written down what it takes, and died before it could answer.
             let isDoubtful = society.unanswered.contains {
                 if case .take(agent, _) = society.acts[$0].what { true } else { false }

@@ -66,6 +66,7 @@ extension Cluster {
             seeds: options.knowsAll ? others : node.index == 0 ? [] : [nodes[0].address], profile: options.profile)
         if options.keptEntries > 0 {
             settings.replication.retention = ReplicatedLog.Retention(bytes: 4 << 20, entries: options.keptEntries)
+            settings.replication.retention.entries = node.keptEntries ?? options.keptEntries
             settings.replication.retention.memoryMs = options.memoryMs
         }
         node.secrets = secrets(of: node)

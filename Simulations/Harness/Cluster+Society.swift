@@ -50,6 +50,7 @@ extension Cluster {
     /// The weather is over and all are equal. The agents go on for a while, and now everything must go well.
     func goOnInPeace() throws(Violation) {
         guard options.isSocial, !crowd.agents.isEmpty else { return }
+        try takenMailStaysTaken()
         crowd.isActive = true
         agenda.add(.social(nil), at: now + 1_000)
         startWorkers()
@@ -57,7 +58,7 @@ extension Cluster {
         try run(milliseconds: 1_000)
         peaceSince = now
         try run(milliseconds: 3_000)
-        try eventually("somebody is done with every event that consumers share", withinMs: 60_000 + clockSpreadMs) {
+        try eventually("somebody is done with every event that consumers share", withinMs: 60_000) {
             $0.undoneWork(before: $0.peaceSince + 3_000_000)
         }
         stopCrowd()
@@ -88,8 +89,7 @@ extension Cluster {
                 case .ask(let chat, _): try asked(chat, json, at: nodes[call.node])
                 case .take(let agent, let most): try took(json, by: agent, most: most, number)
                 case .send(_, let agent?, let id, _):
-                    society.mail.kept.append(
-                        Mail.Kept(copy: .init(id: id, agent: agent), node: call.node, history: call.history, at: now))
+                    noteAccepted(.init(id: id, agent: agent), call)
                     guard society.roll(3) == 0 else { break }
                     // The receiver looks at once where it was sent.
                     let place = society.add(.take(agent, most: 1_000))

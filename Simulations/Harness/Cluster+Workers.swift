@@ -23,8 +23,12 @@ extension Cluster {
         let worker = crew.workers[number]
         agenda.add(.worker(number), at: now + 500_000 + UInt64(worker.roll(9_000_000)))
         guard worker.roll(3) == 0 else { return }
-        leave(worker)
-        connectSoon(worker, afterUs: 1_000)
+        // Sometimes all workers of a kind stay away, so that a backlog forms.
+        let isBreak = worker.roll(4) == 0
+        for other in crew.workers where other === worker || isBreak && other.kind == worker.kind {
+            leave(other)
+            connectSoon(other, afterUs: isBreak ? 1_000_000 + UInt64(worker.roll(5_000_000)) : 1_000)
+        }
     }
 
     private func leave(_ worker: Worker) {
@@ -38,6 +42,7 @@ extension Cluster {
     /// A worker's node is gone, or has sent it away.
     func lostNode(_ worker: Worker) {
         worker.disconnect()
+        guard worker.kind != .scripted else { return }
         connectSoon(worker, afterUs: 20_000 + UInt64(worker.roll(300_000)))
     }
 
@@ -68,8 +73,8 @@ extension Cluster {
         }
         feed(node, .sessionOpened(id, by: .local))
         let subscription =
-            "{\"type\":\"subscribe\",\"group\":\"\(Crew.name)\",\"filter\":\(Crew.jobs.json),\"max_attempts\":100,"
-            + "\"ack_deadline_ms\":\(Crew.deadlineMs),\"max_in_flight\":\(Crew.mostHeld)}"
+            "{\"type\":\"subscribe\",\"ref\":1,\"group\":\"\(Crew.name)\",\"filter\":\(Crew.jobs.json),"
+            + "\"max_attempts\":100,\"ack_deadline_ms\":\(Crew.deadlineMs),\"max_in_flight\":\(Crew.mostHeld)}"
         feed(node, .sessionText(id), Array(subscription.utf8))
     }
 
@@ -89,6 +94,12 @@ extension Cluster {
     func postJob() {
         guard crowd.isActive else { return }
         agenda.add(.job, at: now + 200_000 + UInt64(crew.roll(1_000_000)))
+        noteSeparation()
+        noteFinishedJobs()
+        // A burst at several nodes is more than the consumers take at once.
+        for _ in 0..<(crew.roll(20) == 0 ? 3 * Crew.mostHeld : 0) {
+            publish(EventKey(&crew.dice), "tasks.build", "started", at: crew.roll(nodes.count))
+        }
         let key = EventKey(&crew.dice)
         let home = crew.roll(nodes.count)
         if crew.roll(2) == 0 {
@@ -99,7 +110,7 @@ extension Cluster {
     }
 
     @discardableResult
-    private func publish(
+    func publish(
         _ key: EventKey, _ topic: String, _ type: String, about request: EventKey? = nil, wantsAnswer: Bool = false,
         by agent: String = "agent-0", at node: Int
     ) -> Int {
@@ -120,12 +131,19 @@ extension Cluster {
         guard let (type, json) = Message.work(bytes, isStream: worker.kind == .soorma) else {
             return fail("consumers get JSON", String(decoding: bytes.prefix(300), as: UTF8.self))
         }
+        guard worker.kind != .scripted else { return worker.frames.append(json) }
         switch type {
         case "subscribed", "connected":
             crew.foundings.append((worker.kind, Acknowledgement(node: node.index, history: node.history, at: now)))
-        case "event", "message": take(type == "event" ? json["data"] : json, worker)
+        case "event":
+            if let broken = noteDelivery(json, at: node) { return fail(broken.promise, broken.detail) }
+            take(json["data"], worker)
+        case "message": take(json, worker)
+        case "acked":
+            guard json["unknown"] == .array([]), let place = json["ref"]?.number else { return }
+            crew.histories[Int(place)]?.confirmedBy.insert(.init(node))
         case "heartbeat": worker.heartbeatAt = now
-        case "acked", "nacked", "drain", "disconnected": break
+        case "nacked", "drain", "disconnected": break
         default:
             // A node that starts, leaves or has no room says so.
             guard node.state == .leaving || "\(json)".contains("another node") else {
@@ -188,7 +206,8 @@ extension Cluster {
         if !givesBack { crew.done.insert(place) }
         worker.held.removeAll { $0.place == place }
         let answer =
-            "{\"type\":\"\(givesBack ? "nack" : "ack")\",\"group\":\"\(Crew.name)\",\"id\":\"\(key.text)\"}"
+            "{\"type\":\"\(givesBack ? "nack" : "ack")\",\"ref\":\(place),"
+            + "\"group\":\"\(Crew.name)\",\"id\":\"\(key.text)\"}"
         feed(nodes[session.node], .sessionText(session.id), Array(answer.utf8))
     }
 

@@ -13,6 +13,8 @@ struct Mail: Sendable {
         let history: Int
         /// When it said so, in microseconds since the world began.
         let at: UInt64
+        /// How many entries the node had read by then.
+        let entriesRead: UInt64
     }
 
     /// The act that sent each message, by the message's id.
@@ -21,6 +23,8 @@ struct Mail: Sendable {
     var kept: [Kept] = []
     /// Who said that a message was taken.
     var taken: [Copy: [Acknowledgement]] = [:]
+    /// The highest number that any node has read of each log, if logs are short.
+    var heads: [UInt64: UInt64] = [:]
     /// The last requests for messages of each agent, and whether no other was made at about the same time.
     private var takes: [Int: [(call: Int, at: UInt64, isAlone: Bool)]] = [:]
 

@@ -54,6 +54,8 @@ final class Node {
     var secrets: Gossip.Cluster.Secrets?
     /// Its disk, which survives the node; nil for a machine whose nodes are in memory.
     var disk: Disk?
+    /// The number of entries that this node keeps, if it differs from `Options.keptEntries`.
+    var keptEntries: Int?
     /// What nodes here have had is one history until it is lost: with a life in memory, with harm to the disk otherwise.
     var history = 0
     /// How far the node on its disk had read when it ended.

@@ -10,6 +10,8 @@ final class Worker {
         case group
         /// One of the clients of a Soorma agent, with an event stream.
         case soorma
+        /// A WebSocket that a scenario drives by itself.
+        case scripted
 
         /// The events that it shares with all of its kind.
         var interest: Interest { self == .group ? Crew.jobs : Crew.requests }
@@ -28,6 +30,8 @@ final class Worker {
     var held: [(place: Int, at: UInt64)] = []
     /// When its node last said that a quiet stream lives.
     var heartbeatAt: UInt64 = 0
+    /// The frames that a scripted worker has received and its scenario has not yet read.
+    var frames: [JSON] = []
 
     init(number: Int, kind: Kind, dice: Dice) {
         self.number = number
@@ -51,6 +55,33 @@ final class Worker {
     }
 }
 
+/// The deliveries and acknowledgements of one event, as the consumers of the queue group saw them.
+struct JobHistory {
+    /// One run of a node under one id.
+    struct Process: Hashable {
+        let node: Int
+        let life: Int
+        let replica: ReplicaID
+
+        init(_ node: Node) { (self.node, life, replica) = (node.index, node.life, node.replica) }
+    }
+
+    struct Delivery {
+        let attempt: Int
+        let process: Process
+        /// In microseconds since the world began.
+        let at: UInt64
+    }
+
+    /// The entry of the first delivery. Another copy of the same id counts its attempts separately.
+    let entry: EntryName
+    var deliveries: [Delivery] = []
+    /// The processes that have confirmed an `ack`.
+    var confirmedBy: Set<Process> = []
+    /// The nodes whose `GET /api/groups/crew` has shown the event as finished, each with the first such response.
+    var knownAt: [Int: Acknowledgement] = [:]
+}
+
 /// The workers of a world, with dice of their own, and what became of the events that they share.
 struct Crew {
     static let name = "crew"
@@ -71,6 +102,10 @@ struct Crew {
     var done: Set<Int> = []
     /// What clients of the Soorma agent answered, and to which request.
     var answers: [Int: Int] = [:]
+    /// The history of each event of the queue group, by its place in the ledger.
+    var histories: [Int: JobHistory] = [:]
+    /// The last time at which faults may have separated nodes, in microseconds, and the number of such faults by then.
+    var separation: (at: UInt64?, faults: Int) = (nil, 0)
 
     init(dice: Dice) {
         var dice = dice

@@ -128,7 +128,7 @@ struct WaitingShare: Scenario {
 
 extension Cluster {
     /// Asks a node, and expects one of these statuses.
-    fileprivate func expect(
+    func expect(
         _ statuses: Range<Int>, _ promise: String, _ request: AnyRequest, by caller: Claim = .local, _ body: [UInt8],
         at node: Int
     ) throws(Violation) {
@@ -137,13 +137,13 @@ extension Cluster {
     }
 
     /// Lets a year pass, and then enough time for the nodes to act on it.
-    fileprivate func passAYear() throws(Violation) {
+    func passAYear() throws(Violation) {
         jump(milliseconds: Plan.longestJumpMs)
         try run(milliseconds: 60_000)
     }
 
     /// The network heals, and all nodes become equal.
-    fileprivate func reunite() throws(Violation) {
+    func reunite() throws(Violation) {
         heal()
         try becomesWhole(trustMs: 60_000, eventsMs: 30_000)
         // States are compared a little after the logs are equal.
@@ -153,7 +153,7 @@ extension Cluster {
 
 extension Options {
     /// Durable nodes with short logs, and no workload of their own.
-    fileprivate static func longAbsence(size: Int, _ dice: inout Dice) -> Options {
+    static func longAbsence(size: Int, _ dice: inout Dice) -> Options {
         var options = Options.twoSides(&dice)
         options.size = size
         options.disks = allDisks(size)

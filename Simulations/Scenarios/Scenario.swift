@@ -41,6 +41,9 @@ enum Scenarios {
         HoppingClients.self, FieldOnBothSides.self, RoleOfRemoved.self, TurnOnBothSides.self, TaskOnBothSides.self,
         RetiredAndChatting.self, ThrownOut.self, RevokedOnOneSide.self, ExecutionsInWeather.self,
         NeighboursInWeather.self, LongAbsence.self, LoneMajority.self, WaitingShare.self,
+        GroupBacklog.self, GroupRetries.self, GroupTakeover.self, MailboxOrder.self, MailboxReceivers.self,
+        MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
+        MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self, FullCoordinator.self,
         Storm.self,
     ]
 

@@ -1,0 +1,218 @@
+import Batch
+import Engine
+import Events
+import Gossip
+import Graph
+import NodeCore
+
+/// A node reads megabytes of batches over a slow link, and a client reads there all the while.
+struct BatchCatchUp: Scenario {
+    static let name = "batch-catch-up"
+    static let promise = "A node that is catching up shows each batch completely or not at all."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 2, &dice)
+        options.bytesPerMs = 2_000
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func write(_ namespace: String, _ key: String, _ value: String) -> String {
+            #"{"context":{"namespace":"\#(namespace)","key":"\#(key)","value":\#(value)}}"#
+        }
+        try cluster.startTogether()
+        try cluster.part([1])
+        // Most bytes are in the middle of a batch, so that is where a frame fills up.
+        let padding = write(SocialAct.namespace, "padding", "\"\(String(repeating: "x", count: 20_000))\"")
+        for number in 0..<40 {
+            let pair = SocialAct.pair.map { write(SocialAct.pairs, $0, "\(number)") }
+            let body = Array(#"{"writes":[\#(pair[0]),\#(padding),\#(pair[1])]}"#.utf8)
+            try cluster.expect(200..<300, "a batch is written", .batch(.write), body, at: 0)
+        }
+        cluster.heal()
+        for _ in 0..<1_000 {
+            try cluster.run(milliseconds: 10)
+            if let broken = cluster.isHalfABatch(cluster.nodes[1]) { throw broken }
+        }
+        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 0)
+    }
+}
+
+/// Both sides of a partition create and delete nodes of the graph, and merge their states twice: once while they have
+/// their tombstones, and once after a year. Then one node restarts without its peer.
+struct MergedDocuments: Scenario {
+    static let name = "merged-documents"
+    static let promise = "A merge keeps the creations and deletions of both sides, and its result survives a restart."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        options.segmentBytes = 1 << 20
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        var exists: [String: Bool] = [:]
+        func create(at node: Int) throws(Violation) -> String {
+            let id = EventKey(&cluster.faults).text
+            let body = Array(#"{"id":"\#(id)","type":"idea","data":{}}"#.utf8)
+            try cluster.expect(201..<202, "a partition stops no write", .graph(.postNode), body, at: node)
+            exists[id] = true
+            return id
+        }
+        func delete(_ id: String, at node: Int) throws(Violation) {
+            try cluster.expect(204..<205, "a partition stops no write", .graph(.deleteNode(id: id)), [], at: node)
+            exists[id] = false
+        }
+        func expectGraph(_ guarantee: String) throws(Violation) {
+            for (id, isThere) in exists.sorted(by: { $0.key < $1.key }) {
+                try cluster.everywhere(guarantee, .graph(.node(id: id))) { status, _ in status == (isThere ? 200 : 404)
+                }
+            }
+        }
+        try cluster.startTogether()
+        for isLong in [false, true] {
+            let old = try create(at: 0)
+            try cluster.run(milliseconds: 1_000)
+            try cluster.part([1])
+            try delete(old, at: 0)
+            for node in 0..<2 { _ = try create(at: node) }
+            if !isLong {
+                // The later deletion wins against a creation of the same id that it has not seen.
+                let dice = cluster.faults
+                _ = try create(at: 1)
+                try cluster.run(milliseconds: 2_000)
+                cluster.faults = dice
+                try delete(try create(at: 0), at: 0)
+            }
+            for node in 0..<2 { try cluster.overflowLog(at: node) }
+            if isLong { try cluster.passAYear() }
+            try cluster.reunite()
+            try expectGraph("a merge keeps creations and deletions")
+        }
+        cluster.crash(0)
+        try cluster.restartNow(1)
+        try expectGraph("a merged state survives a restart")
+    }
+}
+
+/// A node learns a key only by a merge, deletes it, forgets the tombstone and restarts. Then it meets the key's writer.
+struct RelayedDeletion: Scenario {
+    static let name = "relayed-deletion"
+    static let promise = "A deletion stays although the deleting node has never read the entry that wrote the key."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 3, &dice)
+        options.segmentBytes = 4 << 10
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([2])
+        // One key is in a log that has ended, and one in a log that has not.
+        try cluster.writeKey("ended", 1, at: 0)
+        try cluster.restartNow(0)
+        for key in ["open", "kept"] { try cluster.writeKey(key, 1, at: 0) }
+        try cluster.run(milliseconds: 10_000)
+        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
+        try cluster.overflowLog(at: 1)
+        try cluster.passAYear()
+        try cluster.overflowLog(at: 1)
+        cluster.cut(Cut.between([0], [1, 2]))
+        try cluster.run(milliseconds: 30_000)
+        cluster.crash(1)
+        for key in ["ended", "open"] { try cluster.writeKey(key, nil, at: 2) }
+        try cluster.overflowLog(at: 2)
+        try cluster.passAYear()
+        try cluster.overflowLog(at: 2)
+        try cluster.restartNow(2)
+        try cluster.expectKey("kept", 1, at: [2], "a merged state survives a restart")
+        cluster.heal()
+        try cluster.run(milliseconds: 60_000)
+        try cluster.expectKey("kept", 1, at: [0, 2], "an acknowledged write stays")
+        for key in ["ended", "open"] { try cluster.expectKey(key, nil, at: [0, 2], "a deletion stays") }
+    }
+}
+
+/// Both sides of a partition reward one signal. Later one side compacts further rewards while the other is forgotten.
+struct MergedSignals: Scenario {
+    static let name = "merged-signals"
+    static let promise = "A merge keeps the rewards of both sides, also those that were compacted into a checkpoint."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        (options.operationsMs, options.forgetMs) = (15_000, 150_000)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func reward(at node: Int) throws(Violation) {
+            let (key, scope) = (EventKey(&cluster.faults), Crowd.scopes[0])
+            let body =
+                #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
+                + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
+            let posting = Posting(
+                key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0))
+            cluster.begin(.event(cluster.ledger.add(posting), other: false), agent: 0, at: node, level: .local)
+            try cluster.run(milliseconds: 100)
+        }
+        func strength(at node: Int) throws(Violation) -> Double {
+            let request = EventsRequest.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)
+            return try cluster.answer(.events(request), at: node).1.array?.first?["strength"]?.number ?? 0
+        }
+        // A merge takes less than two minutes, in which a signal loses less than this share.
+        func merge(keeping expected: Double, _ guarantee: String) throws(Violation) {
+            try cluster.reunite()
+            for node in 0..<2 {
+                let found = try strength(at: node)
+                guard abs(found - expected) > 0.2 * expected else { continue }
+                throw Violation(guarantee, "\(found) at node \(node), not about \(expected)")
+            }
+        }
+        try cluster.startTogether()
+        try cluster.part([1])
+        for node in 0..<2 {
+            try reward(at: node)
+            try cluster.overflowLog(at: node)
+        }
+        try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
+        try cluster.run(milliseconds: 120_000)
+        try cluster.part([1])
+        for _ in 0..<3 { try reward(at: 0) }
+        try cluster.overflowLog(at: 0)
+        try cluster.run(milliseconds: 240_000)
+        try merge(keeping: try strength(at: 0), "a merge keeps compacted rewards")
+    }
+}
+
+/// A machine whose clock is three days ahead writes once and stops. The others write on, and a new node merges their
+/// state.
+struct MergedDates: Scenario {
+    static let name = "merged-dates"
+    static let promise = "A write after a stamp from the future has the right date, also at a node that merges it."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 3, &dice)
+        options.brokenClockMs = 3 * 86_400_000
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func date(of key: String, at node: Int) throws(Violation) -> String {
+            try cluster.readKey(key, at: node).json["timestamp"]?.text ?? "none"
+        }
+        for node in [0, 2] { cluster.start(node) }
+        try cluster.writeKey("before", 1, at: 0)
+        try cluster.writeKey("ahead", 1, at: 2)
+        try cluster.run(milliseconds: 5_000)
+        cluster.crash(2)
+        try cluster.expectKey("ahead", 1, at: [0], "a write from the future is applied")
+        try cluster.writeKey("after", 1, at: 0)
+        try cluster.overflowLog(at: 0)
+        cluster.start(1)
+        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 10_000)
+        let dates = [try date(of: "before", at: 0), try date(of: "after", at: 0), try date(of: "after", at: 1)]
+        if dates[0].prefix(10) != dates[1].prefix(10) { throw Violation("a write has its true date", "\(dates)") }
+        if dates[1] != dates[2] { throw Violation("the date of a write never changes", "\(dates)") }
+    }
+}

@@ -1,0 +1,109 @@
+import Engine
+import Gossip
+import NodeCore
+import Queues
+
+/// Events pile up while the group has no consumer: more than a coordinator holds at once, and then in several logs.
+struct GroupBacklog: Scenario {
+    static let name = "group-backlog"
+    static let promise = "Every event that was published without a consumer is delivered once when one connects."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 2, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        var ids: [String] = []
+        for _ in 0..<1_200 {
+            ids.append(cluster.publishJob(at: 0))
+            try cluster.run(milliseconds: 1)
+        }
+        try cluster.run(milliseconds: 1_000)
+        let consumer = cluster.openConsumer(at: 1)
+        try cluster.drainJobs(ids, by: consumer, "a long backlog is delivered once")
+        cluster.closeSocket(consumer)
+        ids = []
+        for _ in 0..<8 {
+            ids.append(cluster.publishJob(at: 0))
+            try cluster.run(milliseconds: 500)
+            try cluster.restartNow(0)
+        }
+        try cluster.startTogether()
+        try cluster.drainJobs(ids, by: cluster.openConsumer(at: 1), "a backlog in several logs is delivered once")
+    }
+}
+
+/// Consumers miss a deadline, return an event, leave and are full. Then the group is re-created with another filter.
+struct GroupRetries: Scenario {
+    static let name = "group-retries"
+    static let promise = "An event returns with a higher attempt when it is due, and only to a consumer with capacity."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let first = cluster.openConsumer(at: 1)
+        let id = cluster.publishJob(at: 0)
+        var attempts = try cluster.expectJobs([id], at: [first], "an event is delivered")
+        attempts += try cluster.expectJobs([id], at: [first], afterMs: 20_000, "a missed deadline returns the event")
+        cluster.settleJob(id, by: first, nackForMs: 3_000)
+        try cluster.expectJobs([], at: [first], afterMs: 2_500, "a nack delays the event")
+        attempts += try cluster.expectJobs([id], at: [first], "an event returns after its delay")
+        let second = cluster.openConsumer(at: 2, maxInFlight: 1)
+        cluster.closeSocket(first)
+        attempts += try cluster.expectJobs([id], at: [second], "the event of a consumer that left returns at once")
+        try check(cluster, "a redelivery has a higher attempt") { _ in attempts == [1, 2, 3, 4] }
+        cluster.settleJob(id, by: second)
+
+        // Each coordinator believes that the consumer has capacity.
+        let ids = (0..<3).map { cluster.publishJob(at: $0) }
+        try cluster.run(milliseconds: 1_000)
+        try check(cluster, "a consumer gets no more than max_in_flight") { _ in second.frames.count == 1 }
+        try cluster.drainJobs(ids, by: second, "events wait for a full consumer")
+
+        try cluster.expect(204..<205, "a group is deleted", .queues(.delete(Crew.name)), [], at: 0)
+        try cluster.run(milliseconds: 1_000)
+        let third = cluster.openConsumer(at: 1, topic: "news")
+        try cluster.run(milliseconds: 1_000)
+        cluster.publishJob(at: 0)
+        let news = cluster.publishJob(at: 0, topic: "news")
+        try cluster.expectJobs([news], at: [third], "a re-created group has only its new filter")
+    }
+}
+
+/// A consumer's node is unreachable for a while. Later a coordinator dies with one open and one untried event.
+struct GroupTakeover: Scenario {
+    static let name = "group-takeover"
+    static let promise = "One survivor delivers the events of a dead node, and consumers get events after a partition."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 4, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let remote = cluster.openConsumer(at: 3)
+        try cluster.part([3])
+        let waiting = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.reunite()
+        try cluster.drainJobs([waiting], by: remote, "a consumer gets events again after a partition")
+        cluster.closeSocket(remote)
+
+        let local = cluster.openConsumer(at: 0, maxInFlight: 1)
+        let open = cluster.publishJob(at: 0)
+        try cluster.expectJobs([open], at: [local], "an event is delivered")
+        let untried = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        cluster.crash(0)
+        try cluster.run(milliseconds: 40_000)
+        let consumers = (1..<4).map { cluster.openConsumer(at: $0) }
+        let before = try cluster.expectJobs([open, untried], at: consumers, "one survivor takes over each event")
+        cluster.settleJob(untried, by: consumers[0])
+        cluster.settleJob(open, by: consumers[0], nackForMs: 0)
+        let after = try cluster.expectJobs([open], at: consumers, "a takeover does not use up the attempts")
+        try check(cluster, "a redelivery has a higher attempt") { _ in
+            before.allSatisfy { $0 > 1 } && after[0] > before.min() ?? 0
+        }
+    }
+}

@@ -1,0 +1,79 @@
+import Engine
+import Gossip
+import NodeCore
+
+/// A disk loses one write from the middle of its log. Its node continues while the only other copy is unreachable.
+struct LostWrite: Scenario {
+    static let name = "lost-write"
+    static let promise = "A write that one disk has lost returns from another disk, and is not taken for a deletion."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+        options.segmentBytes = 1 << 20
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([2])
+        let keys = ["first", "second", "damaged-key", "fourth", "fifth"]
+        for key in keys { try cluster.writeKey(key, 1, at: 0) }
+        try cluster.run(milliseconds: 1_000)
+        cluster.crash(0)
+        let (node, name) = (cluster.nodes[0], Array("damaged-key".utf8))
+        for (file, content) in node.disk!.held.sorted(by: { $0.key < $1.key }) {
+            for at in content.bytes.indices where content.bytes[at...].starts(with: name) {
+                node.disk!.flip(file, at: at, bit: 0)
+            }
+        }
+        cluster.tally.add(.rottenDisks)
+        cluster.harm(node)
+        cluster.cut(Cut.between([1], [0, 2]))
+        cluster.start(0)
+        try cluster.run(milliseconds: 60_000)
+        try cluster.expectKey("fifth", 1, at: [0], "a damaged node serves its remaining writes")
+        try cluster.reunite()
+        for key in keys { try cluster.expectKey(key, 1, at: [0, 1, 2], "an acknowledged write stays") }
+    }
+}
+
+/// A backup holds a waiting job and a waiting message. Both are finished, and their receipts expire with their log. Then
+/// the backup is started with a longer retention, so it still holds them after the merge.
+struct OldBackup: Scenario {
+    static let name = "old-backup"
+    static let promise = "An old backup delivers no job and no message again that was finished after it was made."
+
+    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func finish(_ job: String, _ message: String) throws(Violation) {
+            let (consumer, receiver) = (cluster.openConsumer(at: 1), cluster.openReceiver(at: 1))
+            try cluster.drainJobs([job], by: consumer, "an event is delivered once")
+            try cluster.expectMail([message], by: receiver, "a message is taken once")
+            for worker in [consumer, receiver] { cluster.closeSocket(worker) }
+        }
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let (job, message) = (cluster.publishJob(at: 0), try cluster.sendMail(at: 0))
+        try cluster.run(milliseconds: 1_000)
+        try cluster.restartNow(0)
+        try cluster.writeKey("restarted", 1, at: 0)
+        try cluster.startTogether()
+        let backup = cluster.nodes[0].disk!.image()
+        try finish(job, message)
+        for _ in 0..<2 {
+            try cluster.overflowLog(at: 0)
+            try cluster.passAYear()
+        }
+        try finish(cluster.publishJob(at: 0), try cluster.sendMail(at: 0))
+        try cluster.run(milliseconds: 1_000)
+
+        cluster.nodes[0].keptEntries = 10_000
+        cluster.images.append(backup)
+        cluster.setBack(cluster.nodes[0], to: 0, downMs: 1_000, isTold: false)
+        try cluster.run(milliseconds: 2_000)
+        try cluster.reunite()
+        try cluster.expectWaitingMail([], "a message that was taken does not come back")
+        try cluster.expectJobs([], at: [cluster.openConsumer(at: 0)], "finished work is not delivered again")
+    }
+}

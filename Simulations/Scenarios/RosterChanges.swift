@@ -1,0 +1,78 @@
+import Engine
+import Gossip
+import NodeCore
+import Tasks
+
+/// Three nodes have a disk and two have none. Nodes are cut off, replaced, shut down and removed.
+struct RosterChanges: Scenario {
+    static let name = "roster-changes"
+    static let promise = "A majority counts the nodes with a disk until they are replaced or removed."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 5, &dice)
+        options.disks = Options.allDisks(3)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        var count = 0
+        func expectMajority(_ hasMajority: Bool, at node: Int, _ guarantee: String) throws(Violation) {
+            count += 1
+            let task = #"{"id":"t\#(count)","created_by":"agent-0","description":"d","strict":true}"#
+            try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(task.utf8), at: node)
+            try cluster.run(milliseconds: 1_000)
+            let claim = Array(#"{"agent_id":"agent-1"}"#.utf8)
+            try cluster.expect(
+                hasMajority ? 200..<201 : 503..<504, guarantee, .tasks(.claim("t\(count)")), claim, at: node)
+        }
+        try cluster.found()
+        try cluster.run(milliseconds: 20_000)
+        try cluster.part([0, 1])
+        try expectMajority(false, at: 2, "nodes without a disk do not vote")
+        try expectMajority(true, at: 0, "two of three voters are a majority")
+        try cluster.reunite()
+
+        for node in [1, 2] {
+            cluster.strike(.wipe(downMs: 1_000), cluster.nodes[node])
+            try cluster.run(milliseconds: 60_000)
+        }
+        cluster.leave(2)
+        try cluster.run(milliseconds: 30_000)
+        try expectMajority(true, at: 0, "a replaced node does not count")
+        cluster.leave(1)
+        try cluster.run(milliseconds: 30_000)
+        try expectMajority(false, at: 0, "a node that was shut down still counts")
+        for name in ["n1", "n2"] {
+            try cluster.expect(
+                204..<205, "an operator removes a node", .status(.remove(member: name)),
+                by: cluster.nodes[0].operatorClaim, [], at: 0)
+        }
+        try expectMajority(true, at: 0, "a removed node does not count")
+    }
+}
+
+/// The disk fills up at the node that coordinates a mailbox and a waiting job.
+struct FullCoordinator: Scenario {
+    static let name = "full-coordinator"
+    static let promise = "Healthy nodes deliver the messages and jobs of a node whose disk is full."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.start(0)
+        let message = try cluster.sendMail(at: 0)
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let job = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        cluster.strike(.full(leftBytes: 0, ms: 600_000), cluster.nodes[0])
+        // The writes of a peer use up the space that the node has reserved.
+        for number in 0..<300 { try cluster.writeKey("filler", number, at: 1) }
+        try cluster.run(milliseconds: 10_000)
+        try check(cluster, "a node with a full disk is not healthy") { (cluster) throws(Violation) in
+            try cluster.answer(.status(.health(.init())), at: 0).0 == 503
+        }
+        try cluster.expectMail([message], by: cluster.openReceiver(at: 1), "a full disk blocks no mailbox")
+        try cluster.drainJobs([job], by: cluster.openConsumer(at: 1), "a full disk blocks no queue group")
+    }
+}
