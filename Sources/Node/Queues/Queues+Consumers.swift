@@ -1,5 +1,6 @@
 import API
 import CRDT
+import Deciding
 import Engine
 import Gossip
 import JSON
@@ -202,11 +203,24 @@ extension Queues {
             let entry = engine.entry(of: id).map { EntryKey(log: $0.log, sequence: $0.sequence) }
             if let key = groups[name]?.consumers.key(of: id) ?? entry {
                 settle(key, of: name, &reaction, isAck ? nil : delayMs)
+                if isAck { ackCopies(of: key, in: name, engine, &reaction) }
             } else {
                 unknown.append(id.text)
             }
         }
         return (ids.count - unknown.count, unknown)
+    }
+
+    /// Two nodes may have accepted one id, and both copies may have been handed out. A client names only the id, so its
+    /// acknowledgement counts for all of them.
+    private mutating func ackCopies(
+        of key: EntryKey, in name: String, _ engine: borrowing Engine, _ reaction: inout Reaction
+    ) {
+        guard let position = engine.position(of: key) else { return }
+        for copy in engine.copies(of: position) {
+            let entry = engine.name(ofEntryAt: copy)
+            settle(EntryKey(log: entry.log, sequence: entry.sequence), of: name, &reaction, nil)
+        }
     }
 
     private static func ids(_ body: RequestBody) throws(NodeError) -> [UUID] {

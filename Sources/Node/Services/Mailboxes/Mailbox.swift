@@ -132,17 +132,4 @@ extension Engine {
         }
         return cluster.log.stamp(at: a.position) < cluster.log.stamp(at: b.position)
     }
-
-    /// The other copies of an event: other nodes have accepted the same id within ten minutes.
-    func copies(of position: Int) -> [Int] {
-        guard let id = index.id(at: position) else { return [] }
-        let copies = index.positions(of: id)
-        guard copies.count > 1 else { return [] }
-        let time = cluster.log.stamp(at: position).milliseconds
-        return copies.filter { copy in
-            guard copy != position, copy >= cluster.log.remembered else { return false }
-            let other = cluster.log.stamp(at: copy).milliseconds
-            return max(time, other) - min(time, other) <= EventIndex.sameEventMs
-        }
-    }
 }

@@ -1,4 +1,5 @@
 import CRDT
+import Deciding
 import Engine
 import Gossip
 import JSON

@@ -1,0 +1,18 @@
+import CRDT
+import Engine
+import Gossip
+
+extension Engine {
+    /// The other copies of an event: other nodes have accepted the same id within ten minutes.
+    package func copies(of position: Int) -> [Int] {
+        guard let id = index.id(at: position) else { return [] }
+        let copies = index.positions(of: id)
+        guard copies.count > 1 else { return [] }
+        let time = cluster.log.stamp(at: position).milliseconds
+        return copies.filter { copy in
+            guard copy != position, copy >= cluster.log.remembered else { return false }
+            let other = cluster.log.stamp(at: copy).milliseconds
+            return max(time, other) - min(time, other) <= EventIndex.sameEventMs
+        }
+    }
+}
