@@ -141,6 +141,10 @@ extension Cluster {
         case "message": take(json, worker)
         case "acked":
             guard json["unknown"] == .array([]), let place = json["ref"]?.number else { return }
+            // The node may have delivered another copy of the id, and not know this one yet.
+            guard crew.histories[Int(place)]?.deliveries.contains(where: { $0.process == .init(node) }) == true else {
+                return
+            }
             crew.histories[Int(place)]?.confirmedBy.insert(.init(node))
         case "heartbeat": worker.heartbeatAt = now
         case "nacked", "drain", "disconnected": break

@@ -62,6 +62,19 @@ struct GroupRetries: Scenario {
         try check(cluster, "a consumer gets no more than max_in_flight") { _ in second.frames.count == 1 }
         try cluster.drainJobs(ids, by: second, "events wait for a full consumer")
 
+        // Two nodes accept one id before either has read the other's copy.
+        let both = cluster.openConsumer(at: 2)
+        cluster.closeSocket(second)
+        try cluster.run(milliseconds: 100)
+        cluster.network.slow(0, 1, times: 200)
+        let twin = cluster.publishJob(at: 0)
+        cluster.begin(.event(cluster.ledger.postings.count - 1, other: false), agent: 0, at: 1, level: .local)
+        try cluster.run(milliseconds: 1_000)
+        cluster.network.quickenAll()
+        both.frames = []
+        cluster.settleJob(twin, by: both)
+        try cluster.expectJobs([], at: [both], afterMs: 25_000, "an ack counts for all copies of an id")
+
         try cluster.expect(204..<205, "a group is deleted", .queues(.delete(Crew.name)), [], at: 0)
         try cluster.run(milliseconds: 1_000)
         let third = cluster.openConsumer(at: 1, topic: "news")
