@@ -155,9 +155,13 @@ extension Queues {
 
     private mutating func handOut(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         var effects: [GroupDecider.Effect] = []
-        groups[name]?.decider.handOut(
-            now: reaction.now, isWanted: { engine.cluster.log.holds($0) && engine.index.isCanonical($0) },
-            into: &effects)
+        func isWanted(_ position: Int) -> Bool {
+            guard engine.cluster.log.holds(position), engine.index.isCanonical(position) else { return false }
+            // A node that starts from an old backup finds its events before it learns that their log has expired.
+            let entry = engine.name(ofEntryAt: position)
+            return !engine.isExpired(entry.log, entry.sequence)
+        }
+        groups[name]?.decider.handOut(now: reaction.now, isWanted: isWanted, into: &effects)
         carryOut(effects, of: name, &engine, &reaction)
     }
 
