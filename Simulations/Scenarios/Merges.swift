@@ -3,7 +3,9 @@ import Engine
 import Events
 import Gossip
 import Graph
+import Mailboxes
 import NodeCore
+import Queues
 
 /// A node reads megabytes of batches over a slow link, and a client reads there all the while.
 struct BatchCatchUp: Scenario {
@@ -72,8 +74,10 @@ struct MergedDocuments: Scenario {
         try cluster.startTogether()
         for isLong in [false, true] {
             let old = try create(at: 0)
+            try cluster.sendMail(at: 0)
             try cluster.run(milliseconds: 1_000)
             try cluster.part([1])
+            try cluster.expect(204..<205, "a mailbox is closed", .mailboxes(.closeMailbox(agent: "agent-1")), [], at: 0)
             try delete(old, at: 0)
             for node in 0..<2 { _ = try create(at: node) }
             if !isLong {
@@ -88,6 +92,9 @@ struct MergedDocuments: Scenario {
             if isLong { try cluster.passAYear() }
             try cluster.reunite()
             try expectGraph("a merge keeps creations and deletions")
+            let message = try cluster.sendMail(at: 1)
+            try cluster.run(milliseconds: 1_000)
+            try cluster.expectWaitingMail([message], "a mailbox that was closed can be opened again")
         }
         cluster.crash(0)
         try cluster.restartNow(1)
@@ -114,11 +121,11 @@ struct RelayedDeletion: Scenario {
         try cluster.restartNow(0)
         for key in ["open", "kept"] { try cluster.writeKey(key, 1, at: 0) }
         try cluster.run(milliseconds: 10_000)
-        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
+        cluster.crash(0)
         try cluster.overflowLog(at: 1)
         try cluster.passAYear()
         try cluster.overflowLog(at: 1)
-        cluster.cut(Cut.between([0], [1, 2]))
+        cluster.heal()
         try cluster.run(milliseconds: 30_000)
         cluster.crash(1)
         for key in ["ended", "open"] { try cluster.writeKey(key, nil, at: 2) }
@@ -127,7 +134,9 @@ struct RelayedDeletion: Scenario {
         try cluster.overflowLog(at: 2)
         try cluster.restartNow(2)
         try cluster.expectKey("kept", 1, at: [2], "a merged state survives a restart")
-        cluster.heal()
+        // The restart may have replayed the tombstones.
+        try cluster.passAYear()
+        cluster.start(0)
         try cluster.run(milliseconds: 60_000)
         try cluster.expectKey("kept", 1, at: [0, 2], "an acknowledged write stays")
         for key in ["ended", "open"] { try cluster.expectKey(key, nil, at: [0, 2], "a deletion stays") }
@@ -178,10 +187,33 @@ struct MergedSignals: Scenario {
         try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
         try cluster.run(milliseconds: 120_000)
         try cluster.part([1])
-        for _ in 0..<3 { try reward(at: 0) }
+        // The snapshot has these rewards twice: in the checkpoint, and as history.
         try cluster.overflowLog(at: 0)
+        for _ in 0..<2 { try reward(at: 0) }
         try cluster.run(milliseconds: 240_000)
         try merge(keeping: try strength(at: 0), "a merge keeps compacted rewards")
+    }
+}
+
+/// A new node merges a state whose log has dropped one event and still holds another.
+struct MergedHistory: Scenario {
+    static let name = "merged-history"
+    static let promise = "A merge brings the events that the peer holds, and the ids of those that it has just dropped."
+
+    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.start(0)
+        let dropped = cluster.publish(EventKey(&cluster.faults), "news", "done", at: 0)
+        try cluster.run(milliseconds: 100)
+        try cluster.overflowLog(at: 0)
+        let held = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 100)
+        try cluster.startTogether()
+        try cluster.everywhere("a merge brings the held events", .events(.event(id: held))) { status, _ in status == 200
+        }
+        try cluster.expect(
+            200..<201, "a repeated id is recognised after a merge", .events(.post), cluster.ledger[dropped].body, at: 1)
     }
 }
 
@@ -198,8 +230,8 @@ struct MergedDates: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func date(of key: String, at node: Int) throws(Violation) -> String {
-            try cluster.readKey(key, at: node).json["timestamp"]?.text ?? "none"
+        func created(at node: Int) throws(Violation) -> String {
+            try cluster.answer(.queues(.group(Crew.name)), at: node).1["created"]?.text ?? "none"
         }
         for node in [0, 2] { cluster.start(node) }
         try cluster.writeKey("before", 1, at: 0)
@@ -207,11 +239,12 @@ struct MergedDates: Scenario {
         try cluster.run(milliseconds: 5_000)
         cluster.crash(2)
         try cluster.expectKey("ahead", 1, at: [0], "a write from the future is applied")
-        try cluster.writeKey("after", 1, at: 0)
+        try cluster.createGroup()
         try cluster.overflowLog(at: 0)
         cluster.start(1)
         try cluster.becomesWhole(trustMs: 60_000, eventsMs: 10_000)
-        let dates = [try date(of: "before", at: 0), try date(of: "after", at: 0), try date(of: "after", at: 1)]
+        let today = try cluster.readKey("before", at: 0).json["timestamp"]?.text ?? ""
+        let dates = [today, try created(at: 0), try created(at: 1)]
         if dates[0].prefix(10) != dates[1].prefix(10) { throw Violation("a write has its true date", "\(dates)") }
         if dates[1] != dates[2] { throw Violation("the date of a write never changes", "\(dates)") }
     }

@@ -3,7 +3,8 @@ import Gossip
 import NodeCore
 import Queues
 
-/// Events pile up while the group has no consumer: more than a coordinator holds at once, and then in several logs.
+/// Events pile up while the group has no consumer: in several logs of a node that dies, and then more of them than a
+/// coordinator holds at once.
 struct GroupBacklog: Scenario {
     static let name = "group-backlog"
     static let promise = "Every event that was published without a consumer is delivered once when one connects."
@@ -14,22 +15,26 @@ struct GroupBacklog: Scenario {
         try cluster.startTogether()
         try cluster.createGroup()
         var ids: [String] = []
+        for _ in 0..<8 {
+            try cluster.restartNow(1)
+            ids.append(cluster.publishJob(at: 1))
+            try cluster.run(milliseconds: 500)
+        }
+        try cluster.startTogether()
+        cluster.crash(1)
+        try cluster.run(milliseconds: 40_000)
+        let consumer = cluster.openConsumer(at: 0)
+        try cluster.drainJobs(ids, by: consumer, "a backlog in several logs is delivered once")
+        cluster.closeSocket(consumer)
+
+        try cluster.startTogether()
+        ids = []
         for _ in 0..<1_200 {
             ids.append(cluster.publishJob(at: 0))
             try cluster.run(milliseconds: 1)
         }
         try cluster.run(milliseconds: 1_000)
-        let consumer = cluster.openConsumer(at: 1)
-        try cluster.drainJobs(ids, by: consumer, "a long backlog is delivered once")
-        cluster.closeSocket(consumer)
-        ids = []
-        for _ in 0..<8 {
-            ids.append(cluster.publishJob(at: 0))
-            try cluster.run(milliseconds: 500)
-            try cluster.restartNow(0)
-        }
-        try cluster.startTogether()
-        try cluster.drainJobs(ids, by: cluster.openConsumer(at: 1), "a backlog in several logs is delivered once")
+        try cluster.drainJobs(ids, by: cluster.openConsumer(at: 1), "a long backlog is delivered once")
     }
 }
 

@@ -68,6 +68,8 @@ struct OldBackup: Scenario {
         try finish(cluster.publishJob(at: 0), try cluster.sendMail(at: 0))
         try cluster.run(milliseconds: 1_000)
 
+        // Otherwise the consumer's node would repeat its last acknowledgements.
+        try cluster.restartNow(1)
         cluster.nodes[0].keptEntries = 10_000
         cluster.images.append(backup)
         cluster.setBack(cluster.nodes[0], to: 0, downMs: 1_000, isTold: false)

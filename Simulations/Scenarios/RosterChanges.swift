@@ -42,12 +42,17 @@ struct RosterChanges: Scenario {
         cluster.leave(1)
         try cluster.run(milliseconds: 30_000)
         try expectMajority(false, at: 0, "a node that was shut down still counts")
+        try cluster.passAYear()
+        try expectMajority(false, at: 0, "time makes no majority")
         for name in ["n1", "n2"] {
             try cluster.expect(
                 204..<205, "an operator removes a node", .status(.remove(member: name)),
                 by: cluster.nodes[0].operatorClaim, [], at: 0)
         }
         try expectMajority(true, at: 0, "a removed node does not count")
+        try cluster.restartNow(0)
+        try cluster.run(milliseconds: 20_000)
+        try expectMajority(true, at: 0, "a removed node does not count after a restart")
     }
 }
 
@@ -74,5 +79,9 @@ struct FullCoordinator: Scenario {
         }
         try cluster.expectMail([message], by: cluster.openReceiver(at: 1), "a full disk blocks no mailbox")
         try cluster.drainJobs([job], by: cluster.openConsumer(at: 1), "a full disk blocks no queue group")
+        cluster.crash(0)
+        try cluster.restartNow(1)
+        try cluster.expectJobs(
+            [], at: [cluster.openConsumer(at: 2)], afterMs: 40_000, "finished work is not delivered again")
     }
 }

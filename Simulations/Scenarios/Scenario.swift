@@ -43,7 +43,7 @@ enum Scenarios {
         NeighboursInWeather.self, LongAbsence.self, LoneMajority.self, WaitingShare.self,
         GroupBacklog.self, GroupRetries.self, GroupTakeover.self, MailboxOrder.self, MailboxReceivers.self,
         MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
-        MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self, FullCoordinator.self,
+        MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self, FullCoordinator.self,
         Storm.self,
     ]
 
