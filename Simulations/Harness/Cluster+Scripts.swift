@@ -3,6 +3,7 @@ import Engine
 import Gossip
 import Mailboxes
 import NodeCore
+import SoormaEvents
 
 /// Clients that a scenario drives step by step: consumers of the queue group, receivers of mail, and writers of keys.
 extension Cluster {
@@ -21,15 +22,29 @@ extension Cluster {
 
     /// Opens a WebSocket and sends a first command.
     func openSocket(at index: Int, _ command: String) -> Worker {
-        let (node, id) = (nodes[index], SessionID(UInt64(sessions.count) + 1))
+        let (worker, id) = addScriptedSession(at: index, firstID: 0)
+        feed(nodes[index], .sessionOpened(id, by: .local))
+        send(command, from: worker)
+        return worker
+    }
+
+    /// Opens an event stream as a client of the Soorma agent `digger`.
+    func openSoormaClient(at index: Int) -> Worker {
+        let (worker, id) = addScriptedSession(at: index, firstID: Session.streams)
+        let request = SoormaEventsRequest.stream(
+            topics: ["action-requests"], agentID: "digger-\(worker.number)", agentName: "digger")
+        feed(nodes[index], .request(RequestID(id.rawValue), .soormaEvents(request), by: .local))
+        return worker
+    }
+
+    private func addScriptedSession(at index: Int, firstID: UInt64) -> (Worker, SessionID) {
+        let (node, id) = (nodes[index], SessionID(firstID + UInt64(sessions.count) + 1))
         let worker = Worker(number: sessions.count, kind: .scripted, dice: Dice(seed: 0))
         let session = Session(id: id, node: index, life: node.life, filter: nil, worker: worker, openedAfter: 0)
         sessions.append(session)
         node.sessions.append(session)
         worker.connected(session, at: now)
-        feed(node, .sessionOpened(id, by: .local))
-        send(command, from: worker)
-        return worker
+        return (worker, id)
     }
 
     func send(_ command: String, from worker: Worker) {

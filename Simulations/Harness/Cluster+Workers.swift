@@ -128,7 +128,8 @@ extension Cluster {
 
     /// A worker's node sends it something.
     func given(_ bytes: [UInt8], to worker: Worker, by node: Node) {
-        guard let (type, json) = Message.work(bytes, isStream: worker.kind == .soorma) else {
+        let isStream = worker.session?.id.rawValue ?? 0 > Session.streams
+        guard let (type, json) = Message.work(bytes, isStream: isStream) else {
             return fail("consumers get JSON", String(decoding: bytes.prefix(300), as: UTF8.self))
         }
         guard worker.kind != .scripted else { return worker.frames.append(json) }

@@ -10,7 +10,7 @@ final class Worker {
         case group
         /// One of the clients of a Soorma agent, with an event stream.
         case soorma
-        /// A WebSocket that a scenario drives by itself.
+        /// A WebSocket or an event stream that a scenario drives by itself.
         case scripted
 
         /// The events that it shares with all of its kind.

@@ -125,3 +125,34 @@ struct GroupTakeover: Scenario {
         }
     }
 }
+
+/// Two nodes accept one request, and assign their copies to the same client of a Soorma agent. That client disconnects.
+struct SoormaCopies: Scenario {
+    static let name = "soorma-copies"
+    static let promise = "A request that two nodes accepted goes to another client if the first one disconnects."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        // The copy that is delivered first then has the lower stamp.
+        options.skewMs = 0
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let key = EventKey(&cluster.faults)
+        func expectRequest(at client: Worker, _ guarantee: String) throws(Violation) {
+            try cluster.run(milliseconds: 1_000)
+            try check(cluster, guarantee) { _ in client.frames.count { $0["id"]?.text == key.text } == 1 }
+        }
+        try cluster.startTogether()
+        let first = cluster.openSoormaClient(at: 2)
+        try cluster.run(milliseconds: 1_000)
+        cluster.network.slow(0, 1, times: 200)
+        let place = cluster.publish(key, "action-requests", "started", about: key, wantsAnswer: true, at: 0)
+        try cluster.run(milliseconds: 10)
+        cluster.begin(.event(place, other: false), agent: 0, at: 1, level: .local)
+        try expectRequest(at: first, "a request is delivered once")
+        cluster.closeSocket(first)
+        try expectRequest(at: cluster.openSoormaClient(at: 2), "an unanswered request goes to the next client")
+    }
+}

@@ -62,6 +62,11 @@ extension SoormaEvents {
             keys[copy.id] = copy.key
             return copy
         }
+
+        /// No client has an entry or its copy any more, so whichever of them is assigned next has to be sent.
+        mutating func forget(_ key: EntryKey) {
+            if let at = keys.firstIndex(where: { $0.value == key }) { keys.remove(at: at) }
+        }
     }
 
     // MARK: - Evidence

@@ -260,8 +260,12 @@ package struct SoormaEvents: Service {
         counters.returned += stream.inFlight.count - done.count
         for event in stream.inFlight.all { forget(event, of: session) }
         finish(done, of: session, &queues, &reaction)
-        for event in stream.inFlight.all {
-            guard let copy = recentIDs[event.group]?.giveBack(event.key), streams[copy.session] != nil else { continue }
+        for event in stream.inFlight.all.dropFirst(done.count) {
+            let copy = recentIDs[event.group]?.giveBack(event.key)
+            guard let copy, streams[copy.session] != nil else {
+                recentIDs[event.group]?.forget(copy?.key ?? event.key)
+                continue
+            }
             if deliver(copy, engine, &reaction) == .isFull { queues.setFull(copy.session, true, engine, &reaction) }
         }
     }
