@@ -16,8 +16,8 @@ extension GroupDecider {
         counters.rejected += 1
         release(key)
         if let at = index(of: consumer) { consumers[at].credit = 0 }
-        // The consumer did not get the entry, so the attempt does not count.
-        items[key]?.attempt = attempt - 1
+        // The consumer did not get the entry, so the attempt does not count, unless it may still accept a resent copy.
+        if !item.wasResent { items[key]?.attempt = attempt - 1 }
         items[key]?.state = .waiting
         retry(key)
     }

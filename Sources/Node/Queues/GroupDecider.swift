@@ -98,6 +98,8 @@ struct GroupDecider: Sendable {
         var due: Instant?
         /// Whether the entry stands in the progress that this node writes.
         var wasTried: Bool
+        /// Whether this attempt was sent again over a new link.
+        var wasResent = false
 
         func isAssigned(at node: ReplicaID) -> Bool {
             if case .assigned(let consumer) = state { consumer.node == node } else { false }
@@ -292,6 +294,7 @@ struct GroupDecider: Sendable {
         }
         for (key, item) in items.sorted(by: { $0.key < $1.key }) {
             guard case .assigned(let consumer) = item.state, consumer.node == node, node != view.me else { continue }
+            items[key]?.wasResent = true
             effects.append(assignment(key, item.attempt, consumer))
         }
     }
@@ -318,7 +321,7 @@ struct GroupDecider: Sendable {
             item.attempt += 1
             let consumer = consumers[at].id
             let due = now.advanced(milliseconds: options.ackDeadlineMs)
-            (item.state, item.due, item.wasTried) = (.assigned(consumer), due, true)
+            (item.state, item.due, item.wasTried, item.wasResent) = (.assigned(consumer), due, true, false)
             items[key] = item
             note(key, item.attempt)
             // After a takeover, the other nodes have to learn of it before one of them takes over, too.
