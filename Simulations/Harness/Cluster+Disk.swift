@@ -173,6 +173,7 @@ extension Cluster {
         let wall = UInt64(Int64(dawnMs) + node.elapsedMs(at: now) + node.skewMs)
         var opening = Engine.Opening(freshReplica: node.replica)
         opening.renewsReplica = node.harm.isRestored
+        opening.acceptsLoss = node.harm.isAccepted
         node.disk!.mount()
         while true {
             do throws(StoreError) {

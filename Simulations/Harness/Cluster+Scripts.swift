@@ -20,6 +20,14 @@ extension Cluster {
         try run(milliseconds: 1_000)
     }
 
+    /// Kills a node and starts it from an earlier image of its disk.
+    func restart(_ node: Int, from image: Disk) throws(Violation) {
+        images.append(image)
+        setBack(nodes[node], to: images.count - 1, downMs: 100, isTold: false)
+        if !nodes[node].isRunning { start(node) }
+        try run(milliseconds: 10_000)
+    }
+
     /// Opens a WebSocket and sends a first command.
     func openSocket(at index: Int, _ command: String) -> Worker {
         let (worker, id) = addScriptedSession(at: index, firstID: 0)

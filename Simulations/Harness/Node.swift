@@ -92,6 +92,8 @@ final class Node {
         var isHarmed = false
         /// It is a copy, and whoever starts a node from it says so.
         var isRestored = false
+        /// The node is started with `--accept-loss`.
+        var isAccepted = false
         /// It was harmed at any time.
         var wasEver = false
     }

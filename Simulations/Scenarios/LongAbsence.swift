@@ -38,8 +38,6 @@ struct LongAbsence: Scenario {
         cluster.crash(restarted)
         cluster.start(restarted)
         try cluster.run(milliseconds: 10_000)
-        // The restart may have replayed the tombstones.
-        try cluster.passAYear()
         try cluster.reunite()
         for (key, value) in [
             ("kept", 1), ("gone-here", nil), ("gone-there", nil), ("changed", 2), ("made-again", 3), ("new-here", 4),
@@ -160,7 +158,6 @@ extension Options {
         options.size = size
         options.disks = allDisks(size)
         options.keptEntries = 60
-        // Tombstones are dropped within the minute that follows a jump.
         options.tombstonesMs = 20_000
         options.statesSize = false
         return options

@@ -40,8 +40,8 @@ struct BatchCatchUp: Scenario {
     }
 }
 
-/// Both sides of a partition create and delete nodes of the graph, and merge their states twice: once while they have
-/// their tombstones, and once after a year. Then one node restarts without its peer.
+/// One node returns with an old backup, which has documents whose tombstones its peer has dropped. Both write in a
+/// partition and merge their states. Then one restarts without its peer.
 struct MergedDocuments: Scenario {
     static let name = "merged-documents"
     static let promise = "A merge keeps the creations and deletions of both sides, and its result survives a restart."
@@ -72,37 +72,33 @@ struct MergedDocuments: Scenario {
             }
         }
         try cluster.startTogether()
-        for isLong in [false, true] {
-            let old = try create(at: 0)
-            try cluster.sendMail(at: 0)
-            try cluster.run(milliseconds: 1_000)
-            try cluster.part([1])
-            try cluster.expect(204..<205, "a mailbox is closed", .mailboxes(.closeMailbox(agent: "agent-1")), [], at: 0)
-            try delete(old, at: 0)
-            for node in 0..<2 { _ = try create(at: node) }
-            if !isLong {
-                // The later deletion wins against a creation of the same id that it has not seen.
-                let dice = cluster.faults
-                _ = try create(at: 1)
-                try cluster.run(milliseconds: 2_000)
-                cluster.faults = dice
-                try delete(try create(at: 0), at: 0)
-            }
-            for node in 0..<2 { try cluster.overflowLog(at: node) }
-            if isLong { try cluster.passAYear() }
-            try cluster.reunite()
-            try expectGraph("a merge keeps creations and deletions")
-            let message = try cluster.sendMail(at: 1)
-            try cluster.run(milliseconds: 1_000)
-            try cluster.expectWaitingMail([message], "a mailbox that was closed can be opened again")
+        let old = try create(at: 0)
+        try cluster.sendMail(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        let backup = cluster.nodes[1].disk!.image()
+        try cluster.expect(204..<205, "a mailbox is closed", .mailboxes(.closeMailbox(agent: "agent-1")), [], at: 0)
+        try delete(old, at: 0)
+        try cluster.run(milliseconds: 60_000)
+        try cluster.part([1])
+        try cluster.restart(1, from: backup)
+        for node in 0..<2 {
+            _ = try create(at: node)
+            try cluster.overflowLog(at: node)
         }
+        try cluster.reunite()
+        try expectGraph("a merge keeps creations and deletions")
+        let message = try cluster.sendMail(at: 1)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.expectWaitingMail([message], "a mailbox that was closed can be opened again")
         cluster.crash(0)
         try cluster.restartNow(1)
+        try cluster.run(milliseconds: 10_000)
         try expectGraph("a merged state survives a restart")
     }
 }
 
-/// A node learns a key only by a merge, deletes it, forgets the tombstone and restarts. Then it meets the key's writer.
+/// A node learns two keys only by a merge, deletes them, drops the tombstones and restarts. Then it meets an old backup of
+/// their writer.
 struct RelayedDeletion: Scenario {
     static let name = "relayed-deletion"
     static let promise = "A deletion stays although the deleting node has never read the entry that wrote the key."
@@ -122,35 +118,36 @@ struct RelayedDeletion: Scenario {
         for key in ["open", "kept"] { try cluster.writeKey(key, 1, at: 0) }
         try cluster.run(milliseconds: 10_000)
         cluster.crash(0)
+        let backup = cluster.nodes[0].disk!.image()
         try cluster.overflowLog(at: 1)
         try cluster.passAYear()
         try cluster.overflowLog(at: 1)
         cluster.heal()
         try cluster.run(milliseconds: 30_000)
-        cluster.crash(1)
         for key in ["ended", "open"] { try cluster.writeKey(key, nil, at: 2) }
-        try cluster.overflowLog(at: 2)
-        try cluster.passAYear()
-        try cluster.overflowLog(at: 2)
-        try cluster.restartNow(2)
-        try cluster.expectKey("kept", 1, at: [2], "a merged state survives a restart")
-        // The restart may have replayed the tombstones.
-        try cluster.passAYear()
         cluster.start(0)
         try cluster.run(milliseconds: 60_000)
+        // A later snapshot on the disk has no tombstones that a restart could replay.
+        for _ in 0..<3 { try cluster.overflowLog(at: 2) }
+        for node in 0..<2 { cluster.crash(node) }
+        try cluster.restartNow(2)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.expectKey("kept", 1, at: [2], "a merged state survives a restart")
+        try cluster.restart(0, from: backup)
+        try cluster.run(milliseconds: 30_000)
         try cluster.expectKey("kept", 1, at: [0, 2], "an acknowledged write stays")
         for key in ["ended", "open"] { try cluster.expectKey(key, nil, at: [0, 2], "a deletion stays") }
     }
 }
 
-/// Both sides of a partition reward one signal. Later one side compacts further rewards while the other is forgotten.
+/// Both sides of a partition reward one signal. Later one node returns with a backup that lacks compacted rewards.
 struct MergedSignals: Scenario {
     static let name = "merged-signals"
     static let promise = "A merge keeps the rewards of both sides, also those that were compacted into a checkpoint."
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
-        (options.operationsMs, options.forgetMs) = (15_000, 150_000)
+        options.operationsMs = 15_000
         return options
     }
 
@@ -186,11 +183,12 @@ struct MergedSignals: Scenario {
         }
         try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
         try cluster.run(milliseconds: 120_000)
-        try cluster.part([1])
+        let backup = cluster.nodes[1].disk!.image()
         // The snapshot has these rewards twice: in the checkpoint, and as history.
         try cluster.overflowLog(at: 0)
         for _ in 0..<2 { try reward(at: 0) }
-        try cluster.run(milliseconds: 240_000)
+        try cluster.run(milliseconds: 120_000)
+        try cluster.restart(1, from: backup)
         try merge(keeping: try strength(at: 0), "a merge keeps compacted rewards")
     }
 }

@@ -2,7 +2,8 @@ import Engine
 import Gossip
 import NodeCore
 
-/// A disk loses one write from the middle of its log. Its node continues while the only other copy is unreachable.
+/// A disk loses one write from the middle of its log. Its node is started with `--accept-loss` while the only other
+/// copy is unreachable.
 struct LostWrite: Scenario {
     static let name = "lost-write"
     static let promise = "A write that one disk has lost returns from another disk, and is not taken for a deletion."
@@ -27,7 +28,9 @@ struct LostWrite: Scenario {
             }
         }
         cluster.tally.add(.rottenDisks)
+        cluster.noteDamage(node)
         cluster.harm(node)
+        node.harm.isAccepted = true
         cluster.cut(Cut.between([1], [0, 2]))
         cluster.start(0)
         try cluster.run(milliseconds: 60_000)
@@ -71,9 +74,7 @@ struct OldBackup: Scenario {
         // Otherwise the consumer's node would repeat its last acknowledgements.
         try cluster.restartNow(1)
         cluster.nodes[0].keptEntries = 10_000
-        cluster.images.append(backup)
-        cluster.setBack(cluster.nodes[0], to: 0, downMs: 1_000, isTold: false)
-        try cluster.run(milliseconds: 2_000)
+        try cluster.restart(0, from: backup)
         try cluster.reunite()
         try cluster.expectWaitingMail([], "a message that was taken does not come back")
         try cluster.expectJobs([], at: [cluster.openConsumer(at: 0)], "finished work is not delivered again")
