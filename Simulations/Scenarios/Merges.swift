@@ -147,7 +147,7 @@ struct MergedSignals: Scenario {
 
     func options(_ dice: inout Dice) -> Options {
         var options = Options.longAbsence(size: 2, &dice)
-        options.operationsMs = 15_000
+        (options.operationsMs, options.segmentBytes) = (15_000, 4 << 10)
         return options
     }
 
@@ -183,6 +183,8 @@ struct MergedSignals: Scenario {
         }
         try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
         try cluster.run(milliseconds: 120_000)
+        // These writes make the node save its checkpoint.
+        for _ in 0..<3 { try cluster.overflowLog(at: 1) }
         let backup = cluster.nodes[1].disk!.image()
         // The snapshot has these rewards twice: in the checkpoint, and as history.
         try cluster.overflowLog(at: 0)

@@ -73,6 +73,7 @@ struct OldBackup: Scenario {
 
         // Otherwise the consumer's node would repeat its last acknowledgements.
         try cluster.restartNow(1)
+        try cluster.part([0])
         cluster.nodes[0].keptEntries = 10_000
         try cluster.restart(0, from: backup)
         try cluster.reunite()
