@@ -1,0 +1,251 @@
+import Batch
+import Engine
+import Events
+import Gossip
+import Graph
+import Mailboxes
+import NodeCore
+import Queues
+
+/// A node reads megabytes of batches over a slow link, and a client reads there all the while.
+struct BatchCatchUp: Scenario {
+    static let name = "batch-catch-up"
+    static let promise = "A node that is catching up shows each batch completely or not at all."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 2, &dice)
+        options.bytesPerMs = 2_000
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func write(_ namespace: String, _ key: String, _ value: String) -> String {
+            #"{"context":{"namespace":"\#(namespace)","key":"\#(key)","value":\#(value)}}"#
+        }
+        try cluster.startTogether()
+        try cluster.part([1])
+        // Most bytes are in the middle of a batch, so that is where a frame fills up.
+        let padding = write(SocialAct.namespace, "padding", "\"\(String(repeating: "x", count: 20_000))\"")
+        for number in 0..<40 {
+            let pair = SocialAct.pair.map { write(SocialAct.pairs, $0, "\(number)") }
+            let body = Array(#"{"writes":[\#(pair[0]),\#(padding),\#(pair[1])]}"#.utf8)
+            try cluster.expect(200..<300, "a batch is written", .batch(.write), body, at: 0)
+        }
+        cluster.heal()
+        for _ in 0..<1_000 {
+            try cluster.run(milliseconds: 10)
+            if let broken = cluster.isHalfABatch(cluster.nodes[1]) { throw broken }
+        }
+        try cluster.becomesWhole(trustMs: 1_000, eventsMs: 0)
+    }
+}
+
+/// One node returns with an old backup, which has documents whose tombstones its peer has dropped. Both write in a
+/// partition and merge their states. Then one restarts without its peer.
+struct MergedDocuments: Scenario {
+    static let name = "merged-documents"
+    static let promise = "A merge keeps the creations and deletions of both sides, and its result survives a restart."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        options.segmentBytes = 1 << 20
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        var exists: [String: Bool] = [:]
+        func create(at node: Int) throws(Violation) -> String {
+            let id = EventKey(&cluster.faults).text
+            let body = Array(#"{"id":"\#(id)","type":"idea","data":{}}"#.utf8)
+            try cluster.expect(201..<202, "a partition stops no write", .graph(.postNode), body, at: node)
+            exists[id] = true
+            return id
+        }
+        func delete(_ id: String, at node: Int) throws(Violation) {
+            try cluster.expect(204..<205, "a partition stops no write", .graph(.deleteNode(id: id)), [], at: node)
+            exists[id] = false
+        }
+        func expectGraph(_ guarantee: String) throws(Violation) {
+            for (id, isThere) in exists.sorted(by: { $0.key < $1.key }) {
+                try cluster.everywhere(guarantee, .graph(.node(id: id))) { status, _ in status == (isThere ? 200 : 404)
+                }
+            }
+        }
+        try cluster.startTogether()
+        let old = try create(at: 0)
+        try cluster.sendMail(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        let backup = cluster.nodes[1].disk!.image()
+        try cluster.expect(204..<205, "a mailbox is closed", .mailboxes(.closeMailbox(agent: "agent-1")), [], at: 0)
+        try delete(old, at: 0)
+        try cluster.run(milliseconds: 60_000)
+        try cluster.part([1])
+        try cluster.restart(1, from: backup)
+        for node in 0..<2 {
+            _ = try create(at: node)
+            try cluster.overflowLog(at: node)
+        }
+        try cluster.reunite()
+        try expectGraph("a merge keeps creations and deletions")
+        let message = try cluster.sendMail(at: 1)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.expectWaitingMail([message], "a mailbox that was closed can be opened again")
+        cluster.crash(0)
+        try cluster.restartNow(1)
+        try cluster.run(milliseconds: 10_000)
+        try expectGraph("a merged state survives a restart")
+    }
+}
+
+/// A node learns two keys only by a merge, deletes them, drops the tombstones and restarts. Then it meets an old backup of
+/// their writer.
+struct RelayedDeletion: Scenario {
+    static let name = "relayed-deletion"
+    static let promise = "A deletion stays although the deleting node has never read the entry that wrote the key."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 3, &dice)
+        options.segmentBytes = 4 << 10
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([2])
+        // One key is in a log that has ended, and one in a log that has not.
+        try cluster.writeKey("ended", 1, at: 0)
+        try cluster.restartNow(0)
+        for key in ["open", "kept"] { try cluster.writeKey(key, 1, at: 0) }
+        try cluster.run(milliseconds: 10_000)
+        cluster.crash(0)
+        let backup = cluster.nodes[0].disk!.image()
+        try cluster.overflowLog(at: 1)
+        try cluster.passAYear()
+        try cluster.overflowLog(at: 1)
+        cluster.heal()
+        try cluster.run(milliseconds: 30_000)
+        for key in ["ended", "open"] { try cluster.writeKey(key, nil, at: 2) }
+        cluster.start(0)
+        try cluster.run(milliseconds: 60_000)
+        // A later snapshot on the disk has no tombstones that a restart could replay.
+        for _ in 0..<3 { try cluster.overflowLog(at: 2) }
+        for node in 0..<2 { cluster.crash(node) }
+        try cluster.restartNow(2)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.expectKey("kept", 1, at: [2], "a merged state survives a restart")
+        try cluster.restart(0, from: backup)
+        try cluster.run(milliseconds: 30_000)
+        try cluster.expectKey("kept", 1, at: [0, 2], "an acknowledged write stays")
+        for key in ["ended", "open"] { try cluster.expectKey(key, nil, at: [0, 2], "a deletion stays") }
+    }
+}
+
+/// Both sides of a partition reward one signal. Later one node returns with a backup that lacks compacted rewards.
+struct MergedSignals: Scenario {
+    static let name = "merged-signals"
+    static let promise = "A merge keeps the rewards of both sides, also those that were compacted into a checkpoint."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        (options.operationsMs, options.segmentBytes) = (15_000, 4 << 10)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func reward(at node: Int) throws(Violation) {
+            let (key, scope) = (EventKey(&cluster.faults), Crowd.scopes[0])
+            let body =
+                #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
+                + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
+            let posting = Posting(
+                key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0))
+            cluster.begin(.event(cluster.ledger.add(posting), other: false), agent: 0, at: node, level: .local)
+            try cluster.run(milliseconds: 100)
+        }
+        func strength(at node: Int) throws(Violation) -> Double {
+            let request = EventsRequest.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)
+            return try cluster.answer(.events(request), at: node).1.array?.first?["strength"]?.number ?? 0
+        }
+        // A merge takes less than two minutes, in which a signal loses less than this share.
+        func merge(keeping expected: Double, _ guarantee: String) throws(Violation) {
+            try cluster.reunite()
+            for node in 0..<2 {
+                let found = try strength(at: node)
+                guard abs(found - expected) > 0.2 * expected else { continue }
+                throw Violation(guarantee, "\(found) at node \(node), not about \(expected)")
+            }
+        }
+        try cluster.startTogether()
+        try cluster.part([1])
+        for node in 0..<2 {
+            try reward(at: node)
+            try cluster.overflowLog(at: node)
+        }
+        try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
+        try cluster.run(milliseconds: 120_000)
+        // These writes make the node save its checkpoint.
+        for _ in 0..<3 { try cluster.overflowLog(at: 1) }
+        let backup = cluster.nodes[1].disk!.image()
+        // The snapshot has these rewards twice: in the checkpoint, and as history.
+        try cluster.overflowLog(at: 0)
+        for _ in 0..<2 { try reward(at: 0) }
+        try cluster.run(milliseconds: 120_000)
+        try cluster.restart(1, from: backup)
+        try merge(keeping: try strength(at: 0), "a merge keeps compacted rewards")
+    }
+}
+
+/// A new node merges a state whose log has dropped one event and still holds another.
+struct MergedHistory: Scenario {
+    static let name = "merged-history"
+    static let promise = "A merge brings the events that the peer holds, and the ids of those that it has just dropped."
+
+    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.start(0)
+        let dropped = cluster.publish(EventKey(&cluster.faults), "news", "done", at: 0)
+        try cluster.run(milliseconds: 100)
+        try cluster.overflowLog(at: 0)
+        let held = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 100)
+        try cluster.startTogether()
+        try cluster.everywhere("a merge brings the held events", .events(.event(id: held))) { status, _ in status == 200
+        }
+        try cluster.expect(
+            200..<201, "a repeated id is recognised after a merge", .events(.post), cluster.ledger[dropped].body, at: 1)
+    }
+}
+
+/// A machine whose clock is three days ahead writes once and stops. The others write on, and a new node merges their
+/// state.
+struct MergedDates: Scenario {
+    static let name = "merged-dates"
+    static let promise = "A write after a stamp from the future has the right date, also at a node that merges it."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 3, &dice)
+        options.brokenClockMs = 3 * 86_400_000
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func created(at node: Int) throws(Violation) -> String {
+            try cluster.answer(.queues(.group(Crew.name)), at: node).1["created"]?.text ?? "none"
+        }
+        for node in [0, 2] { cluster.start(node) }
+        try cluster.writeKey("before", 1, at: 0)
+        try cluster.writeKey("ahead", 1, at: 2)
+        try cluster.run(milliseconds: 5_000)
+        cluster.crash(2)
+        try cluster.expectKey("ahead", 1, at: [0], "a write from the future is applied")
+        try cluster.createGroup()
+        try cluster.overflowLog(at: 0)
+        cluster.start(1)
+        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 10_000)
+        let today = try cluster.readKey("before", at: 0).json["timestamp"]?.text ?? ""
+        let dates = [today, try created(at: 0), try created(at: 1)]
+        if dates[0].prefix(10) != dates[1].prefix(10) { throw Violation("a write has its true date", "\(dates)") }
+        if dates[1] != dates[2] { throw Violation("the date of a write never changes", "\(dates)") }
+    }
+}

@@ -1,0 +1,158 @@
+import Engine
+import Gossip
+import NodeCore
+import Queues
+
+/// Events pile up while the group has no consumer: in several logs of a node that dies, and then more of them than a
+/// coordinator holds at once.
+struct GroupBacklog: Scenario {
+    static let name = "group-backlog"
+    static let promise = "Every event that was published without a consumer is delivered once when one connects."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 2, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        var ids: [String] = []
+        for _ in 0..<8 {
+            try cluster.restartNow(1)
+            ids.append(cluster.publishJob(at: 1))
+            try cluster.run(milliseconds: 500)
+        }
+        try cluster.startTogether()
+        cluster.crash(1)
+        try cluster.run(milliseconds: 40_000)
+        let consumer = cluster.openConsumer(at: 0)
+        try cluster.drainJobs(ids, by: consumer, "a backlog in several logs is delivered once")
+        cluster.closeSocket(consumer)
+
+        try cluster.startTogether()
+        ids = []
+        for _ in 0..<1_200 {
+            ids.append(cluster.publishJob(at: 0))
+            try cluster.run(milliseconds: 1)
+        }
+        try cluster.run(milliseconds: 1_000)
+        try cluster.drainJobs(ids, by: cluster.openConsumer(at: 1), "a long backlog is delivered once")
+    }
+}
+
+/// Consumers miss a deadline, return an event, leave and are full. Then the group is re-created with another filter.
+struct GroupRetries: Scenario {
+    static let name = "group-retries"
+    static let promise = "An event returns with a higher attempt when it is due, and only to a consumer with capacity."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let first = cluster.openConsumer(at: 1)
+        let id = cluster.publishJob(at: 0)
+        var attempts = try cluster.expectJobs([id], at: [first], "an event is delivered")
+        attempts += try cluster.expectJobs([id], at: [first], afterMs: 20_000, "a missed deadline returns the event")
+        cluster.settleJob(id, by: first, nackForMs: 3_000)
+        try cluster.expectJobs([], at: [first], afterMs: 2_500, "a nack delays the event")
+        attempts += try cluster.expectJobs([id], at: [first], "an event returns after its delay")
+        let second = cluster.openConsumer(at: 2, maxInFlight: 1)
+        cluster.closeSocket(first)
+        attempts += try cluster.expectJobs([id], at: [second], "the event of a consumer that left returns at once")
+        try check(cluster, "a redelivery has a higher attempt") { _ in attempts == [1, 2, 3, 4] }
+        cluster.settleJob(id, by: second)
+
+        // Each coordinator believes that the consumer has capacity.
+        let ids = (0..<3).map { cluster.publishJob(at: $0) }
+        try cluster.run(milliseconds: 1_000)
+        try check(cluster, "a consumer gets no more than max_in_flight") { _ in second.frames.count == 1 }
+        try cluster.drainJobs(ids, by: second, "events wait for a full consumer")
+
+        // Two nodes accept one id before either has read the other's copy.
+        let both = cluster.openConsumer(at: 2)
+        cluster.closeSocket(second)
+        try cluster.run(milliseconds: 100)
+        cluster.network.slow(0, 1, times: 200)
+        let twin = cluster.publishJob(at: 0)
+        cluster.begin(.event(cluster.ledger.postings.count - 1, other: false), agent: 0, at: 1, level: .local)
+        try cluster.run(milliseconds: 1_000)
+        cluster.network.quickenAll()
+        both.frames = []
+        cluster.settleJob(twin, by: both)
+        try cluster.expectJobs([], at: [both], afterMs: 25_000, "an ack counts for all copies of an id")
+
+        try cluster.expect(204..<205, "a group is deleted", .queues(.delete(Crew.name)), [], at: 0)
+        try cluster.run(milliseconds: 1_000)
+        let third = cluster.openConsumer(at: 1, topic: "news")
+        try cluster.run(milliseconds: 1_000)
+        cluster.publishJob(at: 0)
+        let news = cluster.publishJob(at: 0, topic: "news")
+        try cluster.expectJobs([news], at: [third], "a re-created group has only its new filter")
+    }
+}
+
+/// A consumer's node is unreachable for a while. Later a coordinator dies with one open and one untried event.
+struct GroupTakeover: Scenario {
+    static let name = "group-takeover"
+    static let promise = "One survivor delivers the events of a dead node, and consumers get events after a partition."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 4, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let remote = cluster.openConsumer(at: 3)
+        try cluster.part([3])
+        let waiting = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.reunite()
+        try cluster.drainJobs([waiting], by: remote, "a consumer gets events again after a partition")
+        cluster.closeSocket(remote)
+
+        let local = cluster.openConsumer(at: 0, maxInFlight: 1)
+        let open = cluster.publishJob(at: 0)
+        try cluster.expectJobs([open], at: [local], "an event is delivered")
+        let untried = cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 1_000)
+        cluster.crash(0)
+        try cluster.run(milliseconds: 40_000)
+        let consumers = (1..<4).map { cluster.openConsumer(at: $0) }
+        let before = try cluster.expectJobs([open, untried], at: consumers, "one survivor takes over each event")
+        cluster.settleJob(untried, by: consumers[0])
+        cluster.settleJob(open, by: consumers[0], nackForMs: 0)
+        let after = try cluster.expectJobs([open], at: consumers, "a takeover does not use up the attempts")
+        try check(cluster, "a redelivery has a higher attempt") { _ in
+            before.allSatisfy { $0 > 1 } && after[0] > before.min() ?? 0
+        }
+    }
+}
+
+/// Two nodes accept one request, and assign their copies to the same client of a Soorma agent. That client disconnects.
+struct SoormaCopies: Scenario {
+    static let name = "soorma-copies"
+    static let promise = "A request that two nodes accepted goes to another client if the first one disconnects."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        // The copy that is delivered first then has the lower stamp.
+        options.skewMs = 0
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let key = EventKey(&cluster.faults)
+        func expectRequest(at client: Worker, _ guarantee: String) throws(Violation) {
+            try cluster.run(milliseconds: 1_000)
+            try check(cluster, guarantee) { _ in client.frames.count { $0["id"]?.text == key.text } == 1 }
+        }
+        try cluster.startTogether()
+        let first = cluster.openSoormaClient(at: 2)
+        try cluster.run(milliseconds: 1_000)
+        cluster.network.slow(0, 1, times: 200)
+        let place = cluster.publish(key, "action-requests", "started", about: key, wantsAnswer: true, at: 0)
+        try cluster.run(milliseconds: 10)
+        cluster.begin(.event(place, other: false), agent: 0, at: 1, level: .local)
+        try expectRequest(at: first, "a request is delivered once")
+        cluster.closeSocket(first)
+        try expectRequest(at: cluster.openSoormaClient(at: 2), "an unanswered request goes to the next client")
+    }
+}
