@@ -277,13 +277,14 @@ struct ForwardTests {
         let answer = Decision(.null, stamp: nil)
         func at(_ ms: UInt64) -> Instant { Instant(milliseconds: ms) }
         for i in 0..<UInt64(RememberedDecisions.maximum + 10) {
-            decisions.add(answer, head: i, for: i, of: ReplicaID(1), now: at(0), until: at(100))
+            let head = EntryName(log: ReplicaID(7), sequence: i)
+            decisions.add(answer, head: head, for: i, of: ReplicaID(1), now: at(0), until: at(100))
         }
         #expect(decisions.count == RememberedDecisions.maximum)
         #expect(decisions.decision(for: 3, of: ReplicaID(1)) == nil)
-        #expect(decisions.decision(for: 99, of: ReplicaID(1))?.head == 99)
+        #expect(decisions.decision(for: 99, of: ReplicaID(1))?.head?.sequence == 99)
         #expect(decisions.decision(for: 99, of: ReplicaID(2)) == nil)
-        decisions.add(answer, head: 0, for: 0, of: ReplicaID(2), now: at(200), until: at(300))
+        decisions.add(answer, head: nil, for: 0, of: ReplicaID(2), now: at(200), until: at(300))
         #expect(decisions.count == 1)
     }
 
@@ -309,8 +310,9 @@ struct ForwardTests {
         var frames = commands.map { CommandFrame.ask(1, $0, .node(as: "é"), body: [1, 2], read: read) }
         frames += [
             .ask(1 << 40, commands[0], .node, body: [], read: VersionVector()),
-            .answer(3, Decision(status: 409, body: [7], stamp: nil), head: 0),
-            .answer(3, Decision(status: 200, body: [], stamp: stamp), head: 12), .notNow(5),
+            .answer(3, Decision(status: 409, body: [7], stamp: nil), head: nil),
+            .answer(3, Decision(status: 200, body: [], stamp: stamp), head: EntryName(log: ReplicaID(7), sequence: 12)),
+            .notNow(5),
         ]
         for frame in frames {
             var bytes: [UInt8] = []
@@ -332,7 +334,7 @@ struct ForwardTests {
         _ = world.task(0, .claim("t"), claim("ada"))
         let stranger = ReplicaID(0xbad)
         for number in 0..<3 as Range<UInt64> {
-            world.receive(.answer(number, Decision(.null, stamp: nil), head: 0), at: 0, from: stranger)
+            world.receive(.answer(number, Decision(.null, stamp: nil), head: nil), at: 0, from: stranger)
         }
         #expect(world.answers(0).isEmpty)
         let peer = world.nodes[1].engine.replica

@@ -7,14 +7,14 @@ import JSON
 /// | frame | bytes |
 /// |---|---|
 /// | 0 ask | number, the request, the caller with its grants, the body, what the node that decides must have read: a vector |
-/// | 1 answer | number, status, the body, 1 and the stamp of the put (2 if it is an entity tag, too) or 0, the head of the sender's log |
+/// | 1 answer | number, status, the body, 1 and the stamp of the put (2 if it is an entity tag, too) or 0, the head of the sender's log and, unless that is 0, the log's id |
 /// | 2 not now | number: it does not decide that, or has not read so far; ask again, or somebody else |
 ///
 /// Numbers are varints, texts and bodies have their length before them. An ask is answered by the node that gets it and
 /// never passed on, so requests cannot go in circles.
 package enum CommandFrame<Command: ForwardableCommand>: Sendable {
     case ask(UInt64, Command, Caller, body: [UInt8], read: VersionVector)
-    case answer(UInt64, Decision, head: UInt64)
+    case answer(UInt64, Decision, head: EntryName?)
     case notNow(UInt64)
 
     /// The longest body of a request or an answer, in bytes: more than a client may send, and than a document can hold.
@@ -43,7 +43,8 @@ package enum CommandFrame<Command: ForwardableCommand>: Sendable {
                 out.append(littleEndian: stamp.time)
                 out.append(replica: stamp.replica)
             }
-            out.append(varint: head)
+            out.append(varint: head?.sequence ?? 0)
+            if let head { out.append(replica: head.log) }
         case .notNow(let number):
             out.append(2)
             out.append(varint: number)
@@ -74,8 +75,9 @@ package enum CommandFrame<Command: ForwardableCommand>: Sendable {
             let kind = try cursor.u8(bytes)
             guard kind <= 2 else { throw .badValue(field: "flag") }
             if kind > 0 { stamp = HybridTimestamp(time: try cursor.u64(bytes), replica: try cursor.replica(bytes)) }
-            let head = try cursor.varint(bytes)
-            guard head == 0 || VersionVector.sequences.contains(head) else { throw .badValue(field: "head") }
+            let sequence = try cursor.varint(bytes)
+            guard sequence == 0 || VersionVector.sequences.contains(sequence) else { throw .badValue(field: "head") }
+            let head = sequence == 0 ? nil : EntryName(log: try cursor.replica(bytes), sequence: sequence)
             self = .answer(number, Decision(status: status, body: body, stamp: stamp, isTag: kind == 2), head: head)
         default: self = .notNow(number)
         }

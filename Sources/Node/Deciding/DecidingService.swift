@@ -39,7 +39,7 @@ package protocol DecidingService: Service {
 
 extension DecidingService {
     private typealias Question = PendingQuestions<
-        ForwardedCommands<Command>.Forwarded, (decision: Decision, head: UInt64)
+        ForwardedCommands<Command>.Forwarded, (decision: Decision, head: EntryName?)
     >
         .Question
 
@@ -85,7 +85,7 @@ extension DecidingService {
             guard engine.canDecide else { return }
             let decision = decideNow(
                 forwarded.command, by: forwarded.call.caller, forwarded.body, &engine, &reaction)
-            return commands.questions.note((decision, engine.ownHead), to: number)
+            return commands.questions.note((decision, engine.lastOwnEntry), to: number)
         }
         let frame = CommandFrame.ask(
             number, forwarded.command, forwarded.call.caller, body: forwarded.body, read: forwarded.read)
@@ -172,7 +172,7 @@ extension DecidingService {
         }
         let decision = decideNow(command, by: caller, body, &engine, &reaction)
         commands.counters.decided += 1
-        let head = engine.ownHead
+        let head = engine.lastOwnEntry
         commands.decisions.add(
             decision, head: head, for: number, of: peer, now: reaction.now,
             until: reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs * 2))
@@ -190,9 +190,9 @@ extension DecidingService {
         guard commands.questions.needsWork(reaction.now) else { return }
         for question in commands.questions.due(reaction.now) { ask(question, &engine, &reaction) }
         for question in commands.questions.answered {
-            guard let (decision, head) = question.answer, let node = question.asked else { continue }
+            guard let (decision, head) = question.answer else { continue }
             // The decision stands even if this node has not read it in time. The answer's `Hypha-Clock` names the entry.
-            guard head == 0 || engine.cluster.log.hasRead(node, head) || question.deadline <= reaction.now else {
+            if let head, !engine.cluster.log.hasRead(head.log, head.sequence), question.deadline > reaction.now {
                 continue
             }
             commands.questions.remove(question.number)
@@ -203,7 +203,7 @@ extension DecidingService {
             }
             decision.reply(to: id, &reaction)
             if decision.status < 300 {
-                engine.complete(id, at: head > 0 ? (log: node, sequence: head) : nil, &reaction)
+                engine.complete(id, at: head.map { ($0.log, $0.sequence) }, &reaction)
             } else {
                 engine.counters.refused += 1
                 engine.completeRefusal(id, &reaction)
@@ -229,6 +229,12 @@ extension DecidingService {
         if let session = call.session { return engine.answer(session, refusal: refusal, &reaction) }
         engine.refuseDeferred(call.id, NodeError(status: 503, message: refusal), &reaction)
     }
+}
+
+extension Engine {
+    /// The last entry of this node's current log; nil if it has written none. After a restart, the id of that log is not
+    /// the id of the node.
+    fileprivate var lastOwnEntry: EntryName? { ownHead == 0 ? nil : EntryName(log: cluster.log.me, sequence: ownHead) }
 }
 
 extension Decision {

@@ -18,7 +18,7 @@ package struct ForwardedCommands<Command: ForwardableCommand>: Sendable {
     }
 
     /// A decision comes with the last entry of the coordinator's log: this node must have read that before it answers.
-    package var questions = PendingQuestions<Forwarded, (decision: Decision, head: UInt64)>()
+    package var questions = PendingQuestions<Forwarded, (decision: Decision, head: EntryName?)>()
     /// What this node has decided for clients of its peers.
     package var decisions = RememberedDecisions()
     package var counters = CommandCounters()

@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 import Gossip
 
@@ -16,7 +17,7 @@ package struct RememberedDecisions: Sendable {
     }
     private struct Known {
         let decision: Decision
-        let head: UInt64
+        let head: EntryName?
         let until: Instant
     }
 
@@ -27,12 +28,12 @@ package struct RememberedDecisions: Sendable {
 
     package var count: Int { known.count }
 
-    package func decision(for number: UInt64, of caller: ReplicaID) -> (Decision, head: UInt64)? {
+    package func decision(for number: UInt64, of caller: ReplicaID) -> (Decision, head: EntryName?)? {
         known[Key(caller: caller, number: number)].map { ($0.decision, $0.head) }
     }
 
     package mutating func add(
-        _ decision: Decision, head: UInt64, for number: UInt64, of caller: ReplicaID, now: Instant, until: Instant
+        _ decision: Decision, head: EntryName?, for number: UInt64, of caller: ReplicaID, now: Instant, until: Instant
     ) {
         let key = Key(caller: caller, number: number)
         guard known.updateValue(Known(decision: decision, head: head, until: until), forKey: key) == nil else { return }

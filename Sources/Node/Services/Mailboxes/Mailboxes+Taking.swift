@@ -85,7 +85,7 @@ extension Mailboxes {
         }
         // The coordinator must know what this node knows of the mailbox, and what was written here.
         var read = VersionVector()
-        read.advance(engine.replica, to: engine.ownHead)
+        read.advance(engine.cluster.log.me, to: engine.ownHead)
         for entry in index.waiting(for: wanted.agent, engine) {
             let name = engine.name(ofEntryAt: entry.position)
             read.advance(name.log, to: name.sequence)
