@@ -157,6 +157,8 @@ package struct DocumentsToCheck: Sendable {
             // After a correction the cluster's clock stands still for a while, so a timer may end before its time has come.
             pauseMs = due.dueMs <= nowMs ? Self.overdueMs : Self.retryMs
         }
+        // The pause applies once. This node may become the coordinator later, and must then act at once.
+        if due?.key == key { due = nil }
         timers.set(key, dueMs: dueMs, nowMs: nowMs, now: reaction.now.advanced(milliseconds: pauseMs))
     }
 
