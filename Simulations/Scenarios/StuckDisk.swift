@@ -18,17 +18,19 @@ struct StuckDisk: Scenario {
         cluster.strike(.stuck(ms: 20_000), victim)
         try cluster.run(milliseconds: 500)
         let (synced, shown) = (victim.commitsSynced, victim.witness.shown.count)
+        var health: String?
         for _ in 0..<19 {
             try cluster.runTrusting(milliseconds: 1_000)
             try check(cluster, "how a peer is does not wait for its disk") { (cluster) throws(Violation) in
                 let began = cluster.now
-                let isUp = try cluster.ask(victim, .status(.health(.init()))).status == 200
-                return isUp && cluster.now == began
+                health = try cluster.answer(.status(.health(.init())), at: victim.index).1["status"]?.text
+                return ["ok", "disk stuck"].contains(health) && cluster.now == began
             }
             try check(cluster, "nothing leaves a peer whose disk is stuck") { _ in
                 victim.commitsSynced == synced && victim.witness.shown.count == shown
             }
         }
+        try check(cluster, "a node reports that its disk is stuck") { _ in health == "disk stuck" }
         try cluster.run(milliseconds: 10_000)
         try check(cluster, "it goes on where it was") { _ in victim.witness.shown.count > shown && victim.life == 1 }
         cluster.stopCrowd()

@@ -10,6 +10,7 @@ package enum Ailment: String, Sendable {
     case recovering = "waiting for a peer that has what is lost here"
     case catchingUp = "catching up"
     case diskFull = "read-only"
+    case diskStuck = "disk stuck"
     case farBehind = "far behind"
     case notReplicating = "not replicating"
 
@@ -28,6 +29,7 @@ package enum Ailment: String, Sendable {
                 + "this node with --accept-loss"
         case .catchingUp: "this node is reading a peer's state, and serves when it has all of it"
         case .diskFull: "the disk of this node is full; free some space there"
+        case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node has not applied what a linked peer has long had; check its disk and its network"
         case .notReplicating: "no linked peer applies the writes of this node; check the logs of the peers"
         }
@@ -76,6 +78,26 @@ struct ReplicationLag: Sendable {
     }
 }
 
+/// Detects a disk that does not complete a write. Its node still answers probes, but can send no decision.
+struct DiskWatch: Sendable {
+    private static let limitSeconds = 10
+
+    /// When the present write began, and for how many checks it has lasted. Counting checks ignores the time in which the
+    /// process did not run.
+    private var write: (since: Instant, checks: Int)?
+    private var nextCheck = Instant(microseconds: 0)
+
+    var isStuck: Bool { write?.checks ?? 0 >= Self.limitSeconds }
+
+    /// `since` is when the present write began; nil if the disk is idle or full.
+    mutating func check(writingSince since: Instant?, now: Instant) {
+        if since != write?.since { write = since.map { ($0, 0) } }
+        guard now >= nextCheck else { return }
+        nextCheck = now.advanced(milliseconds: 1_000)
+        write?.checks += 1
+    }
+}
+
 /// The health of this node, and its place on the roster.
 extension Engine {
     /// Has a field for each node that an operator has removed, with the node's name as its value.
@@ -88,6 +110,7 @@ extension Engine {
         if cluster.isLockedOut { return .lockedOut }
         if recovering != nil { return .recovering }
         if journal?.hasRoom == false { return .diskFull }
+        if diskWatch.isStuck { return .diskStuck }
         return isCatchingUp && !postponesClients ? .catchingUp : lag.ailment
     }
 
@@ -132,6 +155,7 @@ extension Engine {
     /// Tells the cluster when this node has become a voter, or its health has changed.
     mutating func declareStanding(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)
+        diskWatch.check(writingSince: journal?.hasRoom == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, ailment) = (cluster.membership.me, ailment)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
         // A clock that is ahead would end leases and deadlines early.

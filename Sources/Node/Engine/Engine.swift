@@ -93,6 +93,7 @@ package struct Engine: ~Copyable, Sendable {
     var recovering: Recovering?
     var lag = ReplicationLag()
     var staleness = Staleness()
+    var diskWatch = DiskWatch()
     /// The put that is being applied changes the roster.
     var hasNewRemovals = false
     /// When a peer's state last differed, and the number of merges before the present series of such differences.
