@@ -236,6 +236,7 @@ public struct Membership: Sendable {
     var relays: [Relay] = []
     var checks: [AddressCheck] = []
     var suspicions = Suspicions()
+    var contacts = RecentContacts()
     /// The suspicion that the next datagram repeats first.
     var nextRepeated = 0
     /// Pings sent, from a random number on.
@@ -319,7 +320,7 @@ public struct Membership: Sendable {
         case .frame(from: let replica):
             // The hot path: every frame of every link comes here, and few of them answer a probe.
             guard probe?.target == replica else { return }
-            answered(viaLink: true, into: &effects)
+            answered(viaLink: true, now: now, into: &effects)
         case .table:
             learnTable(bytes, now: now, into: &effects)
         case .reached(let address): adoptAddress(address, now: now, into: &effects)
@@ -362,6 +363,7 @@ public struct Membership: Sendable {
         localHealth.worsen()
         // Adds one timeout, because answers may still wait in the socket.
         let shiftMs = lateMs + profile.probeTimeoutMs
+        if lateMs >= contactWindowMs { contacts.staleUntil = now.advanced(milliseconds: profile.probeTimeoutMs) }
         probe?.shift(byMs: shiftMs)
         nextProbe = nextProbe.advanced(milliseconds: shiftMs)
         suspicions.shift(byMs: shiftMs)

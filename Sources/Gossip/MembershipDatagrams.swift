@@ -139,6 +139,7 @@ extension Membership {
                 from, datagram.protocols, isGenuine ? sender?.cookie ?? 0 : 0,
                 isKnown ? .max : bytes.byteCount * limits.answerFactor
             )
+            if isKnown { noteContact(with: datagram.sender, now: now) }
             if isGenuine || datagram.sender == me.replica {
                 act(on: datagram, from: from, now: now, into: &effects)
             } else {
@@ -167,7 +168,7 @@ extension Membership {
         case .ack(let theirs, let replica, _, _):
             // Only who got the ping knows its number.
             if isProbe(theirs, of: replica), member(replica)?.gossip == from {
-                answered(viaLink: false, into: &effects)
+                answered(viaLink: false, now: now, into: &effects)
             }
         case .announce:
             send(.welcome(you: from, summary), to: from, first: myRumor, now: now, into: &effects)

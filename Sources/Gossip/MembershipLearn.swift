@@ -281,7 +281,7 @@ extension Membership {
         learn(Rumor(member: claim, accuser: claim.replica), .handshake, now: now, into: &effects)
         // The table may hold a copy of the peer, at an address where another member is by now.
         if member(peer.replica)?.nonce == peer.nonce { prove(claim.replica, now: now, into: &effects) }
-        if probe?.target == peer.replica { answered(viaLink: true, into: &effects) }
+        if probe?.target == peer.replica { answered(viaLink: true, now: now, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
         announce(to: records[at].member.gossip, now: now, into: &effects)
     }

@@ -150,10 +150,11 @@ extension Membership {
     }
 
     /// Ends the present probe: the member is alive.
-    mutating func answered(viaLink: Bool, into effects: inout Effects) {
+    mutating func answered(viaLink: Bool, now: Instant, into effects: inout Effects) {
         guard let current = probe else { return }
         probe = nil
         localHealth.improve()
+        noteContact(with: current.target, now: now)
         guard let at = index(of: current.target) else { return }
         // If the frame came before the ping timed out, it says nothing about datagrams.
         guard !viaLink || current.askOthersAt == nil else { return }
@@ -189,7 +190,7 @@ extension Membership {
             }
             if check.wantsTable { welcome(from, everybody: true, now: now, into: &effects) }
         } else if isProbe(ackSequence, of: replica) {
-            answered(viaLink: false, into: &effects)
+            answered(viaLink: false, now: now, into: &effects)
             if sender == replica, member(replica)?.gossip == from { prove(replica, now: now, into: &effects) }
         } else if let at = relays.firstIndex(where: { $0.sequence == ackSequence && $0.target == replica }) {
             let relay = relays.remove(at: at)

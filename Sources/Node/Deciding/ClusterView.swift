@@ -23,7 +23,8 @@ package struct ClusterView: Sendable {
     /// `dueMs` is a time that has come, though the clock may be a little behind it.
     package init(_ engine: borrowing Engine, decides: Bool, dueMs: UInt64? = nil, _ reaction: borrowing Reaction) {
         self.init(
-            me: engine.replica, decides: decides, present: engine.presentNodes, majority: engine.majority,
+            me: engine.replica, decides: decides, present: engine.presentNodes,
+            majority: engine.majority(at: reaction.now),
             nowMs: max(dueMs ?? 0, engine.nowMs(reaction)))
         log = engine.cluster.log.me
     }

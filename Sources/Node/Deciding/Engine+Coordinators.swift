@@ -39,6 +39,15 @@ extension Engine {
         majority { $0.state == .alive || $0.replica == settings.replica }
     }
 
+    /// The same for a strict request: a node that may be cut off counts only the members that it has just heard from.
+    package func majority(at now: Instant) -> Majority {
+        guard cluster.membership.mayBeCutOff(at: now) else { return majority }
+        return majority {
+            $0.replica == settings.replica
+                || $0.state == .alive && cluster.membership.hasHeard(from: $0.replica, at: now)
+        }
+    }
+
     /// The votes of these members, or their number if they are too few for `--cluster-size`.
     package func majority(of isReachable: (Member) -> Bool) -> Majority {
         let roster = cluster.roster

@@ -152,6 +152,17 @@ extension Engine {
         cluster.removed = Set(documents.fields(of: Self.removals, prefix: "").compactMap { ReplicaID(text: $0.name) })
     }
 
+    /// Lets services retry strict work when silent members count again, because that changes no member's state.
+    mutating func followContacts(_ now: Instant) {
+        let before = silentMembers.take()
+        if cluster.membership.mayBeCutOff(at: now) {
+            silentMembers = cluster.membership.members.count {
+                $0.state == .alive && $0.replica != replica && !cluster.membership.hasHeard(from: $0.replica, at: now)
+            }
+        }
+        if let before, silentMembers.map({ $0 < before }) ?? true { occurrences.append(.membersChanged) }
+    }
+
     /// Tells the cluster when this node has become a voter, or its health has changed.
     mutating func declareStanding(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)

@@ -94,6 +94,8 @@ package struct Engine: ~Copyable, Sendable {
     var lag = ReplicationLag()
     var staleness = Staleness()
     var diskWatch = DiskWatch()
+    /// The number of alive but silent members as of the last tick; nil unless this node may be cut off.
+    var silentMembers: Int?
     /// The put that is being applied changes the roster.
     var hasNewRemovals = false
     /// When a peer's state last differed, and the number of merges before the present series of such differences.
@@ -201,6 +203,7 @@ package struct Engine: ~Copyable, Sendable {
         choreWake = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
+        followContacts(reaction.now)
         declareStanding(&reaction)
     }
 
