@@ -69,6 +69,8 @@ enum Happening {
     case worked(Int, connection: Int, Int, givesBack: Bool)
     /// Agents do something among each other: what the world begins with, or whatever comes to their minds.
     case social(SocialAct.What?)
+    /// The workloads send their next requests.
+    case workloads
     /// A node hears that a subscriber is gone; that one reads too slowly.
     case closed(SessionID)
     case overran(SessionID)

@@ -13,6 +13,7 @@ extension Cluster {
         for agent in crowd.agents.indices { agenda.add(.agent(agent), at: now + nap(of: agent)) }
         startClients()
         startSociety()
+        startWorkloads()
         while crowd.wanderers.count < options.wanderers {
             crowd.wanderers.append(nil)
             agenda.add(.wanderer(crowd.wanderers.count - 1), at: now + 1_000)
@@ -85,7 +86,9 @@ extension Cluster {
     ) {
         let call = crowd.calls.count
         let isWrite = if case .read = errand { false } else { true }
-        let level = level ?? (isWrite ? crowd.level(by: agent) : .local)
+        var level = level ?? (isWrite ? crowd.level(by: agent) : .local)
+        // Without `--cluster-size`, a client cannot tell how many copies a majority has.
+        if level == .majority, !options.statesSize { level = .disks(2) }
         crowd.calls.append(
             Call(errand: errand, agent: agent, node: node, attempt: attempt, clock: clock, level: level))
         crowd.calls[call].askedAt = askedAt ?? now

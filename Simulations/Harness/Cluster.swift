@@ -28,6 +28,7 @@ final class Cluster {
     var crowd: Crowd
     var society: Society
     var crew: Crew
+    var workloads = Workloads()
     var tally = Tally()
     /// A node left while others could not hear it, and may have taken entries with it.
     var hasLeftUnheard = false
@@ -172,6 +173,7 @@ final class Cluster {
         case .worker(let worker): step(worker: worker)
         case .workerConnects(let worker): connect(worker: worker)
         case .job: postJob()
+        case .workloads: stepWorkloads()
         case .worked(let worker, let connection, let place, let givesBack):
             finish(worker: worker, connection: connection, place, givesBack: givesBack)
         case .closed(let id): closed(id)
@@ -250,7 +252,7 @@ final class Cluster {
         if node.disk != nil, let broken = leftTooEarly(effect, node) { return fail(broken.promise, broken.detail) }
         switch effect {
         case .reply(let id, let reply, let body):
-            if id.rawValue == 1 << 42 { return }
+            if id.rawValue == 1 << 42 || respondToWorkload(id, reply.status, bytes[body]) { return }
             if id.rawValue == queries {
                 queryAnswer = (reply.status, Array(bytes[body]))
             } else if id.rawValue > Session.streams {

@@ -112,7 +112,7 @@ struct Crowd {
         [
             "ClusterEvents", "Audit", "AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "TaskEvents",
             "ContextEvents.lab",
-            "ContextEvents.pairs", "AccountEvents",
+            "ContextEvents.pairs", "ContextEvents.budgets", "ContextEvents.progress", "AccountEvents", "VoteEvents",
             "dead-letter.crew", "dead-letter.soorma",
         ] + executions.map { "Executions.w.\($0)" }
     /// The executions of the workflow `w`.

@@ -65,6 +65,7 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var knowsAll = true
     /// Whether the nodes are started with `--cluster-size`.
     var statesSize = true
+    var workloads: Set<WorkloadKind> = []
 
     var description: String {
         let profile = profile == .lan ? "lan" : "fast"
@@ -75,7 +76,8 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
             + "\(memoryMs) ms, folds after "
             + "\(operationsMs) ms, forgets removals after \(tombstonesMs) ms and the dead after \(forgetMs) ms, \(knowsAll ? "every node is a seed" : "the first node is the seed"), \(diskStory)"
             + (meshLimit < size ? ", neighbours above \(meshLimit) nodes" : "") + (isSocial ? ", social" : "")
-            + (isSealed ? ", sealed" : "")
+            + (isSealed ? ", sealed" : "") + (statesSize ? "" : ", no --cluster-size")
+            + WorkloadKind.allCases.filter(workloads.contains).map { ", \($0.rawValue)" }.joined()
     }
 
     private var diskStory: String {
@@ -85,6 +87,12 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
         return
             (durable.count == size ? "all with disks" : "disks at \(durable.map { "n\($0)" }.joined(separator: ", "))")
             + segments
+    }
+
+    /// Whether a workload is enabled.
+    subscript(runs kind: WorkloadKind) -> Bool {
+        get { workloads.contains(kind) }
+        set { workloads = newValue ? workloads.union([kind]) : workloads.subtracting([kind]) }
     }
 
     /// Whether a machine has a disk, so that its node is durable.

@@ -101,8 +101,8 @@ struct OptionField {
             .init("social", \.isSocial), .init("sealed", \.isSealed),
             .init("keeps", \.keptEntries), .init("folds", \.operationsMs), .init("tombstones", \.tombstonesMs),
             .init("mesh", \.meshLimit), .init("forgets", \.forgetMs), .init("disks", \.disks),
-            .init("segments", \.segmentBytes),
-        ]
+            .init("segments", \.segmentBytes), .init("sized", \.statesSize),
+        ] + WorkloadKind.allCases.map { OptionField($0.rawValue, \.[runs: $0]) }
     }
 }
 

@@ -103,6 +103,7 @@ struct Shrinker {
             { $0.postIntervalMs = max($0.postIntervalMs, 1_000) },
         ]
         for change in plain { _ = adopt { change(&$0.options) } }
+        for kind in WorkloadKind.allCases { _ = adopt { $0.options.workloads.remove(kind) } }
     }
 
     private mutating func shorten() {

@@ -62,6 +62,7 @@ enum Trouble: String, CaseIterable, Sendable {
     case socialActs = "acts among agents"
     case socialYes = "of them, done"
     case socialNo = "of them, refused with reason"
+    case workloadResponses = "responses to workloads"
     case handedOut = "events handed to one of several consumers"
     case announcements = "events that nodes told of their own accord"
     case graphWrites = "graph nodes and edges written"

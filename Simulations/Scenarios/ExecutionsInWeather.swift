@@ -10,15 +10,6 @@ struct ExecutionsInWeather: Scenario {
     static let promise =
         "Each execution ends with what its steps give, each of them once, whatever dies and whoever is cut off meanwhile."
 
-    /// Work that an agent was given.
-    private struct Work {
-        let id: String
-        let token: Int
-        let result: Int
-    }
-
-    private static let agent = "ada"
-
     func options(_ dice: inout Dice) -> Options {
         var options = Options.durable(3 + Int(dice.below(2)), &dice)
         options.agents = 1
@@ -31,13 +22,13 @@ struct ExecutionsInWeather: Scenario {
         cluster.startAll()
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
         func roll(_ bound: Int) -> Int { Int(cluster.faults.below(UInt64(bound))) }
-        // The steps that each step waits for.
-        let steps = (0..<3 + roll(4)).map { number in (0..<number).filter { _ in roll(3) == 0 } }
-        let (status, answer) = try cluster.answer(.workflows(.define("w")), Array(Self.definition(steps).utf8), at: 0)
+        let workflow = SumWorkflow(&cluster.faults)
+        let definition = Array(workflow.definition(timeoutMs: 20_000).utf8)
+        let (status, answer) = try cluster.answer(.workflows(.define("w")), definition, at: 0)
         guard status == 201 else { throw Violation("a workflow is taken", "\(status) \(answer)") }
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
 
-        var (begun, held) = ([String](), [Work]())
+        var (begun, held) = ([String](), [SumWorkflow.Work]())
         for _ in 0..<60 {
             weather(cluster, roll(14), roll(cluster.nodes.count))
             if begun.count < Crowd.executions.count, roll(4) == 0, let node = try somebody(cluster, roll) {
@@ -52,7 +43,6 @@ struct ExecutionsInWeather: Scenario {
         cluster.heal()
         cluster.startAll()
         try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
-        let wanted = Self.interpret(steps)
         for id in begun {
             var rounds = 0
             while try cluster.answer(.workflows(.execution(id)), at: 0).1["status"]?.text == "running" {
@@ -67,28 +57,10 @@ struct ExecutionsInWeather: Scenario {
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 5_000)
         for id in begun {
             try cluster.everywhere("an execution gives what its steps give", .workflows(.execution(id))) {
-                status, run in
-                status == 200 && run["status"]?.text == "completed"
-                    && wanted.enumerated().allSatisfy { run["stepResults"]?["s\($0)"] == .number(Double($1)) }
+                workflow.isCompleted($1)
             }
         }
         try cluster.finally()
-    }
-
-    /// Each step adds its number and what the steps before it gave.
-    private static func interpret(_ steps: [[Int]]) -> [Int] {
-        var results: [Int] = []
-        for (number, before) in steps.enumerated() { results.append(before.reduce(number) { $0 + results[$1] }) }
-        return results
-    }
-
-    private static func definition(_ steps: [[Int]]) -> String {
-        let list = steps.enumerated().map { number, before in
-            let input = (["\(number)"] + before.map { "\"{{s\($0).output}}\"" }).joined(separator: ",")
-            return
-                #"{"id":"s\#(number)","agent":"\#(agent)","input":[\#(input)],"timeout_ms":20000,"retry":{"attempts":1000,"delays_ms":[100]}}"#
-        }
-        return #"{"steps":[\#(list.joined(separator: ","))]}"#
     }
 
     /// Kills a node, starts one, cuts one off, or heals the network.
@@ -108,28 +80,18 @@ struct ExecutionsInWeather: Scenario {
     }
 
     /// The agent asks some node for work, and gives back something that it had, perhaps at another one.
-    private func work(_ cluster: Cluster, _ held: inout [Work], _ roll: (Int) -> Int) throws(Violation) {
+    private func work(_ cluster: Cluster, _ held: inout [SumWorkflow.Work], _ roll: (Int) -> Int) throws(Violation) {
         if let node = try somebody(cluster, roll) {
-            let (_, tasks) = try cluster.answer(
-                .workflows(.claim), Array(#"{"agent_id":"\#(Self.agent)","max":3,"wait_ms":100}"#.utf8), at: node)
-            for task in tasks.array ?? [] {
-                guard let id = task["id"]?.text, let token = task["token"]?.number, let input = task["input"]?.array
-                else {
-                    throw Violation("work says what is to be done", "\(task)")
-                }
-                held.append(Work(id: id, token: Int(token), result: input.reduce(0) { $0 + Int($1.number ?? 0) }))
-            }
+            let (_, tasks) = try cluster.answer(.workflows(.claim), Array(SumWorkflow.claim.utf8), at: node)
+            for task in tasks.array ?? [] { held.append(try SumWorkflow.Work(task)) }
         }
         for _ in 0..<3 {
             guard !held.isEmpty, let node = try somebody(cluster, roll) else { return }
             let work = held[roll(held.count)]
-            let fails = roll(8) == 0
-            let body =
-                #"{"agent_id":"\#(Self.agent)","token":\#(work.token),\#(fails ? #""reason":"no""# : #""result":\#(work.result)"#)}"#
-            let (status, _) = try cluster.answer(
-                .workflows(.report(work.id, fails ? .fail : .complete)), Array(body.utf8), at: node)
+            let (request, body) = work.report(fails: roll(8) == 0)
+            let (status, _) = try cluster.answer(request, Array(body.utf8), at: node)
             // A node that has not heard of it, or is not ready, is not the last one to be told.
-            if status < 300 || status == 409 { held.removeAll { $0.id == work.id && $0.token == work.token } }
+            if status < 300 || status == 409 { held.removeAll { $0 == work } }
         }
     }
 }

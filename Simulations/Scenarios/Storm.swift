@@ -17,10 +17,12 @@ struct Storm: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.play(weather)
         try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
+        try cluster.settleWorkloads()
         try cluster.goOnInPeace()
         try cluster.finally()
         try cluster.forgets(withinMs: 60_000 + cluster.clockSpreadMs)
         // Nodes look every ten seconds for rewards that they have inherited from a log that has ended.
         if weather.options.isSocial { try cluster.run(milliseconds: 11_000) }
+        try cluster.checkWorkloads()
     }
 }

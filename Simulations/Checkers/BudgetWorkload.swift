@@ -1,0 +1,73 @@
+import API
+import Context
+import Engine
+import Gossip
+import NodeCore
+import Spending
+
+/// Reserves parts of budgets at all nodes, and checks that the sum in each period never exceeds the budget.
+///
+/// Each budget is set only once, because setting it on both sides of a partition starts it twice.
+final class BudgetWorkload: Workload {
+    private final class Budget {
+        let agent: String
+        let isDaily: Bool
+        var allowed: [(amount: Int, period: UInt64, source: Acknowledgement)] = []
+
+        init(agent: String, isDaily: Bool) { (self.agent, self.isDaily) = (agent, isDaily) }
+    }
+
+    private static let limit = 1_000
+
+    private unowned let cluster: Cluster
+    private var random: Dice
+    private var budgets: [Budget] = []
+
+    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+
+    func step() {
+        guard let node = cluster.anyNode(&random) else { return }
+        if let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) { return reserve(budget, at: node) }
+        let budget = Budget(agent: "spender-\(budgets.count)", isDaily: random.oneIn(3))
+        budgets.append(budget)
+        let body = #"{"value":{"tokens":\#(Self.limit),"per":"\#(budget.isDaily ? "day" : "total")"}}"#
+        cluster.send(.context(.set(namespace: "budgets", key: budget.agent)), body, by: node.operatorClaim, to: node)
+    }
+
+    private func reserve(_ budget: Budget, at node: Node) {
+        let (amount, sentIn) = (1 + Int(random.below(150)), period(of: budget))
+        let body = #"{"model":"m","promptTokens":\#(amount)}"#
+        cluster.send(.spending(.reserve(budget.agent)), body, by: node.operatorClaim, to: node) {
+            [self] (response) throws(Violation) in
+            // A node that does not know the budget returns no id.
+            guard response.json["id"] != nil, let sentIn, sentIn == period(of: budget) else { return }
+            budget.allowed.append((amount, sentIn, response.source))
+            let sum = budget.allowed.filter { $0.period == sentIn }.reduce(0) { $0 + $1.amount }
+            guard sum > Self.limit, !cluster.startedImages else { return }
+            throw Violation("no more than a budget is spent", "\(sum) of \(Self.limit) by \(budget.agent)")
+        }
+    }
+
+    /// The current period; nil so close to midnight that clocks may disagree about the day.
+    private func period(of budget: Budget) -> UInt64? {
+        guard budget.isDaily else { return 0 }
+        let days = [cluster.wallMs - 60_000, cluster.wallMs + 60_000].map { $0 / 86_400_000 }
+        return days[0] == days[1] ? days[0] : nil
+    }
+
+    func check() throws(Violation) {
+        guard let page = try? NamePage(Query([:])) else { preconditionFailure("an empty query is valid") }
+        for node in cluster.running {
+            let list = try cluster.answer(.spending(.budgets(page)), at: node.index).1.array ?? []
+            for budget in budgets {
+                let spent = budget.allowed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
+                    .reduce(0) { $0 + $1.amount }
+                let left = list.first { $0["agent"]?.text == budget.agent }?["tokensLeft"]?.number
+                guard spent > 0, left.map({ Int($0) > max(0, Self.limit - spent) }) ?? true else { continue }
+                throw Violation(
+                    "acknowledged spending stays spent",
+                    "\(budget.agent) has spent \(spent), and node \(node.index) shows \(left ?? -1) left")
+            }
+        }
+    }
+}

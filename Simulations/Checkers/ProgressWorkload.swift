@@ -1,0 +1,92 @@
+import Chats
+import Context
+import Engine
+import Gossip
+import Mailboxes
+import NodeCore
+import Tasks
+
+/// Checks that healthy nodes make progress while other nodes are slow, full, paused or away.
+///
+/// During the fault schedule, each healthy node must acknowledge a local write within `writeLimitUs`. Faults follow each
+/// other too quickly there for a coordinator to be replaced. So `check` harms a coordinator after the run, and keeps it
+/// harmed until all other nodes have claimed its task, got its turn and taken from its mailbox.
+final class ProgressWorkload: Workload {
+    private static let name = "progress"
+    private static let writeLimitUs: UInt64 = 12_000_000
+    private static let coordinatorLimitMs: UInt64 = 90_000
+
+    private unowned let cluster: Cluster
+    private var random: Dice
+    /// For each healthy node: its life, and the time of its last acknowledged write or since which it is healthy.
+    private var progress: [Int: (life: Int, at: UInt64)] = [:]
+    private var lastRefusal: [Int: JSON] = [:]
+
+    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+
+    func step() {
+        for node in cluster.nodes {
+            let index = node.index
+            guard isHealthy(node), let (life, at) = progress[index], life == node.life else {
+                progress[index] = isHealthy(node) ? (node.life, cluster.now) : nil
+                continue
+            }
+            guard cluster.now < at + Self.writeLimitUs else {
+                let detail = "node \(index) responds with \(lastRefusal[index] ?? .null)"
+                return cluster.fail("a healthy node acknowledges local writes", detail)
+            }
+            guard cluster.now > at + Self.writeLimitUs * 2 / 3 else { continue }
+            cluster.send(.context(.set(namespace: Self.name, key: "n\(index)")), #"{"value":1}"#, to: node) {
+                [self] response in
+                if response.isSuccess { progress[index]?.at = cluster.now } else { lastRefusal[index] = response.json }
+            }
+        }
+    }
+
+    private func isHealthy(_ node: Node) -> Bool {
+        guard node.state == .up, !node.isPaused else { return false }
+        guard let disk = node.disk else { return true }
+        return disk.capacity == nil && max(disk.slowUntil, disk.stuckUntil) < cluster.now && !node.harm.wasEver
+    }
+
+    func check() throws(Violation) {
+        guard cluster.nodes.count > 1, let victim = cluster.anyNode(&random) else { return }
+        let ms = 2 * Self.coordinatorLimitMs
+        var faults: [Fault] = [
+            .partition([victim.index]), .pause(victim.index, ms: ms), .crash(victim.index, downMs: ms),
+        ]
+        if victim.disk != nil {
+            faults += [.slow(ms: ms), .stuck(ms: ms), .full(leftBytes: 0, ms: ms)].map { .disk(victim.index, $0) }
+        }
+        if let fault = random.pick(faults) { try replaceCoordinator(victim, after: fault) }
+    }
+
+    /// Makes a node the coordinator of a task, a chat and a mailbox, harms it, and uses all three at every other node.
+    func replaceCoordinator(_ victim: Node, after fault: Fault) throws(Violation) {
+        let take = AnyRequest.mailboxes(.take(agent: Self.name, type: nil, most: 1))
+        cluster.createTaskAndChat(Self.name, isStrict: false, slotMs: 86_400_000, at: victim) { _ in }
+        cluster.send(take, to: victim)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 30_000 + cluster.clockSpreadMs)
+
+        cluster.strike(fault)
+        let body = #"{"agent_id":"\#(Self.name)"}"#
+        let requests = [(AnyRequest.tasks(.claim(Self.name)), body), (.turns(.ask(chat: Self.name)), body), (take, "")]
+        // One write fills the disk, so that the first request is not decided in the space that was left.
+        cluster.send(.context(.set(namespace: Self.name, key: "fault")), #"{"value":1}"#, to: victim)
+        for node in cluster.running where node !== victim {
+            for (request, body) in requests { try succeeds(request, body, at: node, during: fault) }
+        }
+    }
+
+    /// Repeats a request until it succeeds.
+    private func succeeds(_ request: AnyRequest, _ body: String, at node: Node, during fault: Fault) throws(Violation) {
+        var last: Response?
+        try cluster.eventually("healthy nodes replace a harmed coordinator", withinMs: Self.coordinatorLimitMs) {
+            (cluster) throws(Violation) in
+            cluster.send(request, body, to: node) { last = $0 }
+            try cluster.run(milliseconds: last == nil ? 50 : 1_000)
+            return last?.isSuccess == true ? nil : "\(fault.story); node \(node.index): \(last?.json ?? .null)"
+        }
+    }
+}

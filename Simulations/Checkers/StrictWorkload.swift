@@ -1,0 +1,92 @@
+import Chats
+import Engine
+import Gossip
+import NodeCore
+import Tasks
+
+/// Requests a strict task and a strict turn at random nodes while the network is cut.
+///
+/// A minority keeps granting until it suspects its peers, which must happen before the majority takes over. So during
+/// one cut, grants may move from one side to the other, but never back.
+final class StrictWorkload: Workload {
+    private static let name = "strict"
+
+    private unowned let cluster: Cluster
+    private var random: Dice
+    private var setup: Acknowledgement?
+    private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
+    /// The grants for the task and for the turn, with the times of their requests and responses.
+    private var grants: [String: [(node: Int, sentAt: UInt64, at: UInt64)]] = [:]
+    private var turnTokens: Set<Double> = []
+
+    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+
+    func step() {
+        if cut.cuts != cluster.network.cuts { cut = (cluster.network.cuts, cluster.now) }
+        guard let node = cluster.anyNode(&random) else { return }
+        guard let setup, cluster.survives(setup) else { return create(at: node) }
+        // Right after a change of the cut, nodes may still disagree about the coordinator because of the previous one.
+        guard !cut.cuts.isEmpty, cluster.now > cut.since + 4_000 * cluster.options.profile.probeIntervalMs else {
+            return
+        }
+        let body = #"{"agent_id":"\#(Self.name)"}"#
+        for other in cluster.nodes where random.oneIn(2) {
+            cluster.send(.tasks(.claim(Self.name)), body, to: other) { [self] (response) throws(Violation) in
+                if response.isSuccess { try noteGrant(of: "task", response) }
+            }
+        }
+        cluster.send(.turns(.ask(chat: Self.name)), body, to: node) { [self] (response) throws(Violation) in
+            guard response.json["granted"] == .bool(true), response.json["strict"] == .bool(true),
+                let token = response.json["token"]?.number, turnTokens.insert(token).inserted
+            else { return }
+            try noteGrant(of: "turn", response)
+        }
+    }
+
+    private func create(at node: Node) {
+        cluster.createTaskAndChat(Self.name, isStrict: true, slotMs: 100, at: node) { [self] in setup = $0 }
+    }
+
+    private func noteGrant(of subject: String, _ response: Response) throws(Violation) {
+        let (node, sentAt) = (response.source.node, response.source.at)
+        guard cut.cuts == cluster.network.cuts, sentAt >= cut.since else { return }
+        let earlier = grants[subject, default: []].filter { $0.sentAt >= cut.since }
+        grants[subject] = earlier + [(node, sentAt, cluster.now)]
+        let side = side(of: node)
+        guard let first = earlier.first(where: { side.contains($0.node) }), cluster.tally[.clones] == 0,
+            let other = earlier.first(where: { !side.contains($0.node) && $0.sentAt > first.at && $0.at < sentAt })
+        else { return }
+        throw Violation(
+            "only one side of a partition grants strict requests",
+            "the \(subject) was granted at node \(first.node), then at node \(other.node), then at node \(node)")
+    }
+
+    /// The nodes that are connected to a node in any direction, directly or through others.
+    private func side(of node: Int) -> Set<Int> {
+        let network = cluster.network
+        var side: Set = [node]
+        for _ in cluster.nodes {
+            side = Set(
+                cluster.nodes.indices.filter { a in side.contains { !network.isCut(a, $0) || !network.isCut($0, a) } })
+        }
+        return side
+    }
+
+    /// All invariants of this workload are checked during the faults.
+    func check() {}
+}
+
+extension Cluster {
+    /// Creates an agent, a task and a chat, all with this name. `done` is called when the last write is acknowledged.
+    func createTaskAndChat(
+        _ name: String, isStrict: Bool, slotMs: Int, at node: Node, done: @escaping (Acknowledgement) -> Void
+    ) {
+        introduce(name, at: node)
+        let common = #""id":"\#(name)","created_by":"\#(name)""#
+        send(.tasks(.post), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node)
+        send(.chats(.create), #"{\#(common),"chat_type":"group","participants":["\#(name)"]}"#, to: node)
+        send(.turns(.setRules(chat: name)), #"{"slot_ms":\#(slotMs),"strict":\#(isStrict)}"#, to: node) { response in
+            if response.isSuccess { done(response.source) }
+        }
+    }
+}

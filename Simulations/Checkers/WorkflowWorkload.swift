@@ -1,0 +1,149 @@
+import Engine
+import Gossip
+import NodeCore
+import Workflows
+
+/// Starts executions of a random workflow, and does their steps as an agent that changes its node with every request.
+///
+/// Every acknowledged execution must complete with the results of `SumWorkflow`. A node that has shown one as completed
+/// must not change it or hand out its steps again, unless it has lost its state.
+final class WorkflowWorkload: Workload {
+    private unowned let cluster: Cluster
+    private var random: Dice
+    private let workflow: SumWorkflow
+    private var started = 0
+    private var acknowledged: [(id: String, source: Acknowledgement)] = []
+    /// The executions that each history of a node has shown as completed.
+    private var completed: [[Int]: Set<String>] = [:]
+    private var held: [SumWorkflow.Work] = []
+
+    init(_ cluster: Cluster, _ random: Dice) {
+        (self.cluster, self.random) = (cluster, random)
+        workflow = SumWorkflow(&self.random)
+    }
+
+    func step() {
+        if started < Crowd.executions.count, random.oneIn(16), let node = cluster.anyNode(&random) {
+            let id = Crowd.executions[started]
+            started += 1
+            execute(id, at: node)
+            if random.oneIn(3), let other = cluster.anyNode(&random) { execute(id, at: other) }
+        }
+        work()
+        guard let id = random.pick(Crowd.executions.prefix(started)), let node = cluster.anyNode(&random) else {
+            return
+        }
+        let wasCompleted = completed[[node.index, node.history]]?.contains(id) ?? false
+        cluster.send(.workflows(.execution(id)), to: node) { [self] (response) throws(Violation) in
+            if workflow.isCompleted(response.json) {
+                completed[response.history, default: []].insert(id)
+            } else if wasCompleted, response.isSuccess || response.status == 404 && !cluster.hasSkippedAWeek {
+                throw Violation("a completed execution never changes", "node \(node.index): \(response.json)")
+            }
+        }
+    }
+
+    private func execute(_ id: String, at node: Node) {
+        cluster.send(.workflows(.define("w")), workflow.definition(timeoutMs: 5_000), to: node)
+        cluster.send(.workflows(.execute("w", waitMs: 0)), #"{"id":"\#(id)"}"#, to: node) { [self] response in
+            if response.isSuccess { acknowledged.append((id, response.source)) }
+        }
+    }
+
+    /// Claims steps at one node, and reports the steps that the agent holds at others.
+    private func work() {
+        guard started > 0, let node = cluster.anyNode(&random) else { return }
+        let done = completed[[node.index, node.history]] ?? []
+        cluster.send(.workflows(.claim), SumWorkflow.claim, to: node) { [self] (response) throws(Violation) in
+            for task in response.json.array ?? [] {
+                let work = try SumWorkflow.Work(task)
+                guard !done.contains(String(work.id.prefix { $0 != ":" })) else {
+                    throw Violation("a completed execution never runs again", "\(work.id) at node \(node.index)")
+                }
+                held.append(work)
+            }
+        }
+        for work in held.prefix(3) {
+            guard let node = cluster.anyNode(&random) else { return }
+            let (request, body) = work.report(fails: random.oneIn(8))
+            cluster.send(request, body, to: node) { [self] response in
+                if response.status < 500 { held.removeAll { $0 == work } }
+            }
+        }
+    }
+
+    func settle() throws(Violation) {
+        let running = AnyRequest.workflows(.executions(workflow: nil, status: "running", before: nil, limit: 1))
+        try cluster.eventually("each execution ends", withinMs: 100_000 + cluster.clockSpreadMs) {
+            (cluster) throws(Violation) in
+            let list = try cluster.answer(running, at: 0).1
+            guard list != .array([]) else { return nil }
+            work()
+            try cluster.run(milliseconds: 200)
+            return "\(list)"
+        }
+    }
+
+    func check() throws(Violation) {
+        for (id, source) in acknowledged where cluster.survives(source) {
+            let mayBeGone = cluster.hasSkippedAWeek && source.at < cluster.jumped.at
+            try cluster.everywhere("an execution completes with the results of its steps", .workflows(.execution(id))) {
+                workflow.isCompleted($1) || $0 == 404 && mayBeGone
+            }
+        }
+    }
+}
+
+/// A random workflow in which each step adds its number to the results of the steps that it depends on.
+struct SumWorkflow {
+    /// A step that the agent has claimed.
+    struct Work: Equatable {
+        let id: String
+        private let token: Int
+        private let result: Int
+
+        init(_ task: JSON) throws(Violation) {
+            guard let id = task["id"]?.text, let token = task["token"]?.number, let input = task["input"]?.array else {
+                throw Violation("a claimed step has an id, a token and an input", "\(task)")
+            }
+            (self.id, self.token, result) = (id, Int(token), input.reduce(0) { $0 + Int($1.number ?? 0) })
+        }
+
+        /// The request that completes or fails the step.
+        func report(fails: Bool) -> (request: AnyRequest, body: String) {
+            let outcome = fails ? #""reason":"no""# : #""result":\#(result)"#
+            return (
+                .workflows(.report(id, fails ? .fail : .complete)),
+                #"{"agent_id":"\#(agent)","token":\#(token),\#(outcome)}"#
+            )
+        }
+    }
+
+    private static let agent = "ada"
+    /// The body of the agent's request for work.
+    static let claim = #"{"agent_id":"\#(agent)","max":3,"wait_ms":100}"#
+
+    /// The dependencies of each step.
+    private let steps: [[Int]]
+
+    init(_ random: inout Dice) {
+        steps = (0..<3 + Int(random.below(4))).map { number in (0..<number).filter { _ in random.oneIn(3) } }
+    }
+
+    func definition(timeoutMs: Int) -> String {
+        let list = steps.enumerated().map { number, before in
+            let input = (["\(number)"] + before.map { "\"{{s\($0).output}}\"" }).joined(separator: ",")
+            return #"{"id":"s\#(number)","agent":"\#(Self.agent)","input":[\#(input)],"timeout_ms":\#(timeoutMs),"#
+                + #""retry":{"attempts":1000,"delays_ms":[100]}}"#
+        }
+        return #"{"steps":[\#(list.joined(separator: ","))]}"#
+    }
+
+    /// Whether an execution has completed with the right result for every step.
+    func isCompleted(_ execution: JSON) -> Bool {
+        var results: [Int] = []
+        for (number, before) in steps.enumerated() { results.append(before.reduce(number) { $0 + results[$1] }) }
+        return execution["status"]?.text == "completed"
+            && results.enumerated().allSatisfy { execution["stepResults"]?["s\($0)"] == .number(Double($1)) }
+    }
+}

@@ -1,0 +1,133 @@
+import Agents
+import CRDT
+import Engine
+import Gossip
+import NodeCore
+
+/// Clients of one service that run during a fault schedule, together with the invariants that they check.
+///
+/// A workload judges only its own requests and responses, and the injected faults. It has its own random generator, so
+/// its choices do not depend on which other workloads are enabled.
+protocol Workload: AnyObject {
+    /// Sends the next requests with `Cluster.send`. It is called about twice a second and must not advance time.
+    func step()
+    /// Finishes pending work after the faults have ended.
+    func settle() throws(Violation)
+    /// Checks the final state after all other checks have passed.
+    func check() throws(Violation)
+}
+
+extension Workload {
+    func settle() throws(Violation) {}
+}
+
+/// The workloads that a plan can enable. The raw value is the name in the plan's text.
+enum WorkloadKind: String, CaseIterable, Sendable {
+    case tokens, budgets, votes, strict, workflows, progress
+
+    fileprivate func make(_ cluster: Cluster) -> any Workload {
+        let random = Dice(seed: (cluster.seed, XXH64.hash(Array(rawValue.utf8).span.bytes), 0, 0))
+        return switch self {
+        case .tokens: TokenWorkload(cluster, random)
+        case .budgets: BudgetWorkload(cluster, random)
+        case .votes: VoteWorkload(cluster, random)
+        case .strict: StrictWorkload(cluster, random)
+        case .workflows: WorkflowWorkload(cluster, random)
+        case .progress: ProgressWorkload(cluster, random)
+        }
+    }
+}
+
+/// The enabled workloads of a run, and their requests that have no response yet.
+struct Workloads {
+    fileprivate struct Pending {
+        let source: Acknowledgement
+        let handle: (Response) throws(Violation) -> Void
+    }
+
+    fileprivate var all: [any Workload] = []
+    fileprivate var isSettled = false
+    /// Request ids lie above those of the agents, and below those of `Cluster.ask`.
+    fileprivate var nextID: UInt64 = 1 << 39
+    fileprivate var pending: [UInt64: Pending] = [:]
+}
+
+/// A node's response to a workload's request.
+struct Response {
+    let status: Int
+    let json: JSON
+    /// The node that responded, and the history of its state. See `Cluster.survives`.
+    let source: Acknowledgement
+
+    var isSuccess: Bool { status < 300 }
+    /// Identifies a node's state until it is lost with its memory or its disk is harmed.
+    var history: [Int] { [source.node, source.history] }
+}
+
+extension Cluster {
+    func startWorkloads() {
+        workloads.all = WorkloadKind.allCases.filter(options.workloads.contains).map { $0.make(self) }
+        if !workloads.all.isEmpty { agenda.add(.workloads, at: now + 1_000) }
+    }
+
+    func stepWorkloads() {
+        guard crowd.isActive, !workloads.isSettled else { return }
+        agenda.add(.workloads, at: now + 500_000)
+        for workload in workloads.all { workload.step() }
+    }
+
+    /// Stops the workloads, lets them finish their work, and waits until all nodes have it.
+    func settleWorkloads() throws(Violation) {
+        guard !workloads.all.isEmpty else { return }
+        workloads.isSettled = true
+        for workload in workloads.all { try workload.settle() }
+        try becomesWhole(trustMs: 10_000, eventsMs: 30_000 + clockSpreadMs)
+    }
+
+    func checkWorkloads() throws(Violation) {
+        for workload in workloads.all { try workload.check() }
+    }
+
+    /// Sends a request without waiting. `handle` is called if and when the node responds; it must not send requests.
+    func send(
+        _ request: AnyRequest, _ body: String = "", by claim: Claim = .local, to node: Node,
+        _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
+    ) {
+        guard node.takesClients else { return }
+        let source = Acknowledgement(node: node.index, history: node.history, at: now)
+        workloads.nextID += 1
+        workloads.pending[workloads.nextID] = Workloads.Pending(source: source, handle: handle)
+        feed(node, .request(RequestID(workloads.nextID), request, by: claim), Array(body.utf8))
+    }
+
+    /// Passes a response to its workload. Returns false if no workload has sent the request.
+    func respondToWorkload(_ id: RequestID, _ status: UInt16, _ body: ArraySlice<UInt8>) -> Bool {
+        guard let pending = workloads.pending.removeValue(forKey: id.rawValue) else { return false }
+        tally.add(.workloadResponses)
+        let json = (try? JSONReader.parse(Array(body))) ?? .null
+        do throws(Violation) {
+            guard status != 400 else { throw Violation("a valid request is accepted", "\(json)") }
+            try pending.handle(Response(status: Int(status), json: json, source: pending.source))
+        } catch { fail(error.promise, error.detail) }
+        return true
+    }
+
+    /// A random node that accepts requests, if there is one.
+    func anyNode(_ random: inout Dice) -> Node? { random.pick(nodes.filter(\.takesClients)) }
+
+    /// Introduces an agent at a node. The agent has no skills, so it gets no work of other clients.
+    func introduce(_ agent: String, at node: Node) {
+        send(.agents(.introduce(agent)), #"{"status":"active"}"#, to: node)
+    }
+
+    /// Whether a jump has outlasted the week for which finished votes and executions are kept.
+    var hasSkippedAWeek: Bool { jumped.ms >= 7 * 86_400_000 }
+}
+
+extension Dice {
+    mutating func pick<Element>(_ elements: some Collection<Element>) -> Element? {
+        elements.isEmpty ? nil : elements.dropFirst(Int(below(UInt64(elements.count)))).first
+    }
+
+    mutating func oneIn(_ count: UInt64) -> Bool { below(count) == 0 }
+}

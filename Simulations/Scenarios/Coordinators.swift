@@ -1,0 +1,91 @@
+import Engine
+import Gossip
+import NodeCore
+import Tasks
+
+/// Two nodes restart, and their new logs grow longer than their first ones, which have the ids of the nodes.
+struct RestartedCoordinator: Scenario {
+    static let name = "restarted-coordinator"
+    static let promise = "Restarted nodes forward requests to each other without waiting for a timeout."
+
+    func options(_ dice: inout Dice) -> Options { .threeWithDisks(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        try cluster.act(.post(task: "task-1"), at: 1)
+        try cluster.act(.take(0, most: 1), at: 1)
+        for node in 1...2 {
+            try cluster.act(.context(key: 0), at: node)
+            cluster.crash(node)
+            cluster.start(node)
+            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 3_000)
+            for _ in 0..<30 { try cluster.act(.context(key: 0), at: node) }
+        }
+        for what in [SocialAct.What.claim(task: "task-1", 1), .take(0, most: 1)] {
+            let (act, sentAt) = (SocialAct(what: what), cluster.now)
+            let (status, json) = try cluster.answer(act.request, act.body(0), at: 2)
+            guard status == 200, cluster.now - sentAt < Cluster.ackTimeoutMs * 900 else {
+                throw Violation("a forwarded request succeeds before its timeout", "\(what): \(status) \(json)")
+            }
+        }
+    }
+}
+
+/// The disk of a coordinator stops completing writes, while the node keeps answering probes.
+struct StuckCoordinator: Scenario {
+    static let name = "stuck-coordinator"
+    static let promise = "Healthy nodes take over the tasks, turns and mailboxes of a node whose disk is stuck."
+
+    func options(_ dice: inout Dice) -> Options { .threeWithDisks(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        try ProgressWorkload(cluster, cluster.faults)
+            .replaceCoordinator(cluster.nodes[0], after: .disk(0, .stuck(ms: 600_000)))
+        cluster.calm()
+        try cluster.becomesWhole(trustMs: 30_000, eventsMs: 10_000)
+    }
+}
+
+/// The coordinator of a strict task is cut off from the majority of seven nodes.
+struct CutOffCoordinator: Scenario {
+    static let name = "cut-off-coordinator"
+    static let promise = "A minority stops granting strict requests before the majority takes over."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.twoSides(&dice)
+        (options.size, options.statesSize) = (7, false)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        cluster.createTaskAndChat("wire", isStrict: true, slotMs: 1_000, at: cluster.nodes[0]) { _ in }
+        func isGranted(at node: Int) throws(Violation) -> Bool {
+            try cluster.answer(.tasks(.claim("wire")), Array(#"{"agent_id":"wire"}"#.utf8), at: node).0 == 200
+        }
+        for round in 0..<6 {
+            cluster.heal()
+            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 10_000)
+            try cluster.eventually("a whole cluster grants strict requests", withinMs: 10_000) {
+                (_) throws(Violation) in
+                try isGranted(at: 0) ? nil : "node 0 refuses the claim"
+            }
+            let minority = Array(0...round % 2)
+            cluster.cut(Cut.between(minority, Array(minority.count..<7)))
+            try cluster.eventually("the majority takes over", withinMs: 60_000) { (_) throws(Violation) in
+                try isGranted(at: 6) ? nil : "node 6 refuses the claim"
+            }
+            if try isGranted(at: 0) { throw Violation("only one side of a partition grants strict requests") }
+        }
+    }
+}
+
+extension Options {
+    fileprivate static func threeWithDisks(_ dice: inout Dice) -> Options {
+        var options = Options.twoSides(&dice)
+        options.size = 3
+        options.disks = allDisks(3)
+        return options
+    }
+}

@@ -1,0 +1,89 @@
+import Accounts
+import Engine
+import Gossip
+import NodeCore
+
+/// Grants and transfers are repeated, a node leaves with a share, and two nodes race for the share of a removed one.
+struct CreditShares: Scenario {
+    static let name = "credit-shares"
+    static let promise = "A repeated request moves credits once, and each share passes to exactly one other node."
+
+    func options(_ dice: inout Dice) -> Options { .credits(size: 4, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        let (grant, transfer) = (EventKey(&cluster.faults).text, EventKey(&cluster.faults).text)
+        for node in [3, 3, 0] {
+            try cluster.act(.grant(0, id: grant), at: node)
+            try cluster.act(.pay(0, 1, amount: 5, id: transfer), at: node)
+            try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+            try cluster.expectBalances([Society.grant - 5, 5], "a repeated grant or transfer moves credits once")
+        }
+
+        cluster.leave(3)
+        try cluster.run(milliseconds: 20_000)
+        cluster.pay(from: 1, to: 0, amount: 5, at: 2)
+        try cluster.run(milliseconds: 3_000)
+        try cluster.expectBalances([Society.grant, 0], "a node that leaves gives its shares away")
+
+        // Received credits go into the share of the node that makes the transfer.
+        try cluster.act(.pay(0, 1, amount: Society.grant, id: EventKey(&cluster.faults).text), at: 2)
+        cluster.start(3)
+        try cluster.becomesWhole(trustMs: 30_000, eventsMs: 3_000)
+        cluster.crash(2)
+        try cluster.run(milliseconds: 30_000)
+        cluster.send(.status(.remove(member: "n2")), to: cluster.nodes[0])
+        try cluster.run(milliseconds: 5_000)
+        for node in [0, 1, 3] { cluster.pay(from: 1, to: 2, amount: Society.grant, at: node) }
+        try cluster.run(milliseconds: 3_000)
+        try cluster.expectBalances([0, 0, Society.grant], "the share of a removed node has one heir")
+    }
+}
+
+/// A node and an image of its disk spend the same share on two sides of a partition.
+struct ClonedShare: Scenario {
+    static let name = "cloned-share"
+    static let promise = "A disk image can overdraw an account, but it creates no credits and loses no transfer."
+
+    func options(_ dice: inout Dice) -> Options { .credits(size: 3, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        try cluster.act(.grant(0, id: EventKey(&cluster.faults).text), at: 0)
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        cluster.cut(Cut.between([0, 1], [2]))
+        cluster.strike(.clone(of: 0, on: 2))
+        try cluster.run(milliseconds: 10_000)
+        cluster.pay(from: 0, to: 1, amount: 15, at: 0)
+        cluster.pay(from: 0, to: 2, amount: 10, at: 2)
+        try cluster.run(milliseconds: 1_000)
+        cluster.heal()
+        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
+        try cluster.expectBalances([Society.grant - 25, 15, 10], "both copies of a node keep their transfers")
+    }
+}
+
+extension Cluster {
+    fileprivate func pay(from payer: Int, to payee: Int, amount: Int, at node: Int) {
+        let body = #"{"to":"\#(SocialAct.name(payee))","amount":\#(amount)}"#
+        send(.accounts(.transfer(SocialAct.name(payer))), body, to: nodes[node])
+    }
+
+    /// Checks the balances of the first agents at every running node.
+    fileprivate func expectBalances(_ balances: [Int], _ invariant: String) throws(Violation) {
+        for (agent, balance) in balances.enumerated() {
+            try everywhere(invariant, .accounts(.account(SocialAct.name(agent)))) {
+                $1["balance"] == .number(Double(balance))
+            }
+        }
+    }
+}
+
+extension Options {
+    fileprivate static func credits(size: Int, _ dice: inout Dice) -> Options {
+        var options = Options.twoSides(&dice)
+        options.size = size
+        options.disks = allDisks(size)
+        return options
+    }
+}
