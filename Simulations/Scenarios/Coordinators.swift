@@ -13,7 +13,9 @@ struct RestartedCoordinator: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.found()
         try cluster.act(.post(task: "task-1"), at: 1)
-        try cluster.act(.take(0, most: 1), at: 1)
+        // Of several mailboxes, some have another coordinator than node 2.
+        let takes = Society.agents.map { SocialAct.What.take($0, most: 1) }
+        for take in takes { try cluster.act(take, at: 1) }
         for node in 1...2 {
             try cluster.act(.context(key: 0), at: node)
             cluster.crash(node)
@@ -21,7 +23,7 @@ struct RestartedCoordinator: Scenario {
             try cluster.becomesWhole(trustMs: 30_000, eventsMs: 3_000)
             for _ in 0..<30 { try cluster.act(.context(key: 0), at: node) }
         }
-        for what in [SocialAct.What.claim(task: "task-1", 1), .take(0, most: 1)] {
+        for what in [SocialAct.What.claim(task: "task-1", 1)] + takes {
             let (act, sentAt) = (SocialAct(what: what), cluster.now)
             let (status, json) = try cluster.answer(act.request, act.body(0), at: 2)
             guard status == 200, cluster.now - sentAt < Cluster.ackTimeoutMs * 900 else {
