@@ -48,9 +48,10 @@ final class BudgetWorkload: Workload {
         }
     }
 
-    /// The current period; nil so close to midnight that clocks may disagree about the day.
+    /// The current period; nil if clocks may disagree about the day.
     private func period(of budget: Budget) -> UInt64? {
         guard budget.isDaily else { return 0 }
+        guard cluster.tally[.farClocks] == 0 else { return nil }
         let days = [cluster.wallMs - 60_000, cluster.wallMs + 60_000].map { $0 / 86_400_000 }
         return days[0] == days[1] ? days[0] : nil
     }

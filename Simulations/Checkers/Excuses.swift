@@ -38,6 +38,9 @@ extension Cluster {
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { tally[.clockSteps] > 0 || options.brokenClockMs != 0 }
 
+    /// Whether some machine's clock is days behind now, so that it cannot know that a token has expired.
+    var hasClockDaysBehind: Bool { nodes.contains { $0.skewMs < -Plan.mostWrongMs } }
+
     /// Whether a write may have arrived after its peers had compacted past it. They wait for every member of the roster,
     /// so its writer was unknown to them, its stamp came from a wrong clock, or it was kept only in a copy of a disk.
     var hadLateWrites: Bool {

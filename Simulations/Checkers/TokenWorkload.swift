@@ -96,7 +96,9 @@ final class TokenWorkload: Workload {
             throw Violation(
                 limit == .revoked ? "a revoked token stays revoked" : "a removed grant stays removed", detail)
         }
-        if rights != .revoked, let expiresMs = token.expiresMs, sentMs > expiresMs + cluster.clockSpreadMs {
+        if rights != .revoked, !cluster.hasClockDaysBehind, let expiresMs = token.expiresMs,
+            sentMs > expiresMs + cluster.clockSpreadMs
+        {
             throw Violation("an expired token is refused", detail)
         }
     }

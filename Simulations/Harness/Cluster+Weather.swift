@@ -41,6 +41,7 @@ extension Cluster {
         }
         try run(milliseconds: 5_000)
         jump(milliseconds: 2 * UInt64(Plan.farWrongMs))
+        try run(milliseconds: 5_000)
     }
 
     /// One fault happens, if it fits the moment.

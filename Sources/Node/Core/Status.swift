@@ -89,7 +89,7 @@ extension Services {
         _ id: RequestID, _ shell: ShellMetrics, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) {
         let now = reaction.now
-        reaction.reply(id, Reply(status: engine.ailment == nil ? 200 : 503)) { bytes in
+        reaction.reply(id, Reply(status: engine.problem == nil ? 200 : 503)) { bytes in
             var out = JSONObjectWriter(&bytes)
             engine.describe(&out, now: now, into: &bytes)
             out.add("timestamp", time: engine.cluster.nowMs(now), into: &bytes)

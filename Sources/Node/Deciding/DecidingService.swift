@@ -51,7 +51,8 @@ extension DecidingService {
         _ command: Command, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         try engine.checkWritable()
-        guard coordinator(of: command, engine) != engine.replica else {
+        // A stale coordinator lets the command wait like a forwarded one.
+        guard coordinator(of: command, engine) != engine.replica || engine.isStale else {
             let decision = try decide(command, by: call.caller, body, &engine, &reaction)
             if let session = call.session { return engine.answer(session, refusal: nil, &reaction) }
             return decision.reply(to: call.id, &reaction)

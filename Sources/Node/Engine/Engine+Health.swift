@@ -3,7 +3,7 @@ import Gossip
 import JSON
 
 /// Why a node should get no traffic. `/health` answers 503 with it.
-package enum Ailment: String, Sendable {
+package enum HealthProblem: String, Sendable {
     case leaving
     case removed
     case lockedOut = "locked out"
@@ -49,7 +49,7 @@ struct ReplicationLag: Sendable {
     /// An entry of this node that no healthy linked peer had read.
     private var outbound: (entry: VersionVector.Entry, since: Instant)?
     private var nextCheck = Instant(microseconds: 0)
-    private(set) var ailment: Ailment?
+    private(set) var problem: HealthProblem?
 
     mutating func check(_ cluster: Cluster, _ profile: Profile, now: Instant) {
         guard now >= nextCheck else { return }
@@ -73,7 +73,7 @@ struct ReplicationLag: Sendable {
             since.map { now.milliseconds(since: $0) >= profile.repairDelayMs * Self.patience * times } ?? false
         }
         // A peer that is merely behind says so first.
-        ailment =
+        problem =
             isLong(inbound?.since, times: 1) ? .farBehind : isLong(outbound?.since, times: 2) ? .notReplicating : nil
     }
 }
@@ -104,14 +104,14 @@ extension Engine {
     private static let removals = DocumentKind.roster.name("removed")
 
     /// What is wrong with this node; nil if it is healthy. A node that is merely alone in a partition is healthy.
-    package var ailment: Ailment? {
+    package var problem: HealthProblem? {
         if isLeaving { return .leaving }
         if isRemoved { return .removed }
         if cluster.isLockedOut { return .lockedOut }
         if recovering != nil { return .recovering }
         if journal?.hasRoom == false { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
-        return isCatchingUp && !postponesClients ? .catchingUp : lag.ailment
+        return isCatchingUp && !postponesClients ? .catchingUp : lag.problem
     }
 
     /// Whether an operator has removed this node from the roster.
@@ -167,13 +167,13 @@ extension Engine {
     mutating func declareStanding(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasRoom == true ? journal?.flight?.since : nil, now: reaction.now)
-        let (me, ailment) = (cluster.membership.me, ailment)
+        let (me, problem) = (cluster.membership.me, problem)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
         // A clock that is ahead would end leases and deadlines early.
-        let isImpaired = ailment?.impairs ?? false || cluster.clock.isFarAhead == true
+        let isImpaired = problem?.impairs ?? false || cluster.clock.isFarAhead == true
         guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
-        if let ailment, ailment.impairs, !me.isImpaired {
-            reaction.log(.warning, "other nodes take over what this node coordinates: \(ailment.reason)")
+        if let problem, problem.impairs, !me.isImpaired {
+            reaction.log(.warning, "other nodes take over what this node coordinates: \(problem.reason)")
         }
         receive(.declare(isPending: isPending, isImpaired: isImpaired), RawSpan(), &reaction)
     }

@@ -11,8 +11,8 @@ extension Engine {
 
     /// Appends the members of `/health` that the engine knows.
     package func describe(_ out: inout JSONObjectWriter, now: Instant, into bytes: inout [UInt8]) {
-        out.add("status", ailment?.rawValue ?? "ok", into: &bytes)
-        if let ailment { out.add("reason", ailment.reason, into: &bytes) }
+        out.add("status", problem?.rawValue ?? "ok", into: &bytes)
+        if let problem { out.add("reason", problem.reason, into: &bytes) }
         out.add("version", Self.version, into: &bytes)
         out.add("name", settings.name, into: &bytes)
         out.add("replica", settings.replica.description, into: &bytes)

@@ -544,9 +544,9 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Refuses writes while the node leaves, merges a state, or has no room for them.
     package func checkWritable() throws(NodeError) {
-        guard !isLeaving else { throw NodeError(status: 503, message: Ailment.leaving.reason) }
-        guard !isRemoved else { throw NodeError(status: 503, message: Ailment.removed.reason) }
-        guard !cluster.isLockedOut else { throw NodeError(status: 503, message: Ailment.lockedOut.reason) }
+        guard !isLeaving else { throw NodeError(status: 503, message: HealthProblem.leaving.reason) }
+        guard !isRemoved else { throw NodeError(status: 503, message: HealthProblem.removed.reason) }
+        guard !cluster.isLockedOut else { throw NodeError(status: 503, message: HealthProblem.lockedOut.reason) }
         guard merge == nil, recovering == nil else { throw .catchingUp }
         try checkDisk()
     }

@@ -94,11 +94,12 @@ struct TurnDecider: Sendable {
     // MARK: - Commands
 
     private mutating func ask(_ agent: String, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
+        // A minority must not even confirm a turn, because the majority may have moved on.
+        if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         // A repeated command.
         if let granted = state.granted, granted.agent.isSame(as: agent) { return }
         let known = state.position(of: agent).map { state.queue[$0] }
         if known?.priority == priority { return advance(into: &effects) }
-        if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         guard known != nil || state.queue.count < TurnState.maximumQueue else {
             throw .conflict(
                 "\(state.queue.count) agents wait for the turn in chat \(chat.shown) already, which is the most; ask "
@@ -120,13 +121,13 @@ struct TurnDecider: Sendable {
     }
 
     private mutating func grant(_ agent: String?, by: String, into effects: inout [Effect]) throws(NodeError) {
+        if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         if let granted = state.granted {
             if let agent, granted.agent.isSame(as: agent) { return }
             throw .conflict(
                 "\(granted.agent.shown) has the turn in chat \(chat.shown) until \(granted.lease.text); wait for "
                     + "that, or revoke it with POST /api/chats/{id}/speaker/revoke")
         }
-        if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         guard let next = agent ?? state.queue.first?.agent else {
             throw .conflict("nobody waits for the turn in chat \(chat.shown); say whom to grant it with agent_id")
         }
