@@ -5,7 +5,7 @@ import Gossip
 import NodeCore
 import Tasks
 
-/// One of three durable nodes is cut off for a year. Both sides write and delete, and forget their tombstones.
+/// One of three durable nodes is cut off for a year. Both sides write and delete.
 struct LongAbsence: Scenario {
     static let name = "long-absence"
     static let promise = "After a year apart, no write of either side is lost, and no deleted key comes back."
