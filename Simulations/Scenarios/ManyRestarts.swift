@@ -167,11 +167,16 @@ struct CrashLoop: Scenario {
 
     /// Restarts a node and writes there in each round. Returns the longest vector and cursor at the end.
     private func restart(_ rounds: Range<Int>, _ cluster: Cluster) throws(Violation) -> (logs: Int, cursor: Int) {
+        // A large value makes snapshots frequent, so that a start reads few segments.
+        let (write, body) = (
+            SocialAct(what: .context(key: 0)), #"{"value":"\#(String(repeating: "x", count: 10_000))"}"#
+        )
         for round in rounds {
             cluster.crash(round % 3)
             cluster.start(round % 3)
             try cluster.run(milliseconds: 100)
-            try cluster.act(.context(key: 0), at: round % 3, place: round)
+            let (status, _) = try cluster.answer(write.request, Array(body.utf8), at: round % 3)
+            guard status < 300 else { throw Violation("a restarted node takes a write", "\(status) in round \(round)") }
         }
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 10_000)
         try cluster.run(milliseconds: 5_000)
