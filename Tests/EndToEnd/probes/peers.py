@@ -106,7 +106,12 @@ probe.unreachable(
     "entries that wait for their causes", "repairs at a time", "snapshots sent at a time",
     "logs, also in one version vector", "logs about which a peer wants to hear at once",
 )
-probe.unreachable("It takes a network partition.", "conflicts in one `cluster.healed`")
+probe.unreachable(
+    "It takes a network partition.",
+    "conflicts in one `cluster.healed`", "tombstones, and signal operations, kept for a forgotten member",
+    "inputs of clients that wait for a merge",
+)
+probe.unreachable("It takes a damaged disk.", "placeholders for one hole in a log")
 
 probe = Section("Nodes and links")
 probe.unreachable(
