@@ -108,6 +108,8 @@ struct RegistryTests {
         world.deliver()
         world.pass(milliseconds: 400_000)
         // A node that stood still for so long closes its links.
+        for i in 0...1 { world.give(.tick, [], to: i) }
+        world.deliver()
         world.link(0, 1)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }
         #expect(world.ask(0, .setStatus("w"), #"{"status":"offline"}"#).text.contains(#""status":"offline""#))
