@@ -15,6 +15,8 @@ package struct Engine: ~Copyable, Sendable {
     /// What the services declare: which topics are theirs, and which conflicts are worth a report.
     package let declarations: Declarations
     package let startedAt: Instant
+    /// When the node started, or last resumed from a long pause.
+    var awakeSince: Instant
     /// The node's name as canonical JSON text, written into each event as its origin.
     package let origin: [UInt8]
     package var dice: Dice
@@ -136,6 +138,7 @@ package struct Engine: ~Copyable, Sendable {
         self.settings = settings
         self.declarations = declarations
         startedAt = now
+        awakeSince = now
         origin = JSONText.canonical(settings.name)
         signals = SignalMap(lambda: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
@@ -344,6 +347,7 @@ package struct Engine: ~Copyable, Sendable {
                 case .forked(let log): noteFork(of: log, &reaction)
                 case .resumed:
                     beginLog(&reaction)
+                    awakeSince = reaction.now
                     staleness = Staleness(until: reaction.now.advanced(milliseconds: settlingMs), isStale: true)
                     // A clone has the same links, and only a handshake announces a log.
                     for link in cluster.mesh.linkIDs { close(link, &reaction) }

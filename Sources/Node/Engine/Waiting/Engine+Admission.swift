@@ -162,6 +162,7 @@ extension Engine {
     func peerKnowledge(now: Instant) -> PeerKnowledge {
         var read = VersionVector()
         let present = cluster.membership.members.filter(\.isPresent)
+        var logs = cluster.replication.logs(of: present)
         var (others, linked) = (0, 0)
         // In a large cluster, neighbours know what all have read some time after the last member has come.
         var isSettled = true
@@ -169,14 +170,18 @@ extension Engine {
         for member in present where member.replica != settings.replica {
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
-            guard !member.isImpaired, let vector = cluster.replication.vector(of: member.replica) else { continue }
+            guard !member.isImpaired, let vector = cluster.replication.vector(of: member.replica) else {
+                // A member that has returned may still write a log that was retired here. Its handshake will tell.
+                if cluster.mesh.isFull { logs += cluster.log.allLogs(of: member.replica) }
+                continue
+            }
             linked += 1
             read.merge(vector)
         }
-        // The neighbours of a new node may be just as new, so it needs longer to hear of every log.
-        let hasHeardOfAll = isSettled && now.milliseconds(since: startedAt) >= 6 * settlingMs
+        // The neighbours may have started or resumed at the same time, so it takes longer to hear of every log.
+        let hasHeardOfAll = isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
         return PeerKnowledge(
-            present: cluster.replication.logs(of: present), read: read, known: cluster.log.everKnown,
+            present: logs, read: read, known: cluster.log.everKnown,
             areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
             areAllHeard: others == linked || !cluster.mesh.isFull && linked > 0 && hasHeardOfAll,
             isBehind: !cluster.log.hasRead(read))
