@@ -82,7 +82,8 @@ struct Flips {
         }
     }
 
-    private static let wallMs: UInt64 = 1_767_225_600_000 + 86_400_000
+    /// A minute after the world began. After a long stop a node would wait for its peers before it answers.
+    private static let wallMs: UInt64 = 1_767_225_600_000 + 60_000
     private static let moment = Instant(milliseconds: 1_000_000)
 
     /// Flips them all, prints what came of it, and says whether every start kept the promise.
