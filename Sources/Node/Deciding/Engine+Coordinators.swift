@@ -41,11 +41,22 @@ extension Engine {
 
     /// The same for a strict request: a node that may be cut off counts only the members that it has just heard from.
     package func majority(at now: Instant) -> Majority {
-        guard cluster.membership.mayBeCutOff(at: now) else { return majority }
+        let mayBeCutOff = cluster.membership.mayBeCutOff(at: now)
         return majority {
             $0.replica == settings.replica
-                || $0.state == .alive && cluster.membership.hasHeard(from: $0.replica, at: now)
+                || $0.state == .alive && !isHearsay($0, at: now)
+                    && (!mayBeCutOff || cluster.membership.hasHeard(from: $0.replica, at: now))
         }
+    }
+
+    /// Probe intervals after which a member that cannot be reached is suspected again.
+    private static let hearsayIntervals: UInt64 = 20
+
+    /// Whether a member has just been called alive and has no link yet. One late datagram from the other side of a
+    /// partition is enough for that.
+    private func isHearsay(_ member: Member, at now: Instant) -> Bool {
+        cluster.mesh.isFull && cluster.mesh.link(to: member.replica) == nil
+            && now.milliseconds(since: member.since) < Self.hearsayIntervals * settings.profile.probeIntervalMs
     }
 
     /// The votes of these members, or their number if they are too few for `--cluster-size`.
