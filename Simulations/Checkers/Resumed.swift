@@ -42,7 +42,7 @@ extension Cluster {
     /// A node waits for what its client has seen elsewhere as long as the dead are remembered. Then the client's cursors
     /// name it no more, and should it turn up after all, it is new.
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
-        // A cursor stands for retired logs by an entry. If a disk has lost that, the client is told.
+        // A cursor omits retired logs and relies on their retirement entry. If a disk loses it, the client gets a gap.
         let isLost = client.gaps.contains { $0.to == .max } && nodes.contains { $0.disk != nil && $0.harm.wasEver }
         if isLost, !client.resumedFrom.names(name) { return true }
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)

@@ -258,7 +258,7 @@ public struct Replication: Sendable {
         links.isEmpty ? nil : links.indices.allSatisfy { log.hasRead(links[$0].hello.vector) }
     }
 
-    /// Whether this node holds entries of other nodes, and may lack what the cluster had when it came.
+    /// Whether this node has begun to replicate, but may still lack entries written before it joined.
     public var isJoining: Bool {
         if let firstPeer { return !log.hasRead(firstPeer.vector) }
         return log.vector.entries.contains { log.node(of: $0.replica) != node }

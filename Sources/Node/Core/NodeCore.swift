@@ -163,7 +163,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// What an input leads to, whether or not any of it may leave yet.
+    /// Computes the effects of an input. The caller decides when to release them.
     private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         if case .turnEnded = input { return }
         engine.meter.begin(allowing: Meter.stepsPerUnit)

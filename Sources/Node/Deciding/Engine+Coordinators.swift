@@ -55,8 +55,8 @@ extension Engine {
     /// Whether a member has just been called alive and has no link yet. One late datagram from the other side of a
     /// partition is enough for that.
     private func isHearsay(_ member: Member, at now: Instant) -> Bool {
-        cluster.mesh.isFull && cluster.mesh.link(to: member.replica) == nil
-            && now.milliseconds(since: member.since) < Self.hearsayIntervals * settings.profile.probeIntervalMs
+        now.milliseconds(since: member.since) < Self.hearsayIntervals * settings.profile.probeIntervalMs
+            && cluster.mesh.isFull && cluster.mesh.link(to: member.replica) == nil
     }
 
     /// The votes of these members, or their number if they are too few for `--cluster-size`.

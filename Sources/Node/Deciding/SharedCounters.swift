@@ -76,7 +76,7 @@ extension Engine {
         var gone = counter.holders.filter { node in
             node != replica && (cluster.removed.contains(node) || !isPresent(node) && cluster.log.hasEnded(node: node))
         }
-        // A restored node that has not met its cluster does not know what was spent after the backup.
+        // Until a restored node meets its cluster, it misses the spending since the backup.
         guard !gone.isEmpty, !isStranger else { return counter }
         let roster = cluster.roster
         let isStrict = documents.value(of: BoundedCounter.noTakeOverField, in: document) != nil

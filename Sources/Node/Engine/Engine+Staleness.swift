@@ -4,7 +4,7 @@ import Gossip
 /// Keeps a node that has just started or resumed from acting on its old state.
 ///
 /// Its timers are overdue: deadlines have passed and schedules are due, but its peers may know that the task was done or
-/// the schedule deleted. So it decides nothing by itself until it has read what its first peers have. If it finds no
+/// the schedule deleted. So it decides nothing by itself until it has caught up with its first peers. If it finds no
 /// peer in a few seconds, it is in a partition and continues alone.
 struct Staleness: Sendable {
     /// After an absence of this length, in milliseconds, a node also refuses reads while it looks for its peers. It may
@@ -18,7 +18,7 @@ struct Staleness: Sendable {
 }
 
 extension Engine {
-    /// Whether this node has yet to read what happened while it was away.
+    /// Whether this node still lacks the entries written during its absence.
     package var isStale: Bool { staleness.isStale }
 
     mutating func advanceStaleness(_ reaction: inout Reaction) {

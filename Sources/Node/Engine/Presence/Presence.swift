@@ -196,7 +196,7 @@ package struct Presence: Sendable {
         setWake()
     }
 
-    /// Reads a session list. Throws if it is malformed; what was read of it by then stays.
+    /// Reads a session list. Throws if it is malformed, and keeps the sessions decoded before the error.
     package mutating func hear(_ peer: ReplicaID, _ bytes: RawSpan) throws(DecodeError) {
         guard peers[peer] != nil else { return }
         counters.rosters += 1

@@ -28,7 +28,7 @@ extension Engine {
         fileprivate let areHeard: Bool
         fileprivate let areAllHeard: Bool
 
-        /// A vector that this node has not read may stand for retired logs that it does not name.
+        /// Whether peers are ahead of this node. Their vectors may then omit logs that only they know to be retired.
         fileprivate let isBehind: Bool
 
         /// Whether no present node has written or read any of a log.
