@@ -236,7 +236,6 @@ public struct Membership: Sendable {
     var relays: [Relay] = []
     var checks: [AddressCheck] = []
     var suspicions = Suspicions()
-    var contacts = RecentContacts()
     /// The suspicion that the next datagram repeats first.
     var nextRepeated = 0
     /// Pings sent, from a random number on.
@@ -363,7 +362,6 @@ public struct Membership: Sendable {
         localHealth.worsen()
         // Adds one timeout, because answers may still wait in the socket.
         let shiftMs = lateMs + profile.probeTimeoutMs
-        if lateMs >= contactWindowMs { contacts.staleUntil = now.advanced(milliseconds: profile.probeTimeoutMs) }
         probe?.shift(byMs: shiftMs)
         nextProbe = nextProbe.advanced(milliseconds: shiftMs)
         suspicions.shift(byMs: shiftMs)

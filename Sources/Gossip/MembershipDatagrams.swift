@@ -139,7 +139,6 @@ extension Membership {
                 from, datagram.protocols, isGenuine ? sender?.cookie ?? 0 : 0,
                 isKnown ? .max : bytes.byteCount * limits.answerFactor
             )
-            if isKnown { noteContact(with: datagram.sender, now: now) }
             if isGenuine || datagram.sender == me.replica {
                 act(on: datagram, from: from, now: now, into: &effects)
             } else {

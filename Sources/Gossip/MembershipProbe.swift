@@ -154,7 +154,6 @@ extension Membership {
         guard let current = probe else { return }
         probe = nil
         localHealth.improve()
-        noteContact(with: current.target, now: now)
         guard let at = index(of: current.target) else { return }
         // If the frame came before the ping timed out, it says nothing about datagrams.
         guard !viaLink || current.askOthersAt == nil else { return }

@@ -11,6 +11,7 @@ package struct ClusterView: Sendable {
     package let decides: Bool
     /// This node and the members that are present.
     package let present: Set<ReplicaID>
+    /// Never reached unless this node is the coordinator of something strict.
     package let majority: Majority
     /// In milliseconds since the Unix epoch.
     package let nowMs: UInt64
@@ -21,10 +22,12 @@ package struct ClusterView: Sendable {
     }
 
     /// `dueMs` is a time that has come, though the clock may be a little behind it.
-    package init(_ engine: borrowing Engine, decides: Bool, dueMs: UInt64? = nil, _ reaction: borrowing Reaction) {
+    package init(
+        _ engine: inout Engine, decides: Bool, isStrict: Bool, dueMs: UInt64? = nil, _ reaction: borrowing Reaction
+    ) {
         self.init(
             me: engine.replica, decides: decides, present: engine.presentNodes,
-            majority: engine.majority(at: reaction.now),
+            majority: decides && isStrict ? engine.leasedMajority(at: reaction.now) : Majority(reachable: 0, needed: 1),
             nowMs: max(dueMs ?? 0, engine.nowMs(reaction)))
         log = engine.cluster.log.me
     }

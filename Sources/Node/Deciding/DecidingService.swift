@@ -31,6 +31,8 @@ package protocol DecidingService: Service {
     var commands: ForwardedCommands<Command> { get set }
     /// The node that decides a command.
     func coordinator(of command: Command, _ engine: borrowing Engine) -> ReplicaID
+    /// Whether a command is about something strict, so that its coordinator needs the `MajorityLease`.
+    mutating func isStrict(_ command: Command, _ engine: borrowing Engine) -> Bool
     /// Decides a command at its coordinator.
     mutating func decide(
         _ command: Command, by caller: Caller, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
@@ -43,6 +45,12 @@ extension DecidingService {
     >
         .Question
 
+    package func isStrict(_ command: Command, _ engine: borrowing Engine) -> Bool { false }
+
+    private mutating func awaitsLease(_ command: Command, _ engine: inout Engine, _ now: Instant) -> Bool {
+        isStrict(command, engine) && engine.awaitsLease(at: now)
+    }
+
     // MARK: - Asking
 
     /// Decides a client's command here, or sends it to its coordinator. In the second case there is no reply yet:
@@ -51,8 +59,10 @@ extension DecidingService {
         _ command: Command, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         try engine.checkWritable()
-        // A stale coordinator lets the command wait like a forwarded one.
-        guard coordinator(of: command, engine) != engine.replica || engine.isStale else {
+        // A coordinator that is not ready lets the command wait like a forwarded one.
+        if coordinator(of: command, engine) == engine.replica, !engine.isStale,
+            !awaitsLease(command, &engine, reaction.now)
+        {
             let decision = try decide(command, by: call.caller, body, &engine, &reaction)
             if let session = call.session { return engine.answer(session, refusal: nil, &reaction) }
             return decision.reply(to: call.id, &reaction)
@@ -83,7 +93,7 @@ extension DecidingService {
         let node = coordinator(of: forwarded.command, engine)
         commands.questions.noteAsked(node, engine.shownName(node), number, now: reaction.now)
         guard node != engine.replica else {
-            guard engine.canDecide else { return }
+            guard engine.canDecide, !awaitsLease(forwarded.command, &engine, reaction.now) else { return }
             let decision = decideNow(
                 forwarded.command, by: forwarded.call.caller, forwarded.body, &engine, &reaction)
             return commands.questions.note((decision, engine.lastOwnEntry), to: number)
@@ -166,7 +176,8 @@ extension DecidingService {
         if let (decision, head) = commands.decisions.decision(for: number, of: peer) {
             return .answer(number, decision, head: head)
         }
-        guard engine.canServe, engine.cluster.log.hasRead(read), coordinator(of: command, engine) == engine.replica
+        guard engine.canServe, engine.cluster.log.hasRead(read), coordinator(of: command, engine) == engine.replica,
+            !awaitsLease(command, &engine, reaction.now)
         else {
             commands.counters.turnedAway += 1
             return .notNow(number)

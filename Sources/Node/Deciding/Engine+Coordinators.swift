@@ -1,7 +1,6 @@
 import CRDT
 import Engine
 import Gossip
-import JSON
 
 /// Who decides about what only one node may decide: who gets a message, who speaks, who does a task.
 extension Engine {
@@ -33,69 +32,9 @@ extension Engine {
         Set(cluster.membership.members.filter(\.isPresent).map(\.replica)).union([settings.replica])
     }
 
-    /// How many members this side of the cluster reaches, and how many are more than half.
-    package var majority: Majority {
-        // A suspect does not count, long before it is found dead and the other side goes on without this one.
-        majority { $0.state == .alive || $0.replica == settings.replica }
-    }
-
-    /// The same for a strict request: a node that may be cut off counts only the members that it has just heard from.
-    package func majority(at now: Instant) -> Majority {
-        let mayBeCutOff = cluster.membership.mayBeCutOff(at: now)
-        return majority {
-            $0.replica == settings.replica
-                || $0.state == .alive && !isHearsay($0, at: now)
-                    && (!mayBeCutOff || cluster.membership.hasHeard(from: $0.replica, at: now))
-        }
-    }
-
-    /// Probe intervals after which a member that cannot be reached is suspected again.
-    private static let hearsayIntervals: UInt64 = 20
-
-    /// Whether a member has just been called alive and has no link yet. One late datagram from the other side of a
-    /// partition is enough for that.
-    private func isHearsay(_ member: Member, at now: Instant) -> Bool {
-        now.milliseconds(since: member.since) < Self.hearsayIntervals * settings.profile.probeIntervalMs
-            && cluster.mesh.isFull && cluster.mesh.link(to: member.replica) == nil
-    }
-
-    /// The votes of these members, or their number if they are too few for `--cluster-size`.
-    package func majority(of isReachable: (Member) -> Bool) -> Majority {
-        let roster = cluster.roster
-        let (reachable, needed) = roster.votes(where: isReachable)
-        let nodes = Majority(
-            reachable: roster.members.count(where: isReachable),
-            needed: leastClusterSize / 2 + 1)
-        return nodes.isHere || reachable < needed && needed >= nodes.needed
-            ? Majority(reachable: reachable, needed: needed) : nodes
-    }
-
     /// How a node is shown to people.
     package func shownName(_ node: ReplicaID) -> String {
         let member = cluster.membership.member(node) ?? cluster.membership.absentMembers.first { $0.replica == node }
         return member?.name ?? node.description
     }
-}
-
-/// Whether this side of a partition is the larger.
-package struct Majority: Equatable, Sendable {
-    /// The voters that are alive and not suspected.
-    package let reachable: Int
-    /// More than half of the voters of the roster.
-    package let needed: Int
-
-    package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }
-
-    /// Refuses on the smaller side.
-    package func check(_ what: String) throws(NodeError) {
-        guard reachable >= needed else {
-            throw NodeError(
-                status: 503,
-                message:
-                    "\(what) is strict: this side reaches \(reachable) \(reachable == 1 ? "node" : "nodes") and needs "
-                    + "\(needed); ask a node of the larger side, or wait until the cluster has healed")
-        }
-    }
-
-    package var isHere: Bool { reachable >= needed }
 }

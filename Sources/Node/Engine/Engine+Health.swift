@@ -152,25 +152,17 @@ extension Engine {
         cluster.removed = Set(documents.fields(of: Self.removals, prefix: "").compactMap { ReplicaID(text: $0.name) })
     }
 
-    /// Lets services retry strict work when silent members count again, because that changes no member's state.
-    mutating func followContacts(_ now: Instant) {
-        let before = silentMembers.take()
-        if cluster.membership.mayBeCutOff(at: now) {
-            silentMembers = cluster.membership.members.count {
-                $0.state == .alive && $0.replica != replica && !cluster.membership.hasHeard(from: $0.replica, at: now)
-            }
-        }
-        if let before, silentMembers.map({ $0 < before }) ?? true { occurrences.append(.membersChanged) }
-    }
-
     /// Tells the cluster when this node has become a voter, or its health has changed.
     mutating func declareStanding(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasRoom == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, problem) = (cluster.membership.me, problem)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
-        // A clock that is ahead would end leases and deadlines early.
-        let isImpaired = problem?.impairs ?? false || cluster.clock.isFarAhead == true
+        // A clock that is ahead would end leases and deadlines early. A node that recovers first reads what others have
+        // decided in its place.
+        let isImpaired =
+            problem?.impairs ?? false || cluster.clock.isFarAhead == true
+            || me.isImpaired && cluster.replication.isBehindPeer
         guard !isLeaving, (isPending, isImpaired) != (me.isPending, me.isImpaired) else { return }
         if let problem, problem.impairs, !me.isImpaired {
             reaction.log(.warning, "other nodes take over what this node coordinates: \(problem.reason)")

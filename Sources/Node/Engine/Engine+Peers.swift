@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import JSON
 
 /// Frames between peers that are no log entries: which clients are connected, and whatever services send to their
 /// counterparts. They are neither kept nor replicated.
@@ -9,6 +10,7 @@ extension Engine {
         presence.linked(peer, nonce: nonce, now: reaction.now)
         let presence = presence
         introduce(.presence, to: peer, &reaction) { presence.whole() }
+        requestLease(from: peer, &reaction)
         occurrences.append(.linked(peer, nonce: nonce))
     }
 
@@ -18,17 +20,21 @@ extension Engine {
         occurrences.append(.unlinked(peer))
     }
 
-    /// A peer's frame came: a session list, or one for a service.
+    /// Handles a peer's frame, or passes it to the services.
     mutating func receiveFrame(
         _ type: Frame.FrameType, from peer: ReplicaID, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
-        guard type == .presence else {
-            return occurrences.append(.frame(type, from: peer, bytes.withUnsafeBytes { Array($0) }))
+        do throws(DecodeError) {
+            switch type {
+            case .presence:
+                defer { if presence.hasChanges { occurrences.append(.consumersChanged) } }
+                try presence.hear(peer, bytes)
+            case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
+            default: occurrences.append(.frame(type, from: peer, bytes.array))
+            }
+        } catch {
+            closeLink(to: peer, "a bad \(type == .presence ? "session list" : "lease") (\(error))", &reaction)
         }
-        do throws(DecodeError) { try presence.hear(peer, bytes) } catch {
-            closeLink(to: peer, "a bad session list (\(error))", &reaction)
-        }
-        if presence.hasChanges { occurrences.append(.consumersChanged) }
     }
 
     /// Tells all members a change of this node, or everything: frames of this type, which each of them gets from this node.

@@ -16,7 +16,7 @@ package struct Engine: ~Copyable, Sendable {
     package let declarations: Declarations
     package let startedAt: Instant
     /// When the node started, or last resumed from a long pause.
-    var awakeSince: Instant
+    package internal(set) var awakeSince: Instant
     /// The node's name as canonical JSON text, written into each event as its origin.
     package let origin: [UInt8]
     package var dice: Dice
@@ -96,8 +96,7 @@ package struct Engine: ~Copyable, Sendable {
     var lag = ReplicationLag()
     var staleness = Staleness()
     var diskWatch = DiskWatch()
-    /// The number of alive but silent members as of the last tick; nil unless this node may be cut off.
-    var silentMembers: Int?
+    var lease = MajorityLease()
     /// The put that is being applied changes the roster.
     var hasNewRemovals = false
     /// When a peer's state last differed, and the number of merges before the present series of such differences.
@@ -206,7 +205,7 @@ package struct Engine: ~Copyable, Sendable {
         choreWake = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
-        followContacts(reaction.now)
+        renewLease(&reaction)
         declareStanding(&reaction)
     }
 
@@ -263,6 +262,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
+        consider(lease.wake)
         consider(partitions.due)
         consider(isLeaving ? nil : leaveDue)
         consider(wake)

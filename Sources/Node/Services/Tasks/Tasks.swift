@@ -277,6 +277,16 @@ package struct Tasks: DecidingService {
         return engine.coordinator(of: Array(name.utf8), preferred: engine.documents.created(name)?.replica)
     }
 
+    package mutating func isStrict(_ command: TaskCommand, _ engine: borrowing Engine) -> Bool {
+        command.action == .claim && (try? state(of: command.task, engine))?.terms.strict == true
+    }
+
+    private static func decider(
+        of state: TaskState, decides: Bool, _ engine: inout Engine, _ reaction: borrowing Reaction
+    ) -> TaskDecider {
+        TaskDecider(state, ClusterView(&engine, decides: decides, isStrict: state.terms.strict, reaction))
+    }
+
     package mutating func decide(
         _ command: TaskCommand, by caller: Caller, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Decision {
@@ -295,7 +305,7 @@ package struct Tasks: DecidingService {
                 message: "task \(command.task.shown) was posted by \(state.terms.createdBy.shown), who alone may "
                     + "\(command.action) it; \(agent.shown) may not")
         }
-        var decider = TaskDecider(state, ClusterView(engine, decides: true, reaction))
+        var decider = Self.decider(of: state, decides: true, &engine, reaction)
         var effects: [TaskDecider.Effect] = []
         try decider.handle(input, into: &effects)
         let stamp = try carryOut(effects, of: decider, &engine, &reaction)
@@ -444,7 +454,7 @@ package struct Tasks: DecidingService {
             return documents.forget(key, reaction)
         }
         let decides = Self.coordinator(of: task, engine) == engine.replica
-        var decider = TaskDecider(state, ClusterView(engine, decides: decides, reaction))
+        var decider = Self.decider(of: state, decides: decides, &engine, reaction)
         var (dueMs, keptUntilMs) = (dueMs, UInt64?.none)
         if dueMs != nil, state.status.isFinal, let end = state.dueMs {
             keptUntilMs = engine.keptUntilMs(
@@ -502,7 +512,7 @@ package struct Tasks: DecidingService {
     private mutating func decide(
         _ input: TaskDecider.Input, _ task: String, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        var decider = TaskDecider(try state(of: task, engine), ClusterView(engine, decides: true, reaction))
+        var decider = Self.decider(of: try state(of: task, engine), decides: true, &engine, reaction)
         var effects: [TaskDecider.Effect] = []
         try decider.handle(input, into: &effects)
         try carryOut(effects, of: decider, &engine, &reaction)

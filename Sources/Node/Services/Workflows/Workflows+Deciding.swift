@@ -31,7 +31,9 @@ extension Workflows {
                 _ = try? engine.put(name, [.remove], &reaction)
                 return
             }
-            var decider = ExecutionDecider(execution, ClusterView(engine, decides: true, dueMs: timerMs, reaction))
+            let isStrict = execution.end == nil && execution.workflow.steps.contains(where: \.isStrict)
+            var decider = ExecutionDecider(
+                execution, ClusterView(&engine, decides: true, isStrict: isStrict, dueMs: timerMs, reaction))
             var retryMs: UInt64?
             do throws(NodeError) {
                 // The write comes back as a change of the document. Lists and agents must not wait for the last of many.

@@ -95,6 +95,10 @@ package struct Turns: DecidingService {
         return engine.coordinator(of: Array(name.utf8), preferred: named)
     }
 
+    package func isStrict(_ command: TurnCommand, _ engine: borrowing Engine) -> Bool {
+        TurnState(of: command.chat, engine).rules.strict
+    }
+
     package mutating func decide(
         _ command: TurnCommand, by caller: Caller, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Decision {
@@ -102,7 +106,8 @@ package struct Turns: DecidingService {
         let input = try command.read(body, by: caller, before.rules, at: engine.settings.name)
         try Self.checkExists(command.chat, engine)
         try Self.check(input, by: caller, in: command.chat, before.rules, engine)
-        var decider = TurnDecider(chat: command.chat, before, ClusterView(engine, decides: true, reaction))
+        var decider = TurnDecider(
+            chat: command.chat, before, ClusterView(&engine, decides: true, isStrict: before.rules.strict, reaction))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
         let stamp = try carryOut(effects, of: decider, &engine, &reaction)
@@ -241,8 +246,9 @@ package struct Turns: DecidingService {
             return documents.forget(key, reaction)
         }
         let decides = Self.coordinator(of: chat, engine) == engine.replica
+        let state = TurnState(of: chat, engine)
         var decider = TurnDecider(
-            chat: chat, TurnState(of: chat, engine), ClusterView(engine, decides: decides, reaction))
+            chat: chat, state, ClusterView(&engine, decides: decides, isStrict: state.rules.strict, reaction))
         if engine.canDecide {
             for conflict in engine.partitions.sinceMs.map(decider.conflicts) ?? [] { engine.noteConflict(conflict) }
             do throws(NodeError) {
