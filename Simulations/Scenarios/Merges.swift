@@ -152,25 +152,11 @@ struct MergedSignals: Scenario {
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func reward(at node: Int) throws(Violation) {
-            let (key, scope) = (EventKey(&cluster.faults), Crowd.scopes[0])
-            let body =
-                #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
-                + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
-            let posting = Posting(
-                key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0))
-            cluster.begin(.event(cluster.ledger.add(posting), other: false), agent: 0, at: node, level: .local)
-            try cluster.run(milliseconds: 100)
-        }
-        func strength(at node: Int) throws(Violation) -> Double {
-            let request = EventsRequest.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)
-            return try cluster.answer(.events(request), at: node).1.array?.first?["strength"]?.number ?? 0
-        }
         // A merge takes less than two minutes, in which a signal loses less than this share.
         func merge(keeping expected: Double, _ guarantee: String) throws(Violation) {
             try cluster.reunite()
             for node in 0..<2 {
-                let found = try strength(at: node)
+                let found = try cluster.strength(at: node)
                 guard abs(found - expected) > 0.2 * expected else { continue }
                 throw Violation(guarantee, "\(found) at node \(node), not about \(expected)")
             }
@@ -178,7 +164,7 @@ struct MergedSignals: Scenario {
         try cluster.startTogether()
         try cluster.part([1])
         for node in 0..<2 {
-            try reward(at: node)
+            try cluster.reward(at: node)
             try cluster.overflowLog(at: node)
         }
         try merge(keeping: 0.4, "a merge keeps the rewards of both sides")
@@ -188,10 +174,10 @@ struct MergedSignals: Scenario {
         let backup = cluster.nodes[1].disk!.image()
         // The snapshot has these rewards twice: in the checkpoint, and as history.
         try cluster.overflowLog(at: 0)
-        for _ in 0..<2 { try reward(at: 0) }
+        for _ in 0..<2 { try cluster.reward(at: 0) }
         try cluster.run(milliseconds: 120_000)
         try cluster.restart(1, from: backup)
-        try merge(keeping: try strength(at: 0), "a merge keeps compacted rewards")
+        try merge(keeping: try cluster.strength(at: 0), "a merge keeps compacted rewards")
     }
 }
 
@@ -247,5 +233,61 @@ struct MergedDates: Scenario {
         let dates = [today, try created(at: 0), try created(at: 1)]
         if dates[0].prefix(10) != dates[1].prefix(10) { throw Violation("a write has its true date", "\(dates)") }
         if dates[1] != dates[2] { throw Violation("the date of a write never changes", "\(dates)") }
+    }
+}
+
+/// Both sides of a partition accept one reward under the same id. A third node reads both copies, and forgets the id before
+/// the writer of the later copy returns.
+struct MergedCopies: Scenario {
+    static let name = "merged-copies"
+    static let promise = "A reward that two nodes accepted counts once, also after its id is forgotten."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 3, &dice)
+        options.memoryMs = 1_000
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([0])
+        let reward = try cluster.reward(at: 0)
+        cluster.begin(.event(reward, other: false), agent: 0, at: 1, level: .local)
+        try cluster.run(milliseconds: 1_000)
+        cluster.crash(1)
+        cluster.heal()
+        try cluster.run(milliseconds: 10_000)
+        for _ in 0..<2 {
+            try cluster.overflowLog(at: 0)
+            try cluster.run(milliseconds: 5_000)
+        }
+        cluster.start(1)
+        try cluster.run(milliseconds: 10_000)
+        for node in 0..<3 {
+            let found = try cluster.strength(at: node)
+            guard abs(found - 0.2) > 0.05 else { continue }
+            throw Violation("a reward counts once", "\(found) at node \(node), not about 0.2")
+        }
+    }
+}
+
+extension Cluster {
+    /// Posts a reward of 0.2, and returns its place in the ledger.
+    @discardableResult fileprivate func reward(at node: Int) throws(Violation) -> Int {
+        let (key, scope) = (EventKey(&faults), Crowd.scopes[0])
+        let body =
+            #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
+            + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
+        let place = ledger.add(
+            Posting(key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0)))
+        begin(.event(place, other: false), agent: 0, at: node, level: .local)
+        try run(milliseconds: 100)
+        return place
+    }
+
+    /// The strength of the only signal.
+    fileprivate func strength(at node: Int) throws(Violation) -> Double {
+        let request = EventsRequest.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)
+        return try answer(.events(request), at: node).1.array?.first?["strength"]?.number ?? 0
     }
 }

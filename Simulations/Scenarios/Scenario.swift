@@ -46,7 +46,8 @@ enum Scenarios {
         GroupBacklog.self, GroupRetries.self, GroupTakeover.self, SoormaCopies.self, MailboxOrder.self,
         MailboxReceivers.self,
         MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
-        MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self, FullCoordinator.self,
+        MergedCopies.self, MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self,
+        FullCoordinator.self,
         Storm.self,
     ]
 

@@ -279,6 +279,14 @@ public struct Signal: Mergeable, Sendable {
         return operations[..<countInside(theirs)].contains { !context.covers($0.stamp) }
     }
 
+    /// The stamps of the operations after a packed time that another replica has applied and then removed from its signal.
+    /// `context` is that of the other replica.
+    func stamps(removedFrom other: Signal, _ context: CausalContext, after time: UInt64) -> [HybridTimestamp] {
+        operations[max(count(through: time), countInside(other.checkpoint))...].map(\.stamp).filter {
+            context.covers($0) && other.operation(at: $0) == nil
+        }
+    }
+
     /// The number of operations that a checkpoint of the same history includes.
     func countInside(_ checkpoint: Checkpoint?) -> Int {
         guard let stamp = checkpoint?.stamp else { return 0 }

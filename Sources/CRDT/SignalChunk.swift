@@ -1,13 +1,28 @@
 /// Transfers signals whole, each with its checkpoint and operations, in chunks that any map can join.
 ///
-/// A chunk is λ (8 bytes) and the sender's target (8 bytes), then signals until its end. A signal is its scope and
+/// A chunk is the sender's target (8 bytes), then signals until its end. A signal is its scope and
 /// pattern behind their lengths, 0 or 1 and a checkpoint (time, replica, strength, rates, 8 bytes each), the count of its
 /// operations, and for each of them kind (1 byte), time since the one before (varint), replica (8 bytes) and, unless it
 /// is a touch, the amount (8 bytes). Integers are little-endian, lengths and counts are varints.
 ///
-/// Joining adds operations, but does not take out those that `remove` took out at the sender. So a chunk is for a node
-/// that reads on from the sender's vector, or that has read as far as the sender.
+/// Operations join like the fields of a `DocumentMap`: one that the other replica has applied, and has neither folded nor
+/// kept, was removed there. Pass every chunk of one frozen map to `merge(chunk:_:)`, then call `finish`.
 extension SignalMap {
+    /// A join in progress.
+    public struct Join: Sendable {
+        let mine: CausalContext
+        let theirs: CausalContext
+        /// The keys of the signals that the other replica has sent.
+        var received: Set<UInt64> = []
+        /// The number of operations dropped because the other replica had removed them.
+        public internal(set) var dropped = 0
+
+        /// A join of two replicas with these contexts. Without contexts it is the union of their operations.
+        public init(mine: CausalContext = .init(), theirs: CausalContext = .init()) {
+            (self.mine, self.theirs) = (mine, theirs)
+        }
+    }
+
     /// A position in a walk over all signals. The map must not change during the walk, so walk a copy of it.
     public struct Walk: Sendable {
         fileprivate var slot = 0
@@ -23,7 +38,6 @@ extension SignalMap {
     /// Returns whether there is more.
     public func encodeChunk(_ walk: inout Walk, atMost limit: Int, into out: inout [UInt8]) -> Bool {
         let start = out.count
-        out.append(littleEndian: lambda.bitPattern)
         out.append(littleEndian: target)
         let first = out.count
         let end = min(slots.count, walk.slot + Self.slotsPerChunk)
@@ -51,24 +65,46 @@ extension SignalMap {
     ///
     /// An operation is lost if it precedes the winning checkpoint and that checkpoint does not include it. The two
     /// contexts reveal it, and it counts as an approximation. Throws and changes nothing if the chunk is malformed.
-    public mutating func merge(chunk: RawSpan, contexts: (mine: CausalContext, theirs: CausalContext)? = nil)
-        throws(DecodeError)
-    {
+    public mutating func merge(chunk: RawSpan, _ join: inout Join) throws(DecodeError) {
+        let (theirs, signals) = try decode(chunk)
+        adopt(target: theirs)
+        for (scope, pattern, signal) in signals {
+            adopt(signal, scope: chunk.extracting(scope), pattern: chunk.extracting(pattern), &join)
+        }
+        _ = collapse(through: target, atMost: 0)
+    }
+
+    /// Throws if a chunk is malformed.
+    public func check(chunk: RawSpan) throws(DecodeError) { _ = try decode(chunk) }
+
+    private func decode(
+        _ chunk: RawSpan
+    ) throws(DecodeError) -> (target: UInt64, signals: [(scope: Range<Int>, pattern: Range<Int>, signal: Signal)]) {
         var cursor = ByteCursor(chunk)
-        guard try cursor.u64(chunk) == lambda.bitPattern else { throw .badValue(field: "decay") }
-        let theirs = try cursor.u64(chunk)
-        guard theirs < HybridTimestamp.endOfTime else { throw .badValue(field: "target") }
+        let target = try cursor.u64(chunk)
+        guard target < HybridTimestamp.endOfTime else { throw .badValue(field: "target") }
         var signals: [(scope: Range<Int>, pattern: Range<Int>, signal: Signal)] = []
         while cursor.remaining > 0 {
             let scope = try cursor.block(chunk, limit: chunk.byteCount)
             let pattern = try cursor.block(chunk, limit: chunk.byteCount)
             signals.append((scope, pattern, try Signal(&cursor, chunk, lambda: lambda)))
         }
-        adopt(target: theirs)
-        for (scope, pattern, signal) in signals {
-            adopt(signal, scope: chunk.extracting(scope), pattern: chunk.extracting(pattern), contexts)
+        return (target, signals)
+    }
+
+    /// Ends a join: drops the removed operations of the signals that the other replica did not send at all.
+    public mutating func finish(_ join: inout Join) {
+        let absent = Signal(lambda: lambda)
+        var stamps: [(scope: [UInt8], pattern: [UInt8], stamp: HybridTimestamp)] = []
+        for case let held? in slots where !join.received.contains(held.key) {
+            stamps += held.signal.stamps(removedFrom: absent, join.theirs, after: target).map {
+                (held.scope, held.pattern, $0)
+            }
         }
-        _ = collapse(through: target, atMost: 0)
+        join.dropped += stamps.count
+        for (scope, pattern, stamp) in stamps {
+            remove(scope: scope.span.bytes, pattern: pattern.span.bytes, at: stamp)
+        }
     }
 }
 

@@ -257,9 +257,7 @@ public struct SignalMap: Sendable {
     }
 
     /// Joins a signal of another map. Call `adopt(target:)` first.
-    mutating func adopt(
-        _ signal: Signal, scope: RawSpan, pattern: RawSpan, _ contexts: (mine: CausalContext, theirs: CausalContext)?
-    ) {
+    mutating func adopt(_ signal: Signal, scope: RawSpan, pattern: RawSpan, _ join: inout Join) {
         let slot = slot(scope, pattern) ?? add(scope, pattern)
         var joined = slots[slot]!.signal
         let key = slots[slot]!.key
@@ -271,12 +269,15 @@ public struct SignalMap: Sendable {
             guard let checkpoint, checkpoint.stamp.time > target else { continue }
             if joined.countInside(checkpoint) + signal.countInside(checkpoint) > 0 { approximations += 1 }
         }
-        if let contexts,
-            joined.hasWrites(beside: signal, contexts.theirs) || signal.hasWrites(beside: joined, contexts.mine)
-        {
+        if joined.hasWrites(beside: signal, join.theirs) || signal.hasWrites(beside: joined, join.mine) {
             approximations += 1
         }
+        let dropped = joined.stamps(removedFrom: signal, join.theirs, after: target)
+        let ignored = signal.stamps(removedFrom: joined, join.mine, after: target)
+        join.received.insert(key)
+        join.dropped += dropped.count
         joined.merge(signal)
+        for stamp in dropped + ignored { joined.remove(at: stamp) }
         noteFolded(joined)
         operationCount += joined.operationCount
         for operation in joined.operations { minuteHashes.add(operation, key: key) }

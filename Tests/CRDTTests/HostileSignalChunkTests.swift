@@ -72,12 +72,11 @@ struct HostileSignalChunkTests {
     }
 
     private static func chunk(
-        lambda: Double = 0.95, target: UInt64 = 0, _ checkpoint: (UInt64, Double)?, rates: UInt64 = 0,
+        target: UInt64 = 0, _ checkpoint: (UInt64, Double)?, rates: UInt64 = 0,
         count: UInt64? = nil,
         _ operations: [(UInt8, UInt64)]
     ) -> [UInt8] {
         var out: [UInt8] = []
-        out.append(littleEndian: lambda.bitPattern)
         out.append(littleEndian: target)
         out.append(text: "s")
         out.append(text: "p")
@@ -104,7 +103,6 @@ struct HostileSignalChunkTests {
             (chunk((10, 0.5), [(1, 11), (0, 1)]), nil),
             (chunk((10, 0), []), nil),
             (chunk((10, 0.01), [(2, 1_000)]), nil),
-            (chunk(lambda: 0.9, (10, 0.5), []), .badValue(field: "decay")),
             (chunk(target: HybridTimestamp.endOfTime, (10, 0.5), []), .badValue(field: "target")),
             (chunk(nil, []), .badValue(field: "signal")),
             (chunk((10, 0.009), []), .badValue(field: "strength")),

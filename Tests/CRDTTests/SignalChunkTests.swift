@@ -126,11 +126,40 @@ struct SignalChunkTests {
             let mine = CausalContext([early.replica: early.time])
             let theirs = CausalContext([folded.replica: folded.time, early.replica: isIncluded ? early.time : 0])
             var (here, there) = (absent, present)
-            for chunk in present.chunks() { try here.merge(chunk: chunk.span.bytes, contexts: (mine, theirs)) }
-            for chunk in absent.chunks() { try there.merge(chunk: chunk.span.bytes, contexts: (theirs, mine)) }
+            try here.join(present, mine: mine, theirs: theirs)
+            try there.join(absent, mine: theirs, theirs: mine)
             #expect([here.approximations, there.approximations] == (isIncluded ? [0, 0] : [1, 1]))
             #expect(here.contents == there.contents)
         }
+    }
+
+    @Test("a join drops an operation that the other replica has applied and removed", arguments: ["p", "only"])
+    func removedElsewhere(pattern: String) throws {
+        let (kept, removed, unseen) = (stamp(start), stamp(start + 1), stamp(start + 2))
+        var remover = SignalMap(lambda: 0.95)
+        remover.insert(MapStep("s", "p", .touch, kept))
+        var (holder, expected) = (remover, remover)
+        for stamp in [removed, unseen] { holder.insert(MapStep("s", pattern, .reward(gain: 0.2), stamp)) }
+        expected.insert(MapStep("s", pattern, .reward(gain: 0.2), unseen))
+        let (ahead, behind) = (CausalContext([kept.replica: unseen.time]), CausalContext([kept.replica: removed.time]))
+        var (here, there) = (holder, remover)
+        #expect(try here.join(remover, mine: ahead, theirs: behind) == 1)
+        #expect(try there.join(holder, mine: behind, theirs: ahead) == 0)
+        #expect(here.contents == expected.contents && there.contents == expected.contents)
+        #expect(here.inconsistency == nil && there.inconsistency == nil)
+
+        remover.remove(at: [kept])
+        #expect(try holder.join(remover, mine: ahead, theirs: ahead) == 3, "also of signals that were not sent")
+        #expect(holder.count == 0)
+    }
+
+    @Test("a map with another decay reads a chunk, so a restart can change --decay")
+    func otherDecay() throws {
+        var (old, new) = (SignalMap(lambda: 0.95), SignalMap(lambda: 0.5))
+        old.insert(MapStep("s", "p", .touch, stamp(start)))
+        for chunk in old.chunks() { try new.merge(chunk: chunk.span.bytes) }
+        let entries = new.entries(scope: nil, pattern: nil, minimumStrength: 0, atMs: start + minute)
+        #expect(entries.map(\.reading.strength) == [0.15])
     }
 
     @Test("a busy signal is one chunk of about 100 KB and joins with operations that it may not contain, counted")

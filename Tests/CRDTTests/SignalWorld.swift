@@ -26,6 +26,21 @@ extension SignalMap {
     mutating func collapseAll(through time: UInt64) { while collapse(through: time, atMost: 7) {} }
 
     /// All signals in chunks of at most `limit` bytes.
+    /// Merges one chunk without contexts.
+    mutating func merge(chunk: RawSpan) throws(DecodeError) {
+        var join = Join()
+        try merge(chunk: chunk, &join)
+    }
+
+    /// Joins a whole map. Returns the number of operations that were dropped.
+    @discardableResult mutating func join(_ other: SignalMap, mine: CausalContext, theirs: CausalContext) throws -> Int
+    {
+        var join = Join(mine: mine, theirs: theirs)
+        for chunk in other.chunks() { try merge(chunk: chunk.span.bytes, &join) }
+        finish(&join)
+        return join.dropped
+    }
+
     func chunks(atMost limit: Int = 1 << 20) -> [[UInt8]] {
         var walk = Walk()
         var chunks: [[UInt8]] = []

@@ -12,21 +12,23 @@ struct Merge: Sendable {
     /// Nil once the context was taken over, and for parts from this node's own disk.
     var heads: Heads?
     var documents: DocumentMap.Join
-    let contexts: (mine: CausalContext, theirs: CausalContext)
+    var signals: SignalMap.Join
     let gaps: Cluster.Gaps
 
     /// The merge of a snapshot into the state that these logs have led to.
     init(_ parts: [SnapshotPart], _ heads: Heads, into log: ReplicatedLog) {
         (self.parts, self.heads, gaps) = (parts.reversed(), heads, .block)
         let own = log.heads
-        contexts = (own.context(forJoinWith: heads), heads.context(forJoinWith: own))
-        documents = DocumentMap.Join(mine: contexts.mine, theirs: contexts.theirs)
+        let (mine, theirs) = (own.context(forJoinWith: heads), heads.context(forJoinWith: own))
+        (documents, signals) = (
+            DocumentMap.Join(mine: mine, theirs: theirs), SignalMap.Join(mine: mine, theirs: theirs)
+        )
     }
 
     /// The application of parts from this node's own disk, which drops nothing.
     init(own parts: [SnapshotPart], gaps: Cluster.Gaps) {
         (self.parts, self.gaps) = (parts.reversed(), gaps)
-        (contexts, documents) = ((CausalContext(), CausalContext()), DocumentMap.Join())
+        (documents, signals) = (DocumentMap.Join(), SignalMap.Join())
     }
 }
 
@@ -63,6 +65,7 @@ extension Engine {
         guard let heads = merge.heads else { return true }
         meter.charge(steps: min(Self.fieldsPerStep, documents.byteCount / 64))
         guard documents.finish(&merge.documents, atMost: Self.fieldsPerStep) else { return false }
+        signals.finish(&merge.signals)
         merge.heads = nil
         noteEverything()
         try cluster.cover(heads, now: now)
@@ -75,7 +78,7 @@ extension Engine {
         switch part.kind {
         case .begin: break
         case .documents: try documents.merge(chunk: bytes, &merge.documents)
-        case .signals: try signals.merge(chunk: bytes, contexts: merge.contexts)
+        case .signals: try signals.merge(chunk: bytes, &merge.signals)
         case .ids:
             while cursor.remaining > 0 {
                 let id = UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes))
@@ -111,10 +114,13 @@ extension Engine {
             journal?.note(.settled) { _ in }
         }
         isMergingIntoState = false
-        counters.droppedByMerges += done.documents.dropped
+        counters.droppedByMerges += done.documents.dropped + done.signals.dropped
         noteConflicts(done.documents.conflicts)
         dismissReaders(&reaction)
-        reaction.log(.info, "the state is merged; \(done.documents.dropped) fields had been deleted elsewhere")
+        reaction.log(
+            .info,
+            "the state is merged; \(done.documents.dropped) fields and \(done.signals.dropped) signal operations had been "
+                + "deleted elsewhere")
         cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
         applyNewEntries(&reaction)

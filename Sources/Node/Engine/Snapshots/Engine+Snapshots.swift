@@ -169,6 +169,7 @@ extension Engine {
         guard journal?.takesMore ?? true else { return close(link, &reaction) }
         // A join drops what a snapshot lacks, so a snapshot must never be merged without one of its chunks.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
+        if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
         if part.kind != .entries { journal?.note(.part) { part.encode(into: &$0) } }
         incoming?.parts.append(part)
     }
