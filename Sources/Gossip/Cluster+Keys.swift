@@ -32,6 +32,8 @@ extension Cluster {
         var linkKeys: [LinkID: ClusterKey.ID] = [:]
         /// When keys that nobody needs any more are looked for.
         var nextCheck = Instant(microseconds: 0)
+        /// The number of consecutive checks at which every member seemed to have the sealing key.
+        var passedChecks = 0
     }
 
     /// The keys in use, the newest first, each with the linked peers that have it. Empty without keys.
@@ -162,18 +164,24 @@ extension Cluster {
         effects.append(.keys(secrets))
     }
 
+    /// Old keys are dropped after this many checks, one in each minute that the process runs.
+    private static let checksBeforeDropping = 10
+
     /// Drops keys that were replaced long ago, once every member of the roster has the newer one.
+    ///
+    /// That locks out a member without it, so one check is not enough: a node that has just started may not know the
+    /// roster, and in a large cluster a member that seems present may have been cut off a moment ago.
     mutating func dropOldKeys(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let secrets, !secrets.isDerived, now >= holders.nextCheck else { return }
-        holders.nextCheck = now.advanced(milliseconds: 3_600_000)
-        let live = secrets.ring.live
-        guard let sealing = secrets.ring[secrets.sealing], live.count > 1,
-            roster.members.allSatisfy({ member in
-                member.replica == membership.me.replica
-                    || holders.keys[member.replica]?.contains(sealing.id) ?? (member.isPresent && !mesh.isFull)
-            }),
+        holders.nextCheck = now.advanced(milliseconds: 60_000)
+        let (live, others) = (secrets.ring.live, roster.members.filter { $0.replica != membership.me.replica })
+        guard let sealing = secrets.ring[secrets.sealing], live.count > 1, !others.isEmpty, !membership.me.isPending,
+            others.allSatisfy({ holders.keys[$0.replica]?.contains(sealing.id) ?? ($0.isPresent && !mesh.isFull) }),
             sealing.createdMs + membership.limits.forgetAfterMs < clock.milliseconds(monotonicMs: now.milliseconds)
-        else { return }
+        else { return holders.passedChecks = 0 }
+        holders.passedChecks += 1
+        guard holders.passedChecks >= Self.checksBeforeDropping else { return }
+        holders.passedChecks = 0
         var ring = secrets.ring
         for key in live where (key.createdMs, key.id) < (sealing.createdMs, sealing.id) { ring.drop(key.id) }
         learn(ring, now: now, into: &effects, &out)
