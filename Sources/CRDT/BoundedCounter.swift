@@ -56,9 +56,10 @@ public struct BoundedCounter: Mergeable, Sendable {
         slots[replica, default: Slot()].added += amount
     }
 
-    /// Takes from the share of a node; false if that is too small.
+    /// Takes from the share of a node; false if that is too small. After an overdraft the shares add up to more than the
+    /// value, and then the value is the limit.
     public mutating func spend(_ amount: UInt64, by replica: ReplicaID) -> Bool {
-        guard share(of: replica) >= amount else { return false }
+        guard min(share(of: replica), UInt64(clamping: value)) >= amount else { return false }
         slots[replica, default: Slot()].spent += amount
         return true
     }

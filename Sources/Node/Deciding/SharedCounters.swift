@@ -6,7 +6,7 @@ import JSON
 /// Counters in documents that no partition overdraws (`BoundedCounter`): a node's slot is the sum of one field
 /// for each of its logs, as JSON `{added, spent, given, inherited}`. The field is `NAME/<node>` for the node's first log
 /// and `NAME/<node>/<log>` for later ones. So a new log has its node's share at once, and a copy of a node cannot
-/// overwrite what the original has spent.
+/// overwrite what the original has spent. The field `NAME/opening` also has the key `node`.
 extension DocumentMap {
     /// A counter of a document; nil if it has none of this name.
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
@@ -16,8 +16,9 @@ extension DocumentMap {
     fileprivate func counter(_ name: String, of document: String, without skipped: String?) -> BoundedCounter? {
         var slots: [ReplicaID: BoundedCounter.Slot] = [:]
         for field in fields(of: document, prefix: name + "/") where field.name != skipped {
-            guard let node = ReplicaID(text: field.name.dropping(bytes: name.utf8.count + 1).prefix(16)),
-                let value = try? JSONValue(field.value)
+            let writer = field.name.dropping(bytes: name.utf8.count + 1).prefix(16)
+            guard let value = try? JSONValue(field.value),
+                let node = ReplicaID(text: value["node"]?.string ?? "\(writer)")
             else { continue }
             func number(_ value: JSONValue?) -> UInt64 { value?.whole ?? 0 }
             func numbers(_ value: JSONValue?) -> [ReplicaID: UInt64] {
@@ -46,6 +47,20 @@ extension BoundedCounter {
     /// The nodes that have a share, by id.
     package var holders: [ReplicaID] {
         Set(slots.keys).union(slots.values.flatMap(\.given.keys)).sorted().filter { share(of: $0) > 0 }
+    }
+
+    /// The change that starts a counter with a fixed amount. Half of it is for a node, and half for the others.
+    ///
+    /// All nodes write the same field, so a counter that is started twice, on both sides of a partition or by a disk image,
+    /// has the amount once.
+    package static func opening(
+        _ name: String, amount: UInt64, by node: ReplicaID, sharedWith others: [ReplicaID]
+    ) -> DocumentMap.Change {
+        let given = others.map { ("\($0)", JSONValue.number("\(amount / 2 / UInt64(others.count))")) }
+        let slot = JSONValue.object([
+            ("node", .string("\(node)")), ("added", .number("\(amount)")), ("given", .object(given)),
+        ])
+        return .set(field: "\(name)/opening", value: slot.encoded())
     }
 
     /// The change that stores this node's slot of a counter in a document.

@@ -145,12 +145,7 @@ package struct Spending: Service {
         let others = engine.presentNodes.filter { $0 != engine.replica }.sorted()
         for document in budget.documents(nowMs) where !engine.documents.exists(document) {
             let changes = budget.limits.sorted { $0.key.rawValue < $1.key.rawValue }.map { unit, limit in
-                var counter = BoundedCounter()
-                counter.add(limit, by: engine.replica)
-                for other in others {
-                    _ = counter.give(limit / 2 / UInt64(others.count), from: engine.replica, to: other)
-                }
-                return counter.change(unit.rawValue, in: document, engine)
+                BoundedCounter.opening(unit.rawValue, amount: limit, by: engine.replica, sharedWith: others)
             }
             try engine.create(document, changes + [BoundedCounter.noTakeOver], &reaction)
         }
