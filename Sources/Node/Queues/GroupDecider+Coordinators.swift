@@ -44,12 +44,30 @@ extension GroupDecider {
         case .majorityOnly where !view.hasMajority: return nil
         case .majorityOnly, .afterDead: break
         }
-        let name = XXH64.hash(Array(group.utf8).span.bytes)
-        // Highest random weight: when a member comes or goes, no log moves between two others.
-        func weight(_ node: ReplicaID) -> UInt64 {
-            XXH64.avalanche(name ^ XXH64.avalanche(log.rawValue ^ XXH64.avalanche(node.rawValue)))
-        }
+        let weight = weights(for: log)
         return view.present.max { (weight($0), $0) < (weight($1), $1) }
+    }
+
+    /// Highest random weight: when a member comes or goes, no log moves between two others.
+    private func weights(for log: ReplicaID) -> (ReplicaID) -> UInt64 {
+        let name = XXH64.hash(Array(group.utf8).span.bytes)
+        return { XXH64.avalanche(name ^ XXH64.avalanche(log.rawValue ^ XXH64.avalanche($0.rawValue))) }
+    }
+
+    /// The multiple of `takeoverStep` after which this node counts its attempts when it takes over an entry.
+    ///
+    /// Like ballot numbers in Paxos, the multiples are divided among the members, in the order of succession with the writer
+    /// last. So two nodes that take over at once never use the same attempt.
+    mutating func takeoverBase(of log: ReplicaID, after attempt: UInt32) -> UInt32 {
+        let members = UInt32(view.roster.count + (view.roster.contains(view.me) ? 0 : 1))
+        if ranks[log] == nil {
+            let (weight, writer) = (weights(for: log), view.writer(of: log))
+            func precedence(_ node: ReplicaID) -> (UInt64, ReplicaID) { (node == writer ? 0 : weight(node), node) }
+            ranks[log] = UInt32(view.roster.count { precedence($0) > precedence(view.me) })
+        }
+        let taken = attempt / Self.takeoverStep
+        let step = taken + 1 + (ranks[log, default: 0] + members - taken % members) % members
+        return min(step, .max / Self.takeoverStep - 1) * Self.takeoverStep
     }
 
     /// The node that coordinates an entry: the present one that has tried it under the most takeovers, else the
@@ -135,11 +153,15 @@ extension GroupDecider {
         }
     }
 
-    /// Whether this node coordinates nothing of a log any more, and others have written all that it knows of it.
+    /// Whether this node coordinates nothing of a log any more, and another one has written all that it knows of it. Of two
+    /// equal records, that of the higher id stays; otherwise both nodes could remove theirs at once.
     private mutating func isObsolete(_ log: ReplicaID) -> Bool {
-        guard view.writer(of: log) != view.me, coordinator(ofLog: log) != view.me, let own = mine[log],
-            !own.open.contains(where: { $0.attempt > 0 }), var theirs = others[log]
+        guard view.writer(of: log) != view.me, coordinator(ofLog: log) != view.me, let own = mine[log]?.untried,
+            mine[log]?.open.contains(where: { $0.attempt > 0 }) == false
         else { return false }
-        return !theirs.merge(own.untried)
+        return written[log, default: [:]].contains { writer, record in
+            var (theirs, mine) = (record.untried, own)
+            return !theirs.merge(own) && (writer > view.me || mine.merge(theirs))
+        }
     }
 }

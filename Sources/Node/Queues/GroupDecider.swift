@@ -15,6 +15,8 @@ struct ClusterView: Equatable, Sendable {
     var log = ReplicaID(0)
     /// The node of each held log whose id is not that of its node.
     var writers: [ReplicaID: ReplicaID] = [:]
+    /// The members of the roster, present or not.
+    var roster: Set<ReplicaID> = []
 
     func writer(of log: ReplicaID) -> ReplicaID { writers[log] ?? log }
 }
@@ -163,6 +165,8 @@ struct GroupDecider: Sendable {
     var others: [ReplicaID: Settled] = [:]
     /// Who coordinates each log, as far as that was computed for this view.
     var coordinators: [ReplicaID: ReplicaID?] = [:]
+    /// This node's place in the order of succession of each log, as far as that was computed for this view.
+    var ranks: [ReplicaID: UInt32] = [:]
     /// Logs that this node coordinates and has looked through.
     var coordinated: Set<ReplicaID> = []
     var acked: Set<EntryKey> = []
@@ -209,6 +213,7 @@ struct GroupDecider: Sendable {
         case .clusterChanged(let new):
             view = new
             coordinators.removeAll(keepingCapacity: true)
+            ranks.removeAll(keepingCapacity: true)
             for log in knownLogs { reconsider(log, into: &effects) }
         case .progress(let log, let written): read(written, of: log, into: &effects)
         case .tick: expire(now: now, into: &effects)
@@ -226,7 +231,13 @@ struct GroupDecider: Sendable {
             consumers[at].credit = min(consumers[at].limit, consumers[at].credit + room)
         case .ack(let key): ack(key, by: node, into: &effects)
         case .nack(let key, let attempt, let delayMs):
-            guard let item = items[key], attempt == 0 || item.attempt == attempt else { return }
+            guard let item = items[key], attempt == 0 || item.attempt <= attempt else { return }
+            if item.attempt < attempt {
+                // The consumer's node has delivered a higher attempt of another coordinator.
+                guard item.isAssigned(at: node) else { return }
+                let base = takeoverBase(of: key.log, after: attempt)
+                items[key]?.attempt = base
+            }
             counters.nacked += 1
             takeBack(key, from: node, delayMs: delayMs, now: now, into: &effects)
         // These go to the nodes of consumers.
@@ -240,15 +251,14 @@ struct GroupDecider: Sendable {
         guard items[key] == nil, !isSettled(key) else { return }
         guard let known = attempt(of: key) else {
             guard coordinator(ofLog: key.log) == view.me else { return }
-            let isNew = key.log == view.log
-            items[key] = Item(
-                position: position, affinity: affinity, attempt: isNew ? 0 : Self.takeoverStep, wasTried: false)
+            let attempt = key.log == view.log ? 0 : takeoverBase(of: key.log, after: 0)
+            items[key] = Item(position: position, affinity: affinity, attempt: attempt, wasTried: false)
             freshCount += 1
             fresh.append(key)
             return
         }
         guard coordinator(of: key) == view.me else { return }
-        let attempt = (known / Self.takeoverStep + 1) * Self.takeoverStep
+        let attempt = takeoverBase(of: key.log, after: known)
         items[key] = Item(position: position, affinity: affinity, attempt: attempt, wasTried: true)
         note(key, attempt)
         isUrgent = true

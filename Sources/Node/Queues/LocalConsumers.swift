@@ -17,7 +17,8 @@ package enum AckMode: Sendable {
 /// Several coordinators give events to the same consumer, so the limit of a consumer is kept here. An event that does
 /// not fit goes back to its coordinator, which is told when there is room.
 struct LocalConsumers: Sendable {
-    /// The most acknowledgements remembered. They are sent again over new links, and when a coordinator is gone.
+    /// The most acknowledgements remembered, and the most failed attempts. Acknowledgements are sent again over new
+    /// links, and when a coordinator is gone.
     static let maximumRecent = 2_048
 
     enum Effect: Equatable {
@@ -64,6 +65,9 @@ struct LocalConsumers: Sendable {
     /// The last acknowledgements, each with the event's coordinator.
     private(set) var recent: [(key: EntryKey, coordinator: ReplicaID)] = []
     private var recentKeys: Set<EntryKey> = []
+    /// The last attempt of events that consumers here received and did not acknowledge, and their order of arrival.
+    private var failed: [EntryKey: UInt32] = [:]
+    private var failedOrder = ChunkedQueue<EntryKey>()
 
     /// When `expire` is due.
     var wake: Instant? { expiries.count > 0 ? expiries[expiries.start].until : nil }
@@ -97,6 +101,10 @@ struct LocalConsumers: Sendable {
     ) {
         // The event is acknowledged. That message is on its way, or was lost with a link.
         if recentKeys.contains(key) { return effects.append(.send(coordinator, .ack(key))) }
+        // The assignment was sent twice, or its coordinator does not know of another one's attempts.
+        if deliveries[key] == nil, let last = failed[key], attempt <= last {
+            return effects.append(.send(coordinator, .nack(key, attempt: last, delayMs: 0)))
+        }
         guard let consumer = consumers[session] else {
             return effects.append(.send(coordinator, .reject(key, attempt: attempt, session, isGone: true)))
         }
@@ -227,7 +235,13 @@ struct LocalConsumers: Sendable {
 
     private mutating func forget(_ key: EntryKey, _ delivery: Delivery) {
         deliveries[key] = nil
-        if let id = delivery.id, keys[id] == key { keys[id] = nil }
+        guard let id = delivery.id else { return }
+        if keys[id] == key { keys[id] = nil }
+        guard !recentKeys.contains(key), failed.updateValue(delivery.attempt, forKey: key) == nil else { return }
+        failedOrder.append(key)
+        guard failedOrder.count > Self.maximumRecent else { return }
+        failed[failedOrder[failedOrder.start]] = nil
+        failedOrder.removeFirst()
     }
 
     private mutating func end(_ key: EntryKey, _ delivery: Delivery, into effects: inout [Effect]) {

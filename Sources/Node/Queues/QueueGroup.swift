@@ -20,7 +20,7 @@ struct QueueGroup: Sendable {
 
     var options: GroupOptions
     var filter: Filter
-    /// By the node that made the group: two sides of a partition may both have done so.
+    /// By the log that made the group. Two sides of a partition, or a node and its disk image, may both have done so.
     var since: [ReplicaID: Since] = [:] { didSet { decider.makersRead = since.values.map(\.read) } }
     var decider: GroupDecider
     var consumers = LocalConsumers()

@@ -30,6 +30,7 @@ extension Queues {
             cluster.membership.members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }
                 .map(\.replica))
         new.present.insert(new.me)
+        new.roster = Set(cluster.roster.members.map(\.replica))
         new.hasMajority = engine.majority { [present = new.present] in present.contains($0.replica) }.isHere
         // A node that leaves or is impaired coordinates nothing.
         new.present.subtract(cluster.membership.members.filter(\.isImpaired).map(\.replica))

@@ -167,7 +167,7 @@ extension Queues {
             DocumentKind.group.name(name),
             [
                 .create, .set(field: "options", value: JSONValue.object(options.members).encoded()),
-                .set(field: "since/\(engine.replica)", value: since),
+                .set(field: "since/\(engine.cluster.log.me)", value: since),
             ], &reaction)
         readGroup(name, &engine, &reaction)
         guard groups[name] != nil else {

@@ -131,6 +131,11 @@ extension Queues {
                     send(.reject(key, attempt: attempt, session, isGone: true), of: name, to: node)
                     continue
                 }
+                // A coordinator that has just started may not have read the progress of others yet.
+                guard groups[name]?.decider.isSettled(key) == false else {
+                    send(.ack(key), of: name, to: node)
+                    continue
+                }
                 update(name, &reaction) {
                     $0.assign(
                         key, attempt: attempt, to: session, deadlineMs: deadlineMs, by: node, now: now, into: &$1)

@@ -16,7 +16,7 @@ extension DocumentKind {
 /// | field | value |
 /// |---|---|
 /// | `owner` | 8 bytes: the coordinator, which decides who gets what, as long as it is present |
-/// | `o/<node>` | 8 bytes: the packed time at which that node opened the mailbox; the earliest counts |
+/// | `o/<log>` | 8 bytes: the packed time at which that log's node opened the mailbox; the earliest counts |
 /// | `p/<log>/<node>` | `Settled`: messages of that log that were taken or dropped, by that node; the union counts |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
 struct Mailbox: Sendable {

@@ -190,7 +190,7 @@ package struct Mailboxes: Service {
         }
         let time = engine.nextStamp(now: reaction.now).time
         var changes: [DocumentMap.Change] = [
-            .create, .set(field: Mailbox.openedPrefix + engine.replica.description) { $0.append(littleEndian: time) },
+            .create, .set(field: Mailbox.openedPrefix + "\(engine.cluster.log.me)") { $0.append(littleEndian: time) },
         ]
         // A node that is catching up may not know that there is a coordinator.
         if !engine.isCatchingUp { changes.append(Self.setCoordinator(engine.coordinator(of: agent, preferred: nil))) }
