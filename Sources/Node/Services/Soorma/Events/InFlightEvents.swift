@@ -79,6 +79,9 @@ struct InFlightEvents: Sendable {
     /// answers them all the same.
     private var past: [UInt64] = []
 
+    /// Silence counts only from this time on, because a suspended node receives no evidence.
+    var listeningSince = Instant(microseconds: 0)
+
     var count: Int { entries.count }
     var all: [Event] { entries.map(\.event) }
     /// Events that have left this process.
@@ -134,18 +137,18 @@ struct InFlightEvents: Sendable {
 
     /// Returns the events for which there was no evidence for too long.
     mutating func expire(now: Instant) -> [Event] {
-        let last = lastEvidence
-        return takeAll { Self.due(of: $0, last) <= now }
+        let (last, since) = (lastEvidence, listeningSince)
+        return takeAll { Self.due(of: $0, last, since) <= now }
     }
 
     /// When `expire` is due.
-    var wake: Instant? { entries.prefix(deliveredCount).map { Self.due(of: $0, lastEvidence) }.min() }
+    var wake: Instant? { entries.prefix(deliveredCount).map { Self.due(of: $0, lastEvidence, listeningSince) }.min() }
 
-    private static func due(of entry: Entry, _ lastEvidence: Instant?) -> Instant {
+    private static func due(of entry: Entry, _ lastEvidence: Instant?, _ listeningSince: Instant) -> Instant {
         guard lastEvidence != nil || entry.event.response != 0 else {
             return entry.sentAt.advanced(milliseconds: listenMs)
         }
-        return max(entry.sentAt, lastEvidence ?? entry.sentAt).advanced(milliseconds: silenceMs)
+        return max(entry.sentAt, lastEvidence ?? entry.sentAt, listeningSince).advanced(milliseconds: silenceMs)
     }
 
     /// Removes all events that have left this process and match.

@@ -209,7 +209,7 @@ package struct SoormaEvents: Service {
             for session in streams.keys.sorted() { send("heartbeat", to: session, &reaction) }
             heartbeatDue = streams.isEmpty ? nil : reaction.now.advanced(milliseconds: Self.heartbeatMs)
         }
-        if let due = presumeDue, due <= reaction.now { presume(&queues, &reaction) }
+        if let due = presumeDue, due <= reaction.now { presume(&queues, engine, &reaction) }
         queues.advance(&self, &engine, &reaction)
         if seenDrops != queues.dropCount {
             seenDrops = queues.dropCount
@@ -285,9 +285,10 @@ package struct SoormaEvents: Service {
     }
 
     /// Takes events for done for which there was no evidence for too long.
-    private mutating func presume(_ queues: inout Queues, _ reaction: inout Reaction) {
+    private mutating func presume(_ queues: inout Queues, _ engine: borrowing Engine, _ reaction: inout Reaction) {
         presumeDue = nil
         for session in streams.keys.sorted() {
+            streams[session]?.inFlight.listeningSince = engine.awakeSince
             let done = streams[session]?.inFlight.expire(now: reaction.now) ?? []
             if let due = streams[session]?.inFlight.wake { presumeDue = min(presumeDue ?? due, due) }
             counters.presumed += done.count
