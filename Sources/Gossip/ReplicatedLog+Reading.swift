@@ -28,6 +28,17 @@ extension ReplicatedLog {
             }
             seen.advance(log, to: head(of: log, through: position))
         }
+        // A merge can move a floor past a retirement before it appends the retired log. A cursor that covered the retirement
+        // would imply those entries.
+        for retirement in retirements.all.suffix(position + 1 < end ? Retirements.maximumUnstable : 0) {
+            let (log, by) = (retirement.log, retirement.by)
+            guard seen[by.replica] >= by.sequence else { continue }
+            let shown = seen[log] > 0 ? seen[log] : head(of: log, through: position)
+            guard shown < min(retirement.last, head(of: log)) else { continue }
+            seen.advance(log, to: shown)
+            seen.remove(by.replica)
+            seen.advance(by.replica, to: by.sequence - 1)
+        }
         return seen
     }
 

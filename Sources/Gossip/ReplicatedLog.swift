@@ -109,6 +109,9 @@ public struct ReplicatedLog: Sendable {
     var leadMs: UInt64 { leads.own.leadMs }
     /// Whether entries are dropped for their age. They are not while the wall clock may be ahead.
     var expiresByAge = true
+    /// A packed time up to which every member of the roster has read the logs. Dropped entries after it are remembered, as
+    /// far as there is room, because a member may still bring another copy of their events.
+    var stableTime = UInt64.max
 
     /// The id of this node's own log.
     public private(set) var me: ReplicaID
@@ -496,8 +499,11 @@ public struct ReplicatedLog: Sendable {
         var position = records.start
         while position < start {
             let record = records[position]
-            let isOld = (record.time >> 16) + retention.memoryMs < clockMs
-            guard isOld || start - position > retention.remembered else { break }
+            // A clock that is ahead moves the stamps of all nodes, so the record must be old by the wall clock, too.
+            let stamp = HybridTimestamp(time: record.time, replica: logs[Int(record.slot)].replica)
+            let isOld =
+                expiresByAge && max(leads.wallMs(of: stamp) + leadMs, stamp.milliseconds) + retention.memoryMs < clockMs
+            guard isOld && record.time <= stableTime || start - position > retention.remembered else { break }
             if !isOld { forgottenEarly += 1 }
             logs[Int(record.slot)].records -= 1
             if logs[Int(record.slot)].records == 0 { free(Int(record.slot)) }

@@ -238,6 +238,7 @@ public struct Replication: Sendable {
     /// Replication of existing logs, by the node that writes `log.me`.
     public init(log: ReplicatedLog, settings: Settings, profile: Profile, now: Instant) {
         (self.log, node) = (log, log.me)
+        self.log.stableTime = 0
         reorderBuffer = ReorderBuffer(limitBytes: settings.waitingBytes)
         stability = Stability(operationsMs: settings.operationsMs, tombstonesMs: settings.tombstonesMs)
         self.profile = profile
@@ -520,12 +521,16 @@ public struct Replication: Sendable {
             // Naming thousands of members takes its time.
             let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
             nextChore = now.advanced(milliseconds: pause)
-            if stability.note(hasAbsent: others.hasAbsent) { survey.lastWrite = max(survey.lastWrite, clock.time) }
+            if stability.note(hasAbsent: others.hasAbsent) {
+                survey.stopAsking()
+                survey.lastWrite = max(survey.lastWrite, clock.time)
+            }
             if reportsTime { isReportDue = true }
             if needsSurveys, !isMerging { advanceSurvey(others, now: now, into: &effects) }
             if !isRelaying {
                 stability.advance(known: others.known, ownFloor: clock.time, log: log)
             }
+            log.stableTime = max(log.stableTime, stability.stableTime ?? 0)
             log.askForRoom(clockMs: clock.clockMs)
             advanceRetirements(others)
             if let peer = firstPeer?.id, !others.known.contains(peer) { firstPeer?.vector = VersionVector() }

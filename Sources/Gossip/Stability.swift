@@ -46,6 +46,11 @@ struct Stability: Sendable {
     /// Whether the cuts leave out a member of the roster.
     private(set) var hasAbsent = false
 
+    /// The packed time of the latest cut that is stable for the whole roster; nil if there is none now.
+    var stableTime: UInt64? {
+        hasAbsent ? nil : rings.compactMap { $0.stable > 0 ? $0.cuts[$0.stable - 1].time : nil }.max()
+    }
+
     init(operationsMs: UInt64, tombstonesMs: UInt64) {
         rings = [Ring(windowMs: operationsMs), Ring(windowMs: tombstonesMs)]
     }

@@ -28,6 +28,8 @@ public struct Survey: Sendable {
     public struct Result: Equatable, Sendable {
         var time: UInt64 = 0
         var sequence: UInt64 = 0
+        /// The writer has left out a member of the roster, because it has been away for long.
+        var isPartial = false
 
         init(time: UInt64 = 0, sequence: UInt64 = 0) { (self.time, self.sequence) = (time, sequence) }
 
@@ -36,11 +38,13 @@ public struct Survey: Sendable {
             var cursor = ByteCursor(bytes)
             time = try cursor.u64(bytes)
             sequence = try cursor.varint(bytes)
+            isPartial = try cursor.u8(bytes) != 0
         }
 
         func encode(into out: inout [UInt8]) {
             out.append(littleEndian: time)
             out.append(varint: sequence)
+            out.append(isPartial ? 1 : 0)
         }
     }
 
@@ -105,7 +109,7 @@ public struct Survey: Sendable {
         if rounds.count > Self.maximumRounds { rounds.removeFirst() }
     }
 
-    /// Another member asks from now on.
+    /// Forgets the rounds so far: another member asks from now on, or they left out a member that has returned.
     mutating func stopAsking() { if !rounds.isEmpty { (rounds, answers) = ([], [:]) } }
 
     /// Notes answers to a survey of this node.
@@ -151,9 +155,10 @@ extension Replication {
         guard others.present.allSatisfy({ node < $0 }) else { return survey.stopAsking() }
         let spacingMs = profile.probeIntervalMs * Self.surveyIntervals
         let areAllPresent = others.present.count == others.known.count
-        guard let result = survey.ask(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
+        guard var result = survey.ask(others.known, areAllPresent: areAllPresent, spacingMs: spacingMs, now: now) else {
             return
         }
+        result.isPartial = others.hasAbsent
         effects.append(.survey(result, others.known))
     }
 
@@ -167,6 +172,8 @@ extension Replication {
         }
         guard result.sequence > 0, result.time > self.survey.settled else { return }
         self.survey.settle(result.time)
+        // Nodes forget an absent member at different times. One that still waits for it must not compact without it.
+        guard !result.isPartial || stability.hasAbsent else { return }
         // Whoever has read that survey has read everything that it depends on.
         var vector = VersionVector()
         vector.advance(survey.replica, to: result.sequence)

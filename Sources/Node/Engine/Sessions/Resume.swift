@@ -150,12 +150,11 @@ extension Engine {
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
         // Logs may have become known since.
         resume.covered.merge(cluster.log.known(of: resume.seen))
+        if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
         // A cursor leaves out retired logs. A new node may hold one and still lack its retirement.
         if settings.epoch == 1, resume.lost.isEmpty, cluster.replication.isJoining, isAhead(resume, now: reaction.now) {
-            sessions.setResume(session, resume)
-            return .done
+            return suspend(resume, of: session)
         }
-        if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
         while resume.at < resume.positions.count || resume.through < index.end {
             guard resume.at < resume.positions.count else {
                 let from = resume.through
@@ -169,10 +168,8 @@ extension Engine {
             // Events that its filters reject take work, too.
             guard resume.sentBytes < Self.resumeBytes, resume.steps < Meter.backgroundStepsPerTurn else {
                 resume.isWaiting = true
-                resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
-                sessions.setResume(session, resume)
                 reaction.effects.append(.notify(session))
-                return .done
+                return suspend(resume, of: session)
             }
             let position = resume.positions[resume.at]
             resume.at += 1
@@ -191,12 +188,18 @@ extension Engine {
         }
         // What the client has seen elsewhere and this node has not read must not be shown when it comes.
         guard fanOut.stoppedAt == nil, !isAhead(resume, now: reaction.now) else {
-            resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
-            sessions.setResume(session, resume)
-            return .done
+            return suspend(resume, of: session)
         }
         sessions.setResume(session, nil)
         sessions.tune(session, into: &reaction.effects)
+        return .done
+    }
+
+    /// Stores a resume that has to wait, with what its client has been shown or told to be missing.
+    private mutating func suspend(_ resume: Resume, of session: SessionID) -> ResumeStep {
+        var resume = resume
+        resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))
+        sessions.setResume(session, resume)
         return .done
     }
 
