@@ -43,7 +43,7 @@ final class BudgetWorkload: Workload {
             guard response.json["id"] != nil, let sentIn, sentIn == period(of: budget) else { return }
             budget.allowed.append((amount, sentIn, response.source))
             let sum = budget.allowed.filter { $0.period == sentIn }.reduce(0) { $0 + $1.amount }
-            guard sum > Self.limit, !cluster.startedImages else { return }
+            guard sum > Self.limit * (1 + cluster.setBackDisks) else { return }
             throw Violation("no more than a budget is spent", "\(sum) of \(Self.limit) by \(budget.agent)")
         }
     }

@@ -146,7 +146,9 @@ extension Cluster {
             try cluster.disagreement()
         }
         // Less than it takes to give up a repair that brings nothing (5 s), so that its end must have been noticed.
-        try eventually("nobody repairs and nothing waits", withinMs: 3_000 + moreMs) {
+        // Copies that neighbours have relayed may still be queued on slow links.
+        let queuedMs = (wires.flatMap(\.ends).map { max($0.freeAt, now) - now }.max() ?? 0) / 1_000
+        try eventually("nobody repairs and nothing waits", withinMs: 3_000 + moreMs + queuedMs) {
             (cluster) throws(Violation) in
             try cluster.unrest()
         }

@@ -35,6 +35,18 @@ extension Cluster {
     /// Whether a node was started from an image of a disk, and so may spend a share of credits a second time.
     var startedImages: Bool { tally[.clones] + tally[.staleDisks] > 0 }
 
+    /// The number of starts from a disk whose node cannot tell that it is outdated: an image, or one without its newest file.
+    /// Each may spend a budget's share again.
+    var setBackDisks: Int { tally[.clones] + tally[.staleDisks] + tally[.lostFiles] }
+
+    /// Whether only clocks could tell a node that a group was created before an event, and some clock was wrong by days.
+    func cannotOrder(_ posting: Posting, after foundings: [Acknowledgement]) -> Bool {
+        guard tally[.farClocks] > 0, let asked = posting.askedAt, asked < peaceSince else { return false }
+        return !posting.acknowledgements.allSatisfy { accepted in
+            foundings.contains { $0.node == accepted.node && $0.history == accepted.history && $0.at < asked }
+        }
+    }
+
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { tally[.clockSteps] > 0 || options.brokenClockMs != 0 }
 
@@ -46,7 +58,7 @@ extension Cluster {
     var hadLateWrites: Bool {
         let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
         let copies = tally[.clones] + tally[.staleDisks] + tally[.restoredDisks]
-        return cuts > 0 && startedAmongStrangers || hadWrongClocks || copies > 0 || hadHoles
+        return cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadWrongClocks || copies > 0 || hadHoles
     }
 
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.

@@ -286,6 +286,10 @@ extension Cluster {
     /// All of `Finally`, for a world that has come to rest. Nodes that left in good order count as survivors when
     /// `leftInPeace`.
     func finally(leftInPeace: Bool = false) throws(Violation) {
+        // After a late write, nodes with equal logs need some seconds to compare and merge their states.
+        for _ in 0..<(hadLateWrites ? 100 : 0) where Set(running.map { $0.core?.engine.documents.hash }).count > 1 {
+            try run(milliseconds: 100)
+        }
         try settleDisks()
         try settleSociety()
         try agreeOnKeys()

@@ -154,7 +154,9 @@ extension Cluster {
     func isLostIndeed(_ lost: CompactVector, at node: Node) throws(Violation) {
         for opinion in try opinionsAside(of: node) where opinion.state == "alive" || opinion.state == "suspect" {
             for entry in lost.entries {
-                let logs = nodes.first { $0.isRunning && $0.replica.description == opinion.replica }?.logs ?? []
+                // A copy of a node has its id, but another name.
+                let member = running.first { "\($0.replica)" == opinion.replica && "n\($0.index)" == opinion.name }
+                let logs = member?.logs ?? []
                 let wrote = logs.contains { entry.matches(ReplicaID($0)) }
                 let read =
                     opinion.replica != node.replica.description

@@ -50,17 +50,16 @@ extension Cluster {
 
     /// A node has accepted a message for one agent.
     func noteAccepted(_ copy: Mail.Copy, _ call: Call) {
-        let read = readAside(nodes[call.node]).values.reduce(0, +)
         society.mail.kept.append(
-            Mail.Kept(copy: copy, node: call.node, history: call.history, at: now, entriesRead: read))
+            Mail.Kept(copy: copy, node: call.node, history: call.history, at: now, entriesRead: call.entriesRead))
     }
 
-    /// Whether so many entries may follow a message that a short log has dropped it. Logs drop whole slabs, and the
-    /// response may have come a few entries after the message, so half of the limit counts as enough.
+    /// Whether so many entries may follow a message that a short log has dropped it. Logs drop whole slabs of an
+    /// eighth of the limit, and a slab can outgrow that by one request.
     private func mayHaveLeftRetention(_ kept: Mail.Kept) -> Bool {
         guard options.keptEntries > 0 else { return false }
         for node in running { society.mail.heads.merge(readAside(node), uniquingKeysWith: max) }
-        return society.mail.heads.values.reduce(0, +) > kept.entriesRead + UInt64(options.keptEntries / 2)
+        return society.mail.heads.values.reduce(0, +) > kept.entriesRead + UInt64(options.keptEntries * 3 / 4)
     }
 
     /// Once all nodes are equal, none of them offers a message that was taken, however short the logs are.

@@ -44,7 +44,12 @@ extension Cluster {
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
         // A cursor omits retired logs and relies on their retirement entry. If a disk loses it, the client gets a gap.
         let isLost = client.gaps.contains { $0.to == .max } && nodes.contains { $0.disk != nil && $0.harm.wasEver }
-        if isLost, !client.resumedFrom.names(name) { return true }
+        // A node with an old disk may lack that entry although a peer has it.
+        let read = Dictionary(uniqueKeysWithValues: client.readAtConnect.map { (ReplicaID($0), $1) })
+        let isSetBack =
+            client.session.map { nodes[$0.node].harm.wasEver } == true
+            && !client.resumedFrom.missing(from: VersionVector(read)).isEmpty
+        if isLost || isSetBack, !client.resumedFrom.names(name) { return true }
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)
         guard now - since >= rememberedUs || since < jumped.at else { return false }
         return client.readAtConnect[name.replica] ?? 0 < name.sequence || !client.resumedFrom.names(name)

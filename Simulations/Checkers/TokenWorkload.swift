@@ -16,6 +16,8 @@ final class TokenWorkload: Workload {
         var created: Acknowledgement?
         /// The fewest rights that any request has asked for, whether or not it was acknowledged.
         var requested = Rights.full
+        /// A node has written the role without knowing of its creation.
+        var hasConcurrentRole = false
         var reductions: [(rights: Rights, source: Acknowledgement)] = []
 
         init(id: String, expiresMs: UInt64?) { (self.id, self.expiresMs) = (id, expiresMs) }
@@ -67,8 +69,12 @@ final class TokenWorkload: Workload {
     {
         token.requested = min(token.requested, rights)
         cluster.send(.access(request), body, by: node.operatorClaim, to: node) { response in
-            // With 201 the node did not know the role, so the write is concurrent with its creation and may lose.
-            if response.isSuccess, response.status != 201 { token.reductions.append((rights, response.source)) }
+            // With 201 the node did not know the role. That write, and those that follow only it, are concurrent with the
+            // creation and may lose. They count once a node that knows the token has shown them.
+            if response.status == 201 { token.hasConcurrentRole = true }
+            if response.isSuccess, rights == .revoked || !token.hasConcurrentRole {
+                token.reductions.append((rights, response.source))
+            }
         }
     }
 

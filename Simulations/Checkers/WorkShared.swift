@@ -18,11 +18,12 @@ extension Cluster {
     /// An event that was accepted after the first consumer had come, and with which nobody was done.
     func undoneWork(before end: UInt64) -> String? {
         for kind in [Worker.Kind.group, .soorma] {
-            let founded = crew.foundings.filter { $0.kind == kind && survives($0.by) }.map(\.by.at).min() ?? .max
+            let foundings = crew.foundings.filter { $0.kind == kind && survives($0.by) }.map(\.by)
+            let founded = foundings.map(\.at).min() ?? .max
             for (place, posting) in ledger.postings.enumerated() where kind.interest.wants(posting.traits) {
                 guard let asked = posting.askedAt, asked > founded, asked < end, !isDone(place),
                     posting.otherBody == nil, posting.acknowledgements.contains(where: { survives($0) }),
-                    !hasLeftRetention(posting.key)
+                    !hasLeftRetention(posting.key), !cannotOrder(posting, after: foundings)
                 else { continue }
                 return "\(posting.key.text) on \(posting.scope), taken by \(posting.acknowledgements.map(\.node))"
             }
@@ -96,6 +97,14 @@ extension Cluster {
                 crew.histories[place]?.knownAt[node.index] = Acknowledgement(
                     node: node.index, history: node.history, at: now)
             }
+        }
+    }
+
+    /// A node writes its progress at intervals, so a crash loses that of the last second.
+    func forgetRecentProgress(of node: Node) {
+        for (place, history) in crew.histories
+        where history.knownAt[node.index]?.at ?? 0 > max(now, 1_000_000) - 1_000_000 {
+            crew.histories[place]?.knownAt[node.index] = nil
         }
     }
 

@@ -106,7 +106,8 @@ extension Cluster {
         case .graph(let place):
             node.openWrites.insert(call)
             ledger.graph.asked(place)
-        case .read, .social: break
+        case .social: if options.keptEntries > 0 { crowd.calls[call].entriesRead = readAside(node).values.reduce(0, +) }
+        case .read: break
         }
     }
 

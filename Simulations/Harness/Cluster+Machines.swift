@@ -32,6 +32,7 @@ extension Cluster {
         let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
         let isFounder = isAlone && (node.disk == nil || node.harm.isHarmed)
         if isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
+        if isFounder, node.life > 0, !running.isEmpty { wasFoundedAgain = true }
         let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }
@@ -151,6 +152,7 @@ extension Cluster {
         } else {
             // The end of a process ends what it had asked for: jobs are carried out by a thread of it.
             node.disk!.kill()
+            forgetRecentProgress(of: node)
         }
         for session in node.sessions {
             session.isOpen = false

@@ -29,6 +29,8 @@ struct Call {
     var commit = 0
     /// The last stamp that the node had seen before: what it writes now has a later one.
     var lastStamp: UInt64 = 0
+    /// How many entries the node had read before, if logs are short.
+    var entriesRead: UInt64 = 0
     /// When the node took it, in microseconds since the world began; and when anybody was first asked for the same.
     var tookAt: UInt64 = 0
     var askedAt: UInt64 = 0

@@ -13,7 +13,7 @@ struct Mail: Sendable {
         let history: Int
         /// When it said so, in microseconds since the world began.
         let at: UInt64
-        /// How many entries the node had read by then.
+        /// How many entries the node had read when it received the request.
         let entriesRead: UInt64
     }
 
