@@ -245,8 +245,10 @@ extension Cluster {
         let notice = try Notices.Notice(&cursor, bytes)
         let origin = notice.key.origin
         guard origin != membership.me.replica, notices.take(notice) else { return }
-        // What is told of a member that is away counts when it is back.
-        if mesh.isFull || membership.isPresent(origin) { tell(notice, into: &effects) }
+        // A notice of an absent member, or of another start of it, counts only once that start is present (`reach`).
+        if mesh.isFull || membership.isPresent(origin) && membership.member(origin)?.nonce == notice.nonce {
+            tell(notice, into: &effects)
+        }
         guard !mesh.isFull else { return }
         let others = mesh.linkIDs.filter { $0 != link && mesh.isBetweenNeighbours($0) }
         send(notice, on: others, into: &effects, &out)

@@ -75,7 +75,7 @@ package struct DocumentsToCheck: Sendable {
     }
 
     package mutating func note(_ occurrence: Occurrence) {
-        if case .membersChanged = occurrence { isLiveStale = true }
+        if case .membersChanged = occurrence { (isLiveStale, retryAt) = (true, nil) }
     }
 
     /// Something else has changed that matters to a document.

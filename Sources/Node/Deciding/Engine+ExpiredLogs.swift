@@ -13,6 +13,8 @@ extension Engine {
     private static let expiredLogs = "logs/expired"
     /// The most fields that one write removes.
     package static let mostForgotten = 64
+    /// The most earlier receipts that a new one removes.
+    package static let mostReplaced = 3
 
     /// Whether an entry belongs to a log that was declared expired.
     package func isExpired(_ log: ReplicaID, _ sequence: UInt64) -> Bool {
@@ -40,6 +42,30 @@ extension Engine {
             return ([], [])
         }
         return (logs, receipts.map { .unset(field: $0.name) })
+    }
+
+    /// This node's receipt for a log: the join of the fields that its own logs have written.
+    package func receipt(for log: ReplicaID, in document: String, prefix: String) -> Settled {
+        documents.fields(of: document, prefix: "\(prefix)\(log)/\(replica)").reduce(into: Settled()) { joined, field in
+            if let part = try? Settled(field.value.span.bytes) { joined.merge(part) }
+        }
+    }
+
+    /// The changes that replace this node's receipt for a log, or remove it. `settled` must include the present one.
+    ///
+    /// Each log of a node writes a field of its own, and expires those writes of the node's other logs that it has read. So
+    /// a disk image or a clone, which has the node's id, cannot overwrite newer receipts.
+    package func changes(
+        storing settled: Settled?, for log: ReplicaID, in document: String, prefix: String
+    ) -> [DocumentMap.Change] {
+        let shared = "\(prefix)\(log)/\(replica)"
+        let own = cluster.log.me == replica ? shared : "\(shared)/\(cluster.log.me)"
+        var value: [UInt8] = []
+        settled?.encode(into: &value)
+        return [settled == nil ? .unset(field: own) : .set(field: own, value: value)]
+            + documents.fields(of: document, prefix: shared).filter { $0.name != own }.prefix(Self.mostReplaced).map {
+                .expire(field: $0.name, written: $0.stamp)
+            }
     }
 
     /// The changes that remove some fields of nodes which are gone for good, and of whose logs nothing is held. The name

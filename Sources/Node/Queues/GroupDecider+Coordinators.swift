@@ -1,4 +1,5 @@
 import CRDT
+import Gossip
 
 /// Which node coordinates an entry, and the progress that others have written.
 extension GroupDecider {
@@ -140,6 +141,14 @@ extension GroupDecider {
             lowest = min(lowest ?? .max, joined(log).next(from: first(of: log)))
         }
         if let lowest { effects.append(.look(EntryKey(log: log, sequence: lowest))) }
+    }
+
+    /// Forgets the entries that were found and never handed out, so that they are found again together with earlier ones.
+    /// Handing one out first would settle all entries before it.
+    mutating func startOver() {
+        for (key, item) in items where !item.wasTried { remove(key) }
+        fresh = ChunkedQueue()
+        coordinated.removeAll()
     }
 
     /// The progress to write: logs in order, nil for one whose record can be removed.

@@ -39,10 +39,10 @@ extension Queues {
                 var cursor = ByteCursor(field.value.span.bytes)
                 guard let read = try? VersionVector(&cursor, field.value.span.bytes) else { continue }
                 since[maker] = QueueGroup.Since(read: read, stamp: field.stamp)
-            } else if parts.count == 3, parts[0] == "p", let log = ReplicaID(text: parts[1]),
+            } else if parts.count >= 3, parts[0] == "p", let log = ReplicaID(text: parts[1]),
                 let writer = ReplicaID(text: parts[2]), let settled = try? Settled(field.value.span.bytes)
             {
-                progress[log, default: [:]][writer] = settled
+                progress[log, default: [:]][writer, default: Settled()].merge(settled)
             }
         }
         // A group that was deleted and made again keeps nothing of the first one.
@@ -66,7 +66,7 @@ extension Queues {
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &engine, &reaction) }
         guard isNewer else { return }
         // More of the logs may belong to the group.
-        groups[name]?.decider.coordinated.removeAll()
+        groups[name]?.decider.startOver()
         decide(name, .clusterChanged(view), &engine, &reaction)
     }
 
@@ -164,12 +164,10 @@ extension Queues {
         let expired = engine.expireReceipts(in: DocumentKind.group.name(name), prefix: "p/", &reaction)
         for log in expired.logs { groups[name]?.decider.mine[log] = nil }
         guard let progress = groups[name]?.decider.takeProgress() else { return }
-        var changes = progress.prefix(DocumentMap.maximumChanges - Engine.mostForgotten).map { log, settled in
-            let field = "p/\(log)/\(engine.replica)"
-            guard let settled else { return DocumentMap.Change.unset(field: field) }
-            var value: [UInt8] = []
-            settled.encode(into: &value)
-            return .set(field: field, value: value)
+        let most = (DocumentMap.maximumChanges - Engine.mostForgotten) / (1 + Engine.mostReplaced)
+        for (log, _) in progress.dropFirst(most) { groups[name]?.decider.dirty.insert(log) }
+        var changes = progress.prefix(most).flatMap { log, settled in
+            engine.changes(storing: settled, for: log, in: DocumentKind.group.name(name), prefix: "p/")
         }
         changes += expired.changes
         guard (try? engine.put(DocumentKind.group.name(name), changes, &reaction)) != nil else { return }

@@ -238,6 +238,12 @@ extension Queues {
                 undeliveredEnd = engine.index.end
                 continue
             }
+            // The event reached this node so late that the consumer could not acknowledge it in time.
+            guard delivery.until.milliseconds(since: reaction.now) > (groups[name]?.options.ackDeadlineMs ?? 0) / 4
+            else {
+                update(name, &reaction) { _ = $0.nack(key, delayMs: 0, into: &$1) }
+                continue
+            }
             // The consumer's grants cover the filter that the group had when it joined, but not every dead letter, and
             // not another filter that the group gets when a partition heals.
             guard engine.isReadable(position, for: engine.caller(of: delivery.session)) else {

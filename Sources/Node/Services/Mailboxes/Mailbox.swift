@@ -17,7 +17,7 @@ extension DocumentKind {
 /// |---|---|
 /// | `owner` | 8 bytes: the coordinator, which decides who gets what, as long as it is present |
 /// | `o/<log>` | 8 bytes: the packed time at which that log's node opened the mailbox; the earliest counts |
-/// | `p/<log>/<node>` | `Settled`: messages of that log that were taken or dropped, by that node; the union counts |
+/// | `p/<log>/<node>`, and after a restart `/<its log>` | `Settled`: messages of that log that were taken or dropped, by that node; the union counts |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
 struct Mailbox: Sendable {
     /// One message, by its position in the log of this node.

@@ -407,9 +407,7 @@ extension Mailboxes {
                 grouping: waiting.filter { !gone.contains($0.position) }.map { engine.name(ofEntryAt: $0.position) },
                 by: \.log)
             for (log, last) in ends.sorted(by: { $0.key < $1.key }) {
-                let field = Mailbox.settledPrefix + log.description + "/" + me
-                var settled =
-                    engine.documents.value(of: field, in: name).flatMap { try? Settled($0.span.bytes) } ?? Settled()
+                var settled = engine.receipt(for: log, in: name, prefix: Mailbox.settledPrefix)
                 // From the opening up to there, everything is settled but for the messages that still wait. Another node may
                 // have opened the mailbox earlier, and what came before this opening waits, too.
                 let opened = engine.cluster.log.first(of: log, from: index.mailbox(of: agent, engine)?.opened ?? 0)
@@ -421,7 +419,7 @@ extension Mailboxes {
                 }
                 known.pass(end, from: first)
                 settled.merge(known)
-                changes.append(.set(field: field) { settled.encode(into: &$0) })
+                changes += engine.changes(storing: settled, for: log, in: name, prefix: Mailbox.settledPrefix)
             }
             changes += engine.expireReceipts(in: name, prefix: Mailbox.settledPrefix, &reaction).changes
         }

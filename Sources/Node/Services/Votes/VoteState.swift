@@ -67,22 +67,22 @@ typealias Ballot = (agent: String, option: Int)
 
 /// What one node has counted when the time was over.
 struct VoteResult: Sendable {
-    let node: ReplicaID
+    let log: ReplicaID
     /// The votes that were counted.
     let ballots: [Ballot]
     let atMs: UInt64
 
-    init(node: ReplicaID, ballots: [Ballot], atMs: UInt64) {
-        (self.node, self.ballots, self.atMs) = (node, ballots, atMs)
+    init(log: ReplicaID, ballots: [Ballot], atMs: UInt64) {
+        (self.log, self.ballots, self.atMs) = (log, ballots, atMs)
     }
 
     /// Nil for a value that is no result.
-    init?(node: ReplicaID, _ value: JSONValue, _ options: [String]) {
+    init?(log: ReplicaID, _ value: JSONValue, _ options: [String]) {
         guard case .object(let members)? = value["ballots"],
             let at = value["at"]?.whole
         else { return nil }
         self.init(
-            node: node,
+            log: log,
             ballots: members.compactMap { agent, number in
                 number.whole.flatMap { $0 < options.count ? (agent, Int($0)) : nil }
             }, atMs: at)
@@ -100,9 +100,9 @@ struct VoteResult: Sendable {
 /// |---|---|
 /// | `terms` | JSON, see `VoteTerms` |
 /// | `ballot/<agent>` | the option, as a JSON text: its last vote |
-/// | `result/<node>` | JSON `{ballots, at}`: what that node has counted when the time was over; options by their numbers |
+/// | `result/<log>` | JSON `{ballots, at}`: what that log's node has counted when the time was over; options by their numbers |
 /// | `cancelled` | who has cancelled it, as a JSON text |
-/// | `told` | the node whose result was published last |
+/// | `told` | the log whose result was published last |
 struct VoteState: Sendable {
     static let termsField = "terms"
     static let cancelledField = "cancelled"
@@ -153,8 +153,8 @@ struct VoteState: Sendable {
                 ballots.append((field.name.dropping(bytes: Self.ballotPrefix.utf8.count), option))
             }
             if field.name.hasPrefix(Self.resultPrefix),
-                let node = ReplicaID(text: field.name.dropping(bytes: Self.resultPrefix.utf8.count)),
-                let result = VoteResult(node: node, value, terms.options)
+                let log = ReplicaID(text: field.name.dropping(bytes: Self.resultPrefix.utf8.count)),
+                let result = VoteResult(log: log, value, terms.options)
             {
                 results.append(result)
             }
@@ -164,7 +164,7 @@ struct VoteState: Sendable {
     /// The result that counts. Both sides of a partition may have one: that with more votes counts, else the earlier one.
     var result: VoteResult? {
         results.min { a, b in
-            (-a.ballots.count, a.atMs, a.node) < (-b.ballots.count, b.atMs, b.node)
+            (-a.ballots.count, a.atMs, a.log) < (-b.ballots.count, b.atMs, b.log)
         }
     }
 

@@ -303,14 +303,15 @@ package struct Votes: Service {
                     return
                 }
                 if state.status == .open, dueMs == state.dueMs || hasEverybodyVoted(state, engine) {
-                    let result = VoteResult(node: engine.replica, ballots: state.ballots, atMs: engine.nowMs(reaction))
-                    let field = VoteState.resultPrefix + engine.replica.description
+                    let result = VoteResult(
+                        log: engine.cluster.log.me, ballots: state.ballots, atMs: engine.nowMs(reaction))
+                    let field = VoteState.resultPrefix + result.log.description
                     try engine.put(
                         name, [.set(field: field, value: result.json.encoded())], &reaction)
                     state = VoteState(id, engine.documents) ?? state
                 }
-                if let result = state.result, state.cancelledBy == nil, state.told != result.node {
-                    let told = JSONValue.string(result.node.description).encoded()
+                if let result = state.result, state.cancelledBy == nil, state.told != result.log {
+                    let told = JSONValue.string(result.log.description).encoded()
                     try engine.put(name, [.set(field: VoteState.toldField, value: told)], &reaction)
                     try publish("VoteEnded", state, &engine, &reaction)
                 }

@@ -75,13 +75,16 @@ extension SoormaEvents {
     func publication(_ event: AppliedEvent, _ engine: borrowing Engine) -> Publication? {
         // The log may have dropped it since.
         guard engine.cluster.log.holds(event.position) else { return nil }
-        let node = engine.cluster.log.stamp(at: event.position).replica
+        let stamp = engine.cluster.log.stamp(at: event.position)
+        let node = engine.writer(of: stamp)
         return engine.readEvent(at: event.position, for: .node) { json in
             let view = event.view
             guard let topic = SoormaTopic(json.extracting(view.address)),
                 let agent = JSONText.text(canonical: json.extracting(view.agent)).map({ Array($0.utf8) })
             else { return nil }
             var evidence = Evidence(type: Evidence.hash(json.extracting(view.typeText)))
+            let newestMs = engine.cluster.hybrid.last >> 16
+            evidence.ageMs = newestMs - min(newestMs, stamp.milliseconds + engine.settings.replication.maxSkewMs)
             if !view.correlation.isEmpty { evidence.correlation = Evidence.hash(json.extracting(view.correlation)) }
             if let here = sessions[agent]?.count, let fields = try? BusFields(json, isStored: true) {
                 // Clients publish where they listen. Of several clients with one name, it is unknown which one
