@@ -47,6 +47,11 @@ extension Cluster {
         }
     }
 
+    /// Whether a node may have died with entries that no other node had.
+    var hasLostMemory: Bool {
+        tally[.crashes] > 0 || tally[.powerLosses] > 0 && nodes.contains { $0.disk == nil }
+    }
+
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { tally[.clockSteps] > 0 || options.brokenClockMs != 0 }
 

@@ -156,6 +156,13 @@ extension Cluster {
             for entry in lost.entries {
                 // A copy of a node has its id, but another name.
                 let member = running.first { "\($0.replica)" == opinion.replica && "n\($0.index)" == opinion.name }
+                // A node cannot know of a restart on the other side of a partition.
+                let start = member.flatMap { node.core?.engine.cluster.membership.member($0.replica)?.nonce }
+                if let member, network.isCut(member.index, node.index),
+                    start != member.core?.engine.cluster.membership.me.nonce
+                {
+                    continue
+                }
                 let logs = member?.logs ?? []
                 let wrote = logs.contains { entry.matches(ReplicaID($0)) }
                 let read =

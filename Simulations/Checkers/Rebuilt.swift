@@ -2,6 +2,7 @@ import Agents
 import Chats
 import Context
 import Engine
+import Gossip
 import Graph
 import Mailboxes
 import NodeCore
@@ -74,6 +75,7 @@ extension Cluster {
             // What has become due is done before.
             feed(node, .tick)
             let before = views.map { answer(of: node, $0.request) }
+            let floor = node.core?.engine.cluster.log.start
             rebuild(node)
             for (view, before) in zip(views, before) {
                 var after = answer(of: node, view.request)
@@ -83,7 +85,8 @@ extension Cluster {
                     after = answer(of: node, view.request)
                 }
                 if let violation { throw violation }
-                guard after != before else { continue }
+                // A write of the node itself may have made retention drop entries.
+                guard after != before, node.core?.engine.cluster.log.start == floor else { continue }
                 throw Violation(
                     "a service that reads everything again answers as before",
                     "\(view.name) at node \(node.index): \(Finally.firstDifference(before, after))")

@@ -81,7 +81,7 @@ extension Cluster {
             options.keptEntries == 0 && !hadHoles || !$0.name.hasPrefix("messages")
         }
         for (name, request) in views {
-            let (status, body) = try ask(first, request)
+            var (status, body) = try ask(first, request)
             let json = (try? JSONReader.parse(body)) ?? .null
             guard status == 200 || status == 404 else {
                 throw Violation("a view of the society is shown", "\(name): \(status) at node \(first.index)")
@@ -91,6 +91,12 @@ extension Cluster {
             if name.hasPrefix("speaker"), json["slot_ms"] == .number(60_000) { continue }
             for other in survivors.dropFirst() {
                 var (theirs, bytes) = try ask(other, request)
+                // Shares of a node that is gone are shown as waiting until a node is linked to all members.
+                for _ in 0..<(name == "accounts" ? 30 : 0) where bytes != body {
+                    try run(milliseconds: 1_000)
+                    (status, body) = try ask(first, request)
+                    (theirs, bytes) = try ask(other, request)
+                }
                 // A chat's last activity is that of its last message that is held.
                 if options.keptEntries > 0, name.hasPrefix("chat "), let mine = json.without("last_activity"),
                     mine == (try? JSONReader.parse(bytes))?.without("last_activity")

@@ -17,12 +17,18 @@ final class StrictWorkload: Workload {
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
     /// The grants for the task and for the turn, with the times of their requests and responses.
     private var grants: [String: [(node: Int, sentAt: UInt64, at: UInt64)]] = [:]
+    /// For each machine: the history in which it could reach a member of the original cluster.
+    private var acquainted: [Int: Int] = [:]
     private var turnTokens: Set<Double> = []
 
     init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
 
     func step() {
         if cut.cuts != cluster.network.cuts { cut = (cluster.network.cuts, cluster.now) }
+        for node in cluster.running
+        where acquainted.isEmpty || cut.cuts.isEmpty || side(of: node.index).contains(where: isAcquainted) {
+            acquainted[node.index] = node.history
+        }
         guard let node = cluster.anyNode(&random) else { return }
         guard let setup, cluster.survives(setup) else { return create(at: node) }
         // Right after a change of the cut, nodes may still disagree about the coordinator because of the previous one.
@@ -54,11 +60,23 @@ final class StrictWorkload: Workload {
         grants[subject] = earlier + [(node, sentAt, cluster.now)]
         let side = side(of: node)
         guard let first = earlier.first(where: { side.contains($0.node) }), cluster.tally[.clones] == 0,
-            let other = earlier.first(where: { !side.contains($0.node) && $0.sentAt > first.at && $0.at < sentAt })
+            let other = earlier.first(where: { !side.contains($0.node) && $0.sentAt > first.at && $0.at < sentAt }),
+            !isSecondCluster(side), !isSecondCluster(self.side(of: other.node))
         else { return }
         throw Violation(
             "only one side of a partition grants strict requests",
             "the \(subject) was granted at node \(first.node), then at node \(other.node), then at node \(node)")
+    }
+
+    private func isAcquainted(_ node: Int) -> Bool {
+        cluster.nodes[node].isRunning && acquainted[node] == cluster.nodes[node].history
+    }
+
+    /// Whether these nodes have all started without memory and have met only each other. Without `--cluster-size`, they
+    /// cannot tell that from the founding of a cluster.
+    private func isSecondCluster(_ side: Set<Int>) -> Bool {
+        !cluster.options.statesSize && !side.contains(where: isAcquainted)
+            && (side.count > 1 || side == [0] && !cluster.options.knowsAll)
     }
 
     /// The nodes that are connected to a node in any direction, directly or through others.

@@ -47,7 +47,7 @@ extension Cluster {
             }
             if health["repairing"] != .bool(false) { return "node \(node.index) is still being repaired" }
             // What depends on entries that died with their only holder waits for ever.
-            if tally[.crashes] == 0, !hasLeftUnheard, let waiting = health["waiting_bytes"]?.number, waiting > 0 {
+            if !hasLostMemory, !hasLeftUnheard, let waiting = health["waiting_bytes"]?.number, waiting > 0 {
                 return "node \(node.index) holds \(waiting) bytes that wait"
             }
         }

@@ -18,7 +18,8 @@ extension Cluster {
     /// An event that was accepted after the first consumer had come, and with which nobody was done.
     func undoneWork(before end: UInt64) -> String? {
         for kind in [Worker.Kind.group, .soorma] {
-            let foundings = crew.foundings.filter { $0.kind == kind && survives($0.by) }.map(\.by)
+            let since = kind == .soorma ? crew.soormaExpiredAt : 0
+            let foundings = crew.foundings.filter { $0.kind == kind && $0.by.at >= since && survives($0.by) }.map(\.by)
             let founded = foundings.map(\.at).min() ?? .max
             for (place, posting) in ledger.postings.enumerated() where kind.interest.wants(posting.traits) {
                 guard let asked = posting.askedAt, asked > founded, asked < end, !isDone(place),

@@ -118,6 +118,9 @@ extension Cluster {
         tally.add(.jumps)
         trace.line(at: now, "\(milliseconds) ms pass at once")
         jumped = (jumped.ms + milliseconds, now)
+        if milliseconds >= 3_500_000, !crew.workers.contains(where: { $0.kind == .soorma && $0.session != nil }) {
+            crew.soormaExpiredAt = now
+        }
         if options.keptEntries > 0 { always.expiredIDs = ledger.postings.count }
         for node in nodes { node.jump(milliseconds: milliseconds) }
         for node in running { feed(node, .tick) }

@@ -96,6 +96,8 @@ struct Crew {
     var dice: Dice
     /// Nodes that said that events of a kind are shared from now on.
     var foundings: [(kind: Worker.Kind, by: Acknowledgement)] = []
+    /// The time of the last jump that outlasted the hour for which a Soorma agent's group is kept without a client.
+    var soormaExpiredAt: UInt64 = 0
     /// Events that were handed out, by their places in the ledger.
     var handedOut: Set<Int> = []
     /// Events that a consumer of the group was done with.
