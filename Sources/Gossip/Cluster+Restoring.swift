@@ -46,6 +46,12 @@ extension Cluster {
                 try replication.closeGap(in: cause.replica, through: cause.sequence)
             }
         }
+        // A lost entry may have carried the dependency of a retirement on its log.
+        if gaps == .close, header.kind == .retirement {
+            let name = VersionVector.Entry(replica: replica, sequence: sequence)
+            let retirement = try Retirement(entry.extracting(header.body), by: name)
+            try replication.closeGap(in: retirement.log, through: retirement.last)
+        }
         let slot = try replication.slot(ofPeers: replica)
         observe(header.time, now: now)
         return .at(replication.append(slot: slot, sequence: sequence, header, entry: entry))

@@ -208,6 +208,10 @@ extension Replication {
         log.allLogs(of: node).allSatisfy { log.time(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
+    /// In a large cluster: whether this node has everything that any known member wrote up to a stamp time, in
+    /// milliseconds, or nothing was written since the last result.
+    public func isSurveyed(throughMs: UInt64) -> Bool { survey.settled >= min(throughMs << 16, survey.lastWrite) }
+
     /// Whether every known member has read an entry, as far as this node can tell.
     func isReadByEverybody(_ entry: VersionVector.Entry, _ known: [ReplicaID]) -> Bool {
         if isRelaying { return log.time(of: entry.replica, at: entry.sequence) <= survey.settled }

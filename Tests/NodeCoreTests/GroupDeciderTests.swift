@@ -197,6 +197,49 @@ struct GroupDeciderTests {
         #expect(it.assigned(it.give(.found(entry(1), position: 1))) == ["1@2001 to ada/1"])
     }
 
+    @Test(
+        "members that take over at once never use the same attempt", arguments: [0, 3, 1_001, 2_003, 7_001] as [UInt32])
+    func takeoverAttempts(known: UInt32) {
+        let bases = [ada, bob, cyd].map { me in
+            var it = Deciding(me, present: [me])
+            it.give(.clusterChanged(ClusterView(me: me, present: [me], log: me, roster: [ada, bob, cyd])))
+            return it.decider.takeoverBase(of: ada, after: known)
+        }
+        #expect(bases.sorted() == (1...3).map { (known / 1_000 + $0) * 1_000 })
+    }
+
+    @Test("a nack with a higher attempt of another coordinator raises the next one above it")
+    func raisedAttempt() {
+        var it = Deciding(ada, present: [ada, bob])
+        it.give(.joined(seat(bob, 1), limit: 9))
+        _ = it.find(1...1)
+        let effects = it.give(.received(.nack(entry(1), attempt: 2_001, delayMs: 0), from: bob))
+        #expect(it.assigned(effects) == ["1@3001 to bob/1"])
+    }
+
+    @Test("of two nodes with equal progress, only one removes its record")
+    func equalRecords() {
+        var done = Settled()
+        done.pass(5)
+        let kept = [(bob, cyd), (cyd, bob)].filter { me, other in
+            var it = Deciding(me, present: [ada, bob, cyd])
+            it.give(.progress(ada, [me: done, other: done]))
+            return !it.decider.takeProgress().contains { $0.progress == nil }
+        }
+        #expect(kept.count == 1)
+    }
+
+    @Test("an entry that joins the group late is not settled by a later one that was found first")
+    func earlierCreation() {
+        var it = Deciding(ada, present: [ada])
+        it.decider.makersRead = [VersionVector([ada: 5])]
+        _ = it.find(9...9)
+        it.decider.makersRead.append(VersionVector())
+        it.decider.startOver()
+        it.give(.joined(seat(ada, 1), limit: 9))
+        #expect(it.assigned(it.find(3...3) + it.find(9...9)) == ["3@1 to ada/1", "9@1 to ada/1"])
+    }
+
     @Test("holds a bounded window of what waits")
     func window() {
         var it = Deciding(ada, present: [ada])

@@ -80,6 +80,20 @@ struct GroupHostTests {
         #expect(host.consumers[one]?.inFlight == 0)
     }
 
+    @Test(
+        "an attempt that a consumer here has failed is refused, and so is a lower one",
+        arguments: [1_001, 2_001] as [UInt32])
+    func repeatedAttempt(attempt: UInt32) {
+        var host = LocalConsumers()
+        _ = give(&host) { $0.open(one, limit: 1, .byClient, into: &$1) }
+        _ = assign(&host, 1, attempt: 2_001, by: ada)
+        _ = give(&host) { $0.sent(entry(1), event(1), into: &$1) }
+        _ = give(&host) { _ = $0.nack(entry(1), delayMs: 0, into: &$1) }
+        #expect(
+            assign(&host, 1, attempt: attempt, by: bob) == [.send(bob, .nack(entry(1), attempt: 2_001, delayMs: 0))])
+        #expect(assign(&host, 1, attempt: 2_002, by: ada) == [.deliver(entry(1))])
+    }
+
     @Test("lets go by itself when the deadline is over")
     func expiry() {
         var host = LocalConsumers()

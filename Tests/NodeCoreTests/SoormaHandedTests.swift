@@ -47,6 +47,14 @@ struct SoormaHandedTests {
         #expect(handed.count == 1)
     }
 
+    @Test("the time in which the node was suspended is not the client's silence")
+    func suspension() {
+        var handed = client([event(1, correlation: 11, response: 77)])
+        handed.listeningSince = at(100)
+        #expect(handed.expire(now: at(159)).isEmpty)
+        #expect(numbers(handed.expire(now: at(160))) == [1])
+    }
+
     @Test("an answer is the end of an event, whoever gives it")
     func answers() {
         var handed = client([

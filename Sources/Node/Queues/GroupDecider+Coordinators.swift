@@ -163,14 +163,14 @@ extension GroupDecider {
     }
 
     /// Whether this node coordinates nothing of a log any more, and another one has written all that it knows of it. Of two
-    /// equal records, that of the higher id stays; otherwise both nodes could remove theirs at once.
+    /// equal records, that of the writer or else of the higher id stays; otherwise both nodes could remove theirs at once.
     private mutating func isObsolete(_ log: ReplicaID) -> Bool {
         guard view.writer(of: log) != view.me, coordinator(ofLog: log) != view.me, let own = mine[log]?.untried,
             mine[log]?.open.contains(where: { $0.attempt > 0 }) == false
         else { return false }
-        return written[log, default: [:]].contains { writer, record in
+        return written[log, default: [:]].contains { node, record in
             var (theirs, mine) = (record.untried, own)
-            return !theirs.merge(own) && (writer > view.me || mine.merge(theirs))
+            return !theirs.merge(own) && (node == view.writer(of: log) || node > view.me || mine.merge(theirs))
         }
     }
 }

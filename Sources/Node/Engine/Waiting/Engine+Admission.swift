@@ -165,11 +165,13 @@ extension Engine {
         var logs = cluster.replication.logs(of: present)
         var (others, linked) = (0, 0)
         // In a large cluster, neighbours know what all have read some time after the last member has come.
+        var youngestMs = now.milliseconds(since: awakeSince)
         var isSettled = true
         let settlingMs = settings.profile.repairDelayMs * Self.settlingDelays
         for member in present where member.replica != settings.replica {
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
+            youngestMs = min(youngestMs, now.milliseconds(since: member.since))
             guard !member.isImpaired, let vector = cluster.replication.vector(of: member.replica) else {
                 // A member that has returned may still write a log that was retired here. Its handshake will tell.
                 if cluster.mesh.isFull { logs += cluster.log.allLogs(of: member.replica) }
@@ -178,8 +180,10 @@ extension Engine {
             linked += 1
             read.merge(vector)
         }
-        // The neighbours may have started or resumed at the same time, so it takes longer to hear of every log.
-        let hasHeardOfAll = isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
+        // The neighbours may be as far behind as this node, so only a survey shows that it has heard of every log.
+        let hasHeardOfAll =
+            isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
+            && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
         return PeerKnowledge(
             present: logs, read: read, known: cluster.log.everKnown,
             areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),

@@ -16,8 +16,9 @@ struct Evidence: Equatable, Sendable {
     /// No other client can have published the event. SDK 0.7 answers a task under an id that it made up, so such an
     /// answer counts for the event that the client works on.
     var isOwn = false
-    /// The least age of the publication, in milliseconds. It says nothing about events that were sent since.
-    var ageMs: UInt64 = 0
+    /// It was published at another node. So it may come from another client of the agent, which was given the same event on
+    /// the other side of a partition, and it says nothing about the progress of clients here.
+    var isRemote = false
 
     /// A hash of canonical text; never 0.
     static func hash(_ text: RawSpan) -> UInt64 { max(1, XXH64.hash(text)) }
@@ -116,7 +117,7 @@ struct InFlightEvents: Sendable {
                 || (evidence.task != 0 && [event.correlation, event.task].contains(evidence.task))
                 || (evidence.data != 0 && event.data == evidence.data)
         }
-        let delivered = entries[..<deliveredCount].prefix { now.milliseconds(since: $0.sentAt) >= evidence.ageMs }
+        let delivered = entries[..<deliveredCount]
         let answers = delivered.indices.filter { evidence.type != 0 && entries[$0].event.response == evidence.type }
         var answered = answers.first { isMeant(entries[$0].event) }
         if answered == nil, evidence.isOwn, delivered.first?.isBegun == false,

@@ -75,16 +75,14 @@ extension SoormaEvents {
     func publication(_ event: AppliedEvent, _ engine: borrowing Engine) -> Publication? {
         // The log may have dropped it since.
         guard engine.cluster.log.holds(event.position) else { return nil }
-        let stamp = engine.cluster.log.stamp(at: event.position)
-        let node = engine.writer(of: stamp)
+        let node = engine.writer(of: engine.cluster.log.stamp(at: event.position))
         return engine.readEvent(at: event.position, for: .node) { json in
             let view = event.view
             guard let topic = SoormaTopic(json.extracting(view.address)),
                 let agent = JSONText.text(canonical: json.extracting(view.agent)).map({ Array($0.utf8) })
             else { return nil }
             var evidence = Evidence(type: Evidence.hash(json.extracting(view.typeText)))
-            let newestMs = engine.cluster.hybrid.last >> 16
-            evidence.ageMs = newestMs - min(newestMs, stamp.milliseconds + engine.settings.replication.maxSkewMs)
+            evidence.isRemote = node != engine.replica
             if !view.correlation.isEmpty { evidence.correlation = Evidence.hash(json.extracting(view.correlation)) }
             if let here = sessions[agent]?.count, let fields = try? BusFields(json, isStored: true) {
                 // Clients publish where they listen. Of several clients with one name, it is unknown which one
@@ -112,7 +110,7 @@ extension SoormaEvents {
     mutating func follow(_ publication: Publication, _ queues: inout Queues, _ reaction: inout Reaction) {
         let evidence = publication.evidence
         if publication.isRequest { requesters.note(evidence.correlation, publication.agent, at: publication.node) }
-        for session in sessions[publication.agent]?.sorted() ?? [] {
+        for session in evidence.isRemote ? [] : sessions[publication.agent]?.sorted() ?? [] {
             let done = streams[session]?.inFlight.note(evidence, now: reaction.now) ?? []
             counters.proven += done.count
             finish(done, of: session, &queues, &reaction)
