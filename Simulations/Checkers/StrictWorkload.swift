@@ -25,8 +25,8 @@ final class StrictWorkload: Workload {
 
     func step() {
         if cut.cuts != cluster.network.cuts { cut = (cluster.network.cuts, cluster.now) }
-        for node in cluster.running
-        where acquainted.isEmpty || cut.cuts.isEmpty || side(of: node.index).contains(where: isAcquainted) {
+        let isNew = acquainted.isEmpty || cut.cuts.isEmpty && !cluster.nodes.indices.contains(where: remembers)
+        for node in cluster.running where isNew || side(of: node.index).contains(where: isAcquainted) {
             acquainted[node.index] = node.history
         }
         guard let node = cluster.anyNode(&random) else { return }
@@ -68,9 +68,12 @@ final class StrictWorkload: Workload {
             "the \(subject) was granted at node \(first.node), then at node \(other.node), then at node \(node)")
     }
 
-    private func isAcquainted(_ node: Int) -> Bool {
-        cluster.nodes[node].isRunning && acquainted[node] == cluster.nodes[node].history
+    private func remembers(_ index: Int) -> Bool {
+        let node = cluster.nodes[index]
+        return node.disk != nil ? acquainted[index] != nil : node.isRunning && acquainted[index] == node.history
     }
+
+    private func isAcquainted(_ index: Int) -> Bool { cluster.nodes[index].isRunning && remembers(index) }
 
     /// Whether these nodes have all started without memory and have met only each other. Without `--cluster-size`, they
     /// cannot tell that from the founding of a cluster.
