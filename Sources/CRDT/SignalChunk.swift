@@ -12,6 +12,7 @@ extension SignalMap {
     public struct Join: Sendable {
         let mine: CausalContext
         let theirs: CausalContext
+        var hasContexts: Bool { mine != CausalContext() || theirs != CausalContext() }
         /// The keys of the signals that the other replica has sent.
         var received: Set<UInt64> = []
         /// The number of operations dropped because the other replica had removed them.

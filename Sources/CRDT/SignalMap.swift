@@ -269,7 +269,9 @@ public struct SignalMap: Sendable {
             guard let checkpoint, checkpoint.stamp.time > target else { continue }
             if joined.countInside(checkpoint) + signal.countInside(checkpoint) > 0 { approximations += 1 }
         }
-        if joined.hasWrites(beside: signal, join.theirs) || signal.hasWrites(beside: joined, join.mine) {
+        if join.hasContexts,
+            joined.hasWrites(beside: signal, join.theirs) || signal.hasWrites(beside: joined, join.mine)
+        {
             approximations += 1
         }
         let dropped = joined.stamps(removedFrom: signal, join.theirs, after: target)

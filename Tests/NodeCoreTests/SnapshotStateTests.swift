@@ -201,10 +201,13 @@ struct StateComparisonTests {
         let sound = world.state(0)
         #expect(world.state(1) == sound)
         world.tamper(broken) { node in
-            if what == "operations" { return node.engine.signals = SignalMap(lambda: 0.95) }
+            let stamp = HybridTimestamp(time: node.engine.cluster.hybrid.last, replica: ReplicaID(0xdead))
+            guard what == "documents" else {
+                let name = Array("foreign".utf8)
+                return node.engine.signals.insert(.touch, scope: name.span.bytes, pattern: name.span.bytes, at: stamp)
+            }
             var put: [UInt8] = []
             DocumentMap.encode("node/\(id(5_020))", [.set(field: "data/n", value: Array("1".utf8))], into: &put)
-            let stamp = HybridTimestamp(time: node.engine.cluster.hybrid.last, replica: ReplicaID(0xdead))
             try? node.engine.documents.apply(put.span.bytes, at: stamp)
         }
         #expect(world.state(broken) != sound)
@@ -212,7 +215,7 @@ struct StateComparisonTests {
         _ = world.post(0, "test", "{}")
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
-        #expect(world.nodes[broken].engine.signals.operationCount >= Int(sound[2]))
+        #expect(world.nodes[1 - broken].engine.signals.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
         let shown = world.ask(1 - broken, .graph(.node(id: id(5_020)))).object["data"] as? [String: Any]
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))

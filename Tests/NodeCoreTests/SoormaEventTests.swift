@@ -209,7 +209,7 @@ struct SoormaEventTests {
         it.listen(2, at: 1, as: "w")
         #expect(it.ids(1, at: 0) == asked)
         // It answers the second, so it is done with the first, too.
-        it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 1, by: "w")
+        it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 0, by: "w")
         it.world.close(1, at: 0)
         it.run(100)
         #expect(it.ids(2, at: 1).filter { asked.contains($0) } == [asked[2], asked[3]])
@@ -305,13 +305,25 @@ struct SoormaEventTests {
         #expect(it.frames(1, at: 0, "disconnected").count == 1)
     }
 
+    @Test("an answer at another node finishes its own request only, because another client may have given it")
+    func remoteAnswer() {
+        var it = EnvelopeWorld()
+        it.listen(1, at: 0, as: "w")
+        let asked = (0..<3).map { it.ask("c\($0)", at: 1) }
+        it.listen(2, at: 1, as: "w")
+        it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 1, by: "w")
+        it.world.close(1, at: 0)
+        it.run(100)
+        #expect(it.ids(2, at: 1).filter { asked.contains($0) } == [asked[0], asked[2]])
+    }
+
     @Test("when a node leaves, streams at others are not sent again what came from it")
     func undisturbed() {
         var it = EnvelopeWorld(nodes: 3)
         it.listen(1, at: 2, as: "w")
         it.listen(2, at: 1, as: "x")
         let asked = (0..<5).map { it.ask("c\($0)", at: 0) }
-        it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 0, by: "w")
+        it.publish(#""topic":"action-results","type":"done","correlation_id":"c1""#, at: 2, by: "w")
         it.world.give(.leave, [], to: 0)
         it.run(5_000)
         let later = it.ask("later", at: 1)
