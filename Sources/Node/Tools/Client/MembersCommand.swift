@@ -79,8 +79,9 @@ func membersText(_ cluster: JSONValue) -> String {
     for member in members {
         let cell = { (key: String) in member[key].map { $0 == .null ? "" : $0.plain } ?? "" }
         let mark = me != nil && cell("replica") == me ? " *" : ""
+        let state = member["impaired"] == nil ? cell("state") : cell("roster") == "none" ? "removed" : "impaired"
         table.add([
-            cell("name") + mark, member["impaired"] == nil ? cell("state") : "impaired", cell("url"), cell("gossip"),
+            cell("name") + mark, state, cell("url"), cell("gossip"),
             cell("incarnation"), read(member["read"]),
             cell("replica"), cell("found"), cell("roster"),
         ])
