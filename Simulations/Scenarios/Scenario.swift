@@ -47,7 +47,7 @@ enum Scenarios {
         MailboxReceivers.self,
         MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
         MergedCopies.self, MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self,
-        FullCoordinator.self,
+        FullCoordinator.self, BackloggedPeer.self,
         Storm.self,
     ]
 

@@ -1,0 +1,53 @@
+import Context
+import Engine
+import Gossip
+import NodeCore
+
+/// A node reads a backlog from its only peer, whose reports wait behind it. Meanwhile a third node restarts, writes,
+/// dies and is forgotten. Its client resumes at the first node, which has never heard of that log.
+struct BackloggedPeer: Scenario {
+    static let name = "backlogged-peer"
+    static let promise = "A node that is behind its peer calls no log lost."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        (options.profile, options.bytesPerMs, options.forgetMs, options.knowsAll) = (.fast, 200, 4_000, false)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func subscribe(at node: Int, cursor: String) -> Worker {
+            cluster.openSocket(at: node, #"{"type":"subscribe","filter":{"topic":"news"},"cursor":"\#(cursor)"}"#)
+        }
+        for node in 0..<2 { cluster.start(node) }
+        try cluster.run(milliseconds: 2_000)
+        cluster.cut(Cut.between([1], [0, 2]))
+        cluster.start(2)
+        try cluster.run(milliseconds: 5_000)
+        let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
+        for _ in 0..<200 {
+            let request = AnyRequest.context(.set(namespace: SocialAct.namespace, key: "padding"))
+            try cluster.expect(200..<300, "a key is written", request, body, at: 0)
+        }
+        try cluster.run(milliseconds: 12_000)
+        cluster.cut(Cut.between([1], [2]))
+        try cluster.run(milliseconds: 1_000)
+
+        // This start has a new id, so no report from before the backlog names its log.
+        try cluster.restartNow(2)
+        cluster.publish(EventKey(&cluster.faults), "news", "done", at: 2)
+        try cluster.run(milliseconds: 100)
+        let before = subscribe(at: 2, cursor: "")
+        try cluster.run(milliseconds: 100)
+        guard let cursor = before.frames.first?["cursor"]?.text else {
+            throw Violation("a subscription is confirmed with a cursor", "\(before.frames)")
+        }
+        cluster.crash(2)
+        try cluster.run(milliseconds: 12_000)
+        let after = subscribe(at: 1, cursor: cursor)
+        try cluster.run(milliseconds: 100)
+        guard after.frames.first?["gaps"] == .array([]) else {
+            throw Violation("a log that a linked peer has is not called lost", "\(after.frames)")
+        }
+    }
+}
