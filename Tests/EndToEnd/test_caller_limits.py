@@ -170,7 +170,13 @@ SMALL = ["--log-bytes", "16MiB", "--documents-bytes", str(DOCUMENTS_BYTES >> 20)
 
 
 def store(client: Client, key, namespace: str = "hoard") -> int:
-    return client.request("PUT", f"/api/context/{namespace}/{key}", {"value": "x" * VALUE_BYTES}).status_code
+    """Stores a large value. A fast client reaches its limit of processor time, so it waits as long as the node asks."""
+    for _ in range(5):
+        reply = client.request("PUT", f"/api/context/{namespace}/{key}", {"value": "x" * VALUE_BYTES})
+        if reply.status_code != 429:
+            break
+        time.sleep(int(reply.headers["Retry-After"]))
+    return reply.status_code
 
 
 def fill(client: Client) -> int:
