@@ -244,11 +244,10 @@ extension Cluster {
         var cursor = cursor
         let notice = try Notices.Notice(&cursor, bytes)
         let origin = notice.key.origin
-        guard origin != membership.me.replica, notices.take(notice) else { return }
+        let isPresent = membership.isPresent(origin) && membership.member(origin)?.nonce == notice.nonce
+        guard origin != membership.me.replica, notices.take(notice, isPresent: isPresent) else { return }
         // A notice of an absent member, or of another start of it, counts only once that start is present (`reach`).
-        if mesh.isFull || membership.isPresent(origin) && membership.member(origin)?.nonce == notice.nonce {
-            tell(notice, into: &effects)
-        }
+        if mesh.isFull || isPresent { tell(notice, into: &effects) }
         guard !mesh.isFull else { return }
         let others = mesh.linkIDs.filter { $0 != link && mesh.isBetweenNeighbours($0) }
         send(notice, on: others, into: &effects, &out)

@@ -18,6 +18,8 @@ struct Notices: Sendable {
     struct Series: Sendable {
         var epoch: UInt64
         var nonce: UInt64
+        /// The nonces of other starts in this epoch, whose series this one has replaced. A disk image causes them.
+        var replaced: [UInt64] = []
         /// The number of the last change.
         var last: UInt64 = 0
         /// The whole state before the changes that follow; nil if there are all changes.
@@ -115,6 +117,8 @@ struct Notices: Sendable {
     /// The most series, and the most bytes of all. Beyond it, those of other nodes are not kept.
     private static let maximumSeries = 65_536
     private static let maximumTotal = 512 << 20
+    /// The most replaced starts that a series remembers. Beyond it, only the present start replaces it.
+    private static let maximumReplaced = 8
 
     private(set) var series: [Key: Series] = [:]
     /// Notices of others that were too much to keep.
@@ -147,16 +151,24 @@ struct Notices: Sendable {
     }
 
     /// Adds a notice of another node. Returns whether it is news that follows what is known.
-    mutating func take(_ notice: Notice) -> Bool {
-        var known = series[notice.key]
+    ///
+    /// Two starts in one epoch have no order. If each could replace the other, their notices would be relayed forever. So a
+    /// replaced start returns only if `isPresent` says that the member table has it.
+    mutating func take(_ notice: Notice, isPresent: Bool = false) -> Bool {
+        var (known, replaced) = (series[notice.key], [UInt64]())
         if let old = known, old.epoch != notice.epoch || old.nonce != notice.nonce {
             guard old.epoch <= notice.epoch else { return false }
+            if old.epoch == notice.epoch {
+                let isFirst = !old.replaced.contains(notice.nonce) && old.replaced.count < Self.maximumReplaced
+                guard isFirst || isPresent else { return false }
+                replaced = old.replaced.filter { $0 != notice.nonce }.suffix(Self.maximumReplaced - 1) + [old.nonce]
+            }
             known = nil
         }
         let isNext =
             notice.isWhole ? notice.number > known?.last ?? 0 || known == nil : notice.number == (known?.last ?? 0) + 1
         guard isNext else { return false }
-        var next = known ?? Series(epoch: notice.epoch, nonce: notice.nonce)
+        var next = known ?? Series(epoch: notice.epoch, nonce: notice.nonce, replaced: replaced)
         if notice.isWhole { next.set(notice.bodies, at: notice.number) } else { next.add(notice.bodies) }
         if next.bytes > Self.maximumBytes || bytes > Self.maximumTotal {
             refused += 1

@@ -111,6 +111,17 @@ struct NeighbourTests {
         #expect(isFresh == [true, false])
     }
 
+    @Test("The notices of two starts in one epoch do not replace each other forever")
+    func rivalStarts() {
+        let original = Notices.Notice(key: Self.key, epoch: 1, nonce: 1, number: 1, isWhole: true, bodies: [])
+        let image = Notices.Notice(key: Self.key, epoch: 1, nonce: 2, number: 1, isWhole: true, bodies: [])
+        var listener = Notices()
+        let taken = [original, image, original, image].map { listener.take($0) }
+        #expect(taken == [true, true, false, false])
+        let whenPresent = [listener.take(original, isPresent: true), listener.take(image)]
+        #expect(whenPresent == [true, false])
+    }
+
     @Test("Who has missed notices is sent these and no others")
     func comparing() throws {
         var (teller, listener) = (Notices(), Notices())
