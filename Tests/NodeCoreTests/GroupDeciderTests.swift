@@ -240,6 +240,15 @@ struct GroupDeciderTests {
         #expect(it.assigned(it.find(3...3) + it.find(9...9)) == ["3@1 to ada/1", "9@1 to ada/1"])
     }
 
+    @Test("looks through its own log again after it was impaired, also if it has no progress there")
+    func impaired() {
+        var it = Deciding(ada, present: [ada, bob])
+        it.give(.clusterChanged(ClusterView(me: ada, present: [bob], orphans: [], hasMajority: true, log: ada)))
+        let out = it.give(
+            .clusterChanged(ClusterView(me: ada, present: [ada, bob], orphans: [], hasMajority: true, log: ada)))
+        #expect(out.contains { if case .look(entry(1)) = $0 { true } else { false } })
+    }
+
     @Test("holds a bounded window of what waits")
     func window() {
         var it = Deciding(ada, present: [ada])

@@ -5,9 +5,8 @@ import Gossip
 extension GroupDecider {
     /// All logs of which something is known here.
     var knownLogs: [ReplicaID] {
-        Set(mine.keys).union(written.keys).union(items.keys.map(\.log)).union(view.present).union(view.orphans).union(
-            view.writers.keys
-        ).sorted()
+        coordinated.union(mine.keys).union(written.keys).union(items.keys.map(\.log)).union(view.present)
+            .union(view.orphans).union(view.writers.keys).sorted()
     }
 
     /// Whether any node has settled an entry.
