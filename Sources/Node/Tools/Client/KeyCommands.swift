@@ -41,9 +41,9 @@ struct KeyRotateCommand: Command {
     static let page = HelpPage(
         name: "key rotate", summary: "Give the cluster a new key, without a restart.",
         detail: """
-            The old key is accepted until it is dropped, so that members that are away can come back with it. With --evict it
-            ends at once, and the member that is named gets no new one: it is out. Others that are away then need the new key by
-            hand (HYPHA_KEY).
+            The old key is accepted for --forget-after, and until every member has the new one, so that members that are away
+            can come back with it. With --evict it ends at once, and the member that is named gets no new one: it is out.
+            Others that are away then need the new key by hand (HYPHA_KEY).
             """,
         examples: [
             ("key rotate --data ~/hypha", "a new key"),
