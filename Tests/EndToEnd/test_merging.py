@@ -1,5 +1,6 @@
 """No write is lost, resurrected or reordered, however long a node was away. `world.py` lets the days pass."""
 
+import contextlib
 import os
 import shutil
 import threading
@@ -10,6 +11,7 @@ import pytest
 import requests
 
 import netns
+from callers import paused
 from cluster import poll
 from durable import replica
 from readers import EventStream
@@ -146,6 +148,37 @@ def test_work_that_was_finished_during_an_absence_is_not_delivered_again(world, 
     settle(nodes)
     assert_no_job_is_repeated(a)
     assert call(a, "POST", "/api/bus/mailbox/bob/take?max=100") == []
+
+
+@contextlib.contextmanager
+def switched_off(node):
+    node.end()
+    yield
+    node.start()
+
+
+@pytest.mark.parametrize("absence", ["stall", "restart"])
+def test_a_coordinator_that_was_briefly_away_repeats_no_finished_work(world, absence):
+    a, b, c = nodes = world.launch("a b c")
+    for node in nodes:
+        finish_jobs(node, 1)
+    for round_number, (away, other) in enumerate([(a, b), (b, c), (c, a)]):
+        task = f"/api/tasks/t{round_number}"
+        call(away, "POST", "/api/tasks", {"id": f"t{round_number}", "created_by": "ada", "description": "x"})
+        call(away, "POST", "/api/events", [bus("pay") for _ in range(10)])
+        settle(nodes)
+        with paused(away) if absence == "stall" else switched_off(away):
+            settle([node for node in nodes if node is not away])
+            with consume(other) as stream:
+                assert len({stream.event()["id"] for _ in range(10)}) == 10
+                poll(lambda: call(other, "GET", "/api/groups/payers")["in_flight"] == 0, 10, "the jobs are acknowledged")
+            token = call(other, "POST", f"{task}/claim", {"agent_id": "bob"})["token"]
+            call(other, "POST", f"{task}/complete?ack=2", {"agent_id": "bob", "token": token, "result": 1})
+            # The group's progress is written once a second.
+            time.sleep(1.5)
+        assert respond(away, "POST", f"{task}/claim", {"agent_id": "cy"}).status_code == 409
+        assert_no_job_is_repeated(away)
+        settle(nodes)
 
 
 @both_repairs

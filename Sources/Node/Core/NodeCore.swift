@@ -166,6 +166,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Computes the effects of an input. The caller decides when to release them.
     private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         if case .turnEnded = input { return }
+        engine.noteStall(now: reaction.now)
         engine.meter.begin(allowing: Meter.stepsPerUnit)
         if !postponesClients || !postponed.keep(input, bytes) { dispatch(input, bytes, &reaction) }
         if background.turn != reaction.now { background = (reaction.now, 0) }

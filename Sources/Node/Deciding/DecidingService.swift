@@ -176,8 +176,8 @@ extension DecidingService {
         if let (decision, head) = commands.decisions.decision(for: number, of: peer) {
             return .answer(number, decision, head: head)
         }
-        guard engine.canServe, engine.cluster.log.hasRead(read), coordinator(of: command, engine) == engine.replica,
-            !awaitsLease(command, &engine, reaction.now)
+        guard engine.canServe, !engine.isStale, engine.cluster.log.hasRead(read),
+            coordinator(of: command, engine) == engine.replica, !awaitsLease(command, &engine, reaction.now)
         else {
             commands.counters.turnedAway += 1
             return .notNow(number)

@@ -13,6 +13,8 @@ struct Staleness: Sendable {
 
     /// The end of the search for peers; nil once the node has caught up after that.
     var until: Instant?
+    /// After a stall: the moment until which the node stays stale, even if its old links look current.
+    var heldUntil: Instant?
     var isStale = false
     var refusesReads = false
 }
@@ -21,7 +23,22 @@ extension Engine {
     /// Whether this node still lacks the entries written during its absence.
     package var isStale: Bool { staleness.isStale }
 
+    /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its work.
+    ///
+    /// They have then closed their links. Requests that waited in a socket may be handled before the node sees that.
+    package mutating func noteStall(now: Instant) {
+        let profile = settings.profile
+        let stallMs = MajorityLease.durationIntervals * profile.probeIntervalMs
+        guard let due = tickDue, now > due, now.milliseconds(since: due) > stallMs else { return }
+        tickDue = nil
+        guard cluster.roster.members.count > 1 else { return }
+        staleness.until = now.advanced(milliseconds: settlingMs)
+        (staleness.heldUntil, staleness.isStale) = (now.advanced(milliseconds: profile.probeTimeoutMs), true)
+    }
+
     mutating func advanceStaleness(_ reaction: inout Reaction) {
+        if let heldUntil = staleness.heldUntil, reaction.now < heldUntil { return }
+        staleness.heldUntil = nil
         let (isSearching, wasStale) = (staleness.until.map { reaction.now < $0 } ?? false, staleness.isStale)
         if let hasRead = cluster.replication.hasReadHandshakes {
             staleness.isStale = !hasRead

@@ -125,6 +125,8 @@ package struct Engine: ~Copyable, Sendable {
     /// When the cluster wants to be woken, and which wake-up the shell was last given.
     private var clusterWake: Instant?
     private var givenWake: Instant?
+    /// When the next tick should come. Unlike `givenWake`, it was not in the past when it was set.
+    var tickDue: Instant?
     /// A value with an existential in it is passed by address. Without one, the compiler takes an engine apart into its
     /// hundreds of fields in each function that borrows it, and compiling takes a minute longer.
     private let staysInPlace: (any Sendable)? = nil
@@ -200,7 +202,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The moment has come that `Effect.wake` asked for, or any other.
     package mutating func tick(_ reaction: inout Reaction) {
         // All parts say again when they want to be woken.
-        (givenWake, clusterWake) = (nil, nil)
+        (givenWake, clusterWake, tickDue) = (nil, nil, nil)
         receive(.tick, RawSpan(), &reaction)
         choreWake = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
@@ -258,7 +260,9 @@ package struct Engine: ~Copyable, Sendable {
         consider(acks.wake)
         consider(storeWake)
         if merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
-        if staleness.isStale, let until = staleness.until, until > reaction.now { consider(until) }
+        if staleness.isStale, let until = staleness.heldUntil ?? staleness.until, until > reaction.now {
+            consider(until)
+        }
         consider(heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
@@ -267,7 +271,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(isLeaving ? nil : leaveDue)
         consider(wake)
         guard let due, due != givenWake else { return }
-        givenWake = due
+        (givenWake, tickDue) = (due, max(due, reaction.now))
         reaction.effects.append(.wake(at: max(due, reaction.now)))
     }
 

@@ -16,15 +16,20 @@ extension Queues {
         _ adapter: inout some ConsumerAdapter, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         if view.me != engine.replica { reset(engine.replica) }
-        (isDue, isPaused) = (false, engine.isCatchingUp)
+        defer { isDue = false }
+        isPaused = engine.isCatchingUp || engine.isStale
+        if !engine.isCatchingUp {
+            if !stale.isEmpty { readGroups(&engine, &reaction) }
+            // Only now, because the consumers of a dropped group have left it.
+            if engine.presence.hasChanges { followPresence(&engine, &reaction) }
+        }
         guard !isPaused else {
             // Events that come meanwhile are found again in the log.
-            if !arrived.isEmpty { stale.noteEverything() }
+            if let first = arrived.first {
+                if engine.isCatchingUp { stale.noteEverything() } else { scanLater(from: first.position) }
+            }
             return arrived.removeAll()
         }
-        if !stale.isEmpty { readGroups(&engine, &reaction) }
-        // Only now, because the consumers of a dropped group have left it.
-        if engine.presence.hasChanges { followPresence(&engine, &reaction) }
         if !groups.isEmpty { followCluster(&engine, &reaction) }
         if idleDue.map({ $0 <= reaction.now }) ?? false { deleteIdleGroups(&engine, &reaction) }
         if groupsDue.map({ $0 <= reaction.now }) ?? false {
@@ -46,7 +51,6 @@ extension Queues {
         }
         if undelivered.isEmpty { hasPostponedDeliveries = false }
         if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, reaction.now.advanced(milliseconds: 1)) }
-        isDue = false
     }
 
     /// This node has taken a new id, and reads everything again.
@@ -303,10 +307,7 @@ extension Queues {
         var matchingSteps = 0
         for event in arrived where engine.cluster.log.holds(event.position) {
             guard matchingSteps < Meter.stepsPerPage else {
-                for name in groups.keys.sorted() where groups[name]?.backlog == nil {
-                    groups[name]?.backlog = event.position
-                    touch(name)
-                }
+                scanLater(from: event.position)
                 break
             }
             matchingSteps +=
@@ -323,6 +324,14 @@ extension Queues {
             names.removeAll(keepingCapacity: true)
         }
         arrived.removeAll(keepingCapacity: true)
+    }
+
+    /// Lets all groups find the events from a position on by scanning the log.
+    private mutating func scanLater(from position: Int) {
+        for name in groups.keys.sorted() where groups[name]?.backlog == nil {
+            groups[name]?.backlog = position
+            touch(name)
+        }
     }
 
     /// A log may hold events that were not handed out, from this entry on.

@@ -68,7 +68,7 @@ package struct Queues: Service {
     var groupsDue: Instant?
     /// Something has happened outside of `advance`.
     var isDue = false
-    /// This node is catching up, and `advance` does nothing until it has.
+    /// This node is catching up or stale, so it may not know which events are done, and hands none out.
     var isPaused = false
 
     var view: ClusterView
