@@ -160,10 +160,15 @@ def switched_off(node):
 @pytest.mark.parametrize("absence", ["stall", "restart"])
 def test_a_coordinator_that_was_briefly_away_repeats_no_finished_work(world, absence):
     a, b, c = nodes = world.launch("a b c")
-    for node in nodes:
-        finish_jobs(node, 1)
+    for agent in "ada", "bob", "cy":
+        call(a, "PUT", f"/api/manifests/{agent}", {})
+    finish_jobs(a, 1)
+    settle(nodes)
     for round_number, (away, other) in enumerate([(a, b), (b, c), (c, a)]):
-        task = f"/api/tasks/t{round_number}"
+        task, take = f"/api/tasks/t{round_number}", f"/api/bus/mailbox/reader{round_number}/take"
+        call(away, "POST", take)
+        call(away, "POST", "/api/bus/messages",
+             {"sender": "ada", "receiver": f"reader{round_number}", "message_type": "request", "content": 1})
         call(away, "POST", "/api/tasks", {"id": f"t{round_number}", "created_by": "ada", "description": "x"})
         call(away, "POST", "/api/events", [bus("pay") for _ in range(10)])
         settle(nodes)
@@ -174,8 +179,10 @@ def test_a_coordinator_that_was_briefly_away_repeats_no_finished_work(world, abs
                 poll(lambda: call(other, "GET", "/api/groups/payers")["in_flight"] == 0, 10, "the jobs are acknowledged")
             token = call(other, "POST", f"{task}/claim", {"agent_id": "bob"})["token"]
             call(other, "POST", f"{task}/complete?ack=2", {"agent_id": "bob", "token": token, "result": 1})
+            assert len(call(other, "POST", take)) == 1
             # The group's progress is written once a second.
             time.sleep(1.5)
+        assert call(away, "POST", take) == []
         assert respond(away, "POST", f"{task}/claim", {"agent_id": "cy"}).status_code == 409
         assert_no_job_is_repeated(away)
         settle(nodes)

@@ -38,7 +38,7 @@ extension Mailboxes {
 
     // MARK: - Asking
 
-    /// Gives a client messages: now if this node is the coordinator, else once that has reserved some.
+    /// Gives a client messages: now if this node is the coordinator and not stale, else once that has reserved some.
     mutating func take(
         _ wanted: WantedMessages, for client: PendingReceive.Client, by reader: Caller, _ engine: inout Engine,
         _ reaction: inout Reaction
@@ -50,7 +50,7 @@ extension Mailboxes {
                 status: 507,
                 message: "too many agents are known here; take at another node, or after a restart of this one")
         }
-        guard coordinator(of: wanted.agent, engine) != engine.replica else {
+        guard coordinator(of: wanted.agent, engine) != engine.replica || engine.isStale else {
             let found = select(wanted, engine, now: reaction.now)
             let messages = Self.json(of: found.chosen, for: reader, engine)
             settle(wanted.agent, found.waiting, taken: found.chosen, dropped: found.excess, &engine, &reaction)
