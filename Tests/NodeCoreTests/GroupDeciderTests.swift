@@ -240,7 +240,7 @@ struct GroupDeciderTests {
         #expect(it.assigned(it.find(3...3) + it.find(9...9)) == ["3@1 to ada/1", "9@1 to ada/1"])
     }
 
-    @Test("looks through its own log again after it was impaired, also if it has no progress there")
+    @Test("looks through its own log again after it was impaired, even without progress there")
     func impaired() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.clusterChanged(ClusterView(me: ada, present: [bob], orphans: [], hasMajority: true, log: ada)))

@@ -172,13 +172,15 @@ extension Engine {
             others += 1
             if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
             youngestMs = min(youngestMs, now.milliseconds(since: member.since))
-            guard !member.isImpaired, let vector = cluster.replication.vector(of: member.replica) else {
+            // An impaired member may lack entries, but those that it has read are not lost.
+            let vector = cluster.replication.vector(of: member.replica)
+            if let vector { read.merge(vector) }
+            guard !member.isImpaired, vector != nil else {
                 // A member that has returned may still write a log that was retired here. Its handshake will tell.
                 if cluster.mesh.isFull { logs += cluster.log.allLogs(of: member.replica) }
                 continue
             }
             linked += 1
-            read.merge(vector)
         }
         // The neighbours may be as far behind as this node, so only a survey shows that it has heard of every log.
         let hasHeardOfAll =
