@@ -195,7 +195,7 @@ extension Engine {
         return .done
     }
 
-    /// Stores a resume that has to wait, with what its client has been shown or told to be missing.
+    /// Stores a waiting resume, including the events and gaps that its client has received.
     private mutating func suspend(_ resume: Resume, of session: SessionID) -> ResumeStep {
         var resume = resume
         resume.covered.merge(cluster.log.expanded(cluster.log.seen(through: resume.next - 1)))

@@ -100,7 +100,7 @@ struct VoteResult: Sendable {
 /// |---|---|
 /// | `terms` | JSON, see `VoteTerms` |
 /// | `ballot/<agent>` | the option, as a JSON text: its last vote |
-/// | `result/<log>` | JSON `{ballots, at}`: what that log's node has counted when the time was over; options by their numbers |
+/// | `result/<log>` | JSON `{ballots, at}`: the count of that log's node at the deadline, by option number |
 /// | `cancelled` | who has cancelled it, as a JSON text |
 /// | `told` | the log whose result was published last |
 struct VoteState: Sendable {
