@@ -1,7 +1,9 @@
+import Chats
 import Engine
 import Gossip
 import NodeCore
 import Tasks
+import Workflows
 
 /// Two nodes restart, and their new logs grow longer than their first ones, which have the ids of the nodes.
 struct RestartedCoordinator: Scenario {
@@ -79,6 +81,91 @@ struct CutOffCoordinator: Scenario {
                 try isGranted(at: 6) ? nil : "node 6 refuses the claim"
             }
             if try isGranted(at: 0) { throw Violation("only one side of a partition grants strict requests") }
+        }
+    }
+}
+
+/// Agents request strict work from a coordinator right around the moment at which it is cut off.
+struct StrictAtTheCut: Scenario {
+    static let name = "strict-at-the-cut"
+    static let promise =
+        "A strict task, turn or step goes to one agent, wherever a partition falls between its messages."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.twoSides(&dice)
+        options.size = 3 + 2 * Int(dice.below(2))
+        options.disks = dice.oneIn(2) ? Options.allDisks(options.size) : 0
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        let (first, last) = (cluster.nodes[0], cluster.nodes[cluster.nodes.count - 1])
+        for round in 0..<4 {
+            let name = "wire\(round)"
+            // Requests for an unrelated task keep the coordinator's lease current.
+            for id in [name, "warm-\(round)"] {
+                cluster.createTaskAndChat(id, isStrict: true, slotMs: 900_000, at: first) { _ in }
+            }
+            cluster.introduce("other", at: first)
+            cluster.send(.chats(.setMember(chat: name, agent: "other")), #"{"agent_id":"\#(name)"}"#, to: first)
+            let step = #"{"id":"\#(name)","agent":"worker","strict":true,"timeout_ms":900000}"#
+            cluster.send(
+                .workflows(.run(waitMs: 0)), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
+            cluster.send(.tasks(.claim("warm-\(round)")), #"{"agent_id":"other"}"#, to: first)
+            try cluster.run(milliseconds: 2_000)
+
+            let grants = Grants(cluster, name)
+            let minority = Array(0..<cluster.nodes.count / 2)
+            let cut = Cut.between(minority, Array(minority.count..<cluster.nodes.count))
+            if round == 0 { cluster.cut(cut) }
+            grants.request(as: name, at: first)
+            if round > 0 {
+                try cluster.run(milliseconds: cluster.faults.below(1 << UInt64(2 * round)))
+                cluster.cut(cut)
+            }
+            try cluster.run(milliseconds: 30_000)
+            grants.request(as: "other", at: last)
+            try cluster.run(milliseconds: 10_000)
+            if round == 0, grants.holders.count < 3 {
+                throw Violation("the majority grants strict requests", "\(grants.holders)")
+            }
+            cluster.heal()
+            try cluster.becomesWhole(trustMs: 30_000, eventsMs: 10_000)
+            grants.request(as: round == 0 ? name : "other", at: first)
+            try cluster.run(milliseconds: 10_000)
+        }
+    }
+
+    /// The holders of the task, the turn and the step with one name.
+    private final class Grants {
+        private let cluster: Cluster
+        private let name: String
+        private(set) var holders: [String: String] = [:]
+
+        init(_ cluster: Cluster, _ name: String) { (self.cluster, self.name) = (cluster, name) }
+
+        func request(as agent: String, at node: Node) {
+            let body = #"{"agent_id":"\#(agent)"}"#
+            cluster.send(.tasks(.claim(name)), body, to: node) { [self] (response) throws(Violation) in
+                if response.isSuccess { try note("task", agent) }
+            }
+            cluster.send(.turns(.ask(chat: name)), body, to: node) { [self] (response) throws(Violation) in
+                if response.json["granted"] == .bool(true) { try note("turn", agent) }
+            }
+            // This agent has not introduced itself, so it gets no posted tasks.
+            let poll = #"{"agent_id":"worker","max":9,"wait_ms":5000}"#
+            cluster.send(.workflows(.claim), poll, to: node) { [self] (response) throws(Violation) in
+                for task in response.json.array ?? [] where task["step"]?.text == name {
+                    try note("step", "the request at \(response.source.at) µs")
+                }
+            }
+        }
+
+        private func note(_ subject: String, _ holder: String) throws(Violation) {
+            guard let earlier = holders.updateValue(holder, forKey: subject), earlier != holder else { return }
+            throw Violation(
+                "strict work goes to one agent", "the \(subject) \(name) went to \(earlier) and to \(holder)")
         }
     }
 }

@@ -39,7 +39,7 @@ enum Scenarios {
         ManyRestartsByDefault.self, CrashLoop.self,
         PowerLoss.self, RestartOfAll.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
         CreditShares.self, ClonedShare.self, LostSpending.self, RevokedDuringAbsence.self, RestartedCoordinator.self,
-        StuckCoordinator.self, CutOffCoordinator.self,
+        StuckCoordinator.self, CutOffCoordinator.self, StrictAtTheCut.self,
         HoppingClients.self, FieldOnBothSides.self, RoleOfRemoved.self, TurnOnBothSides.self, TaskOnBothSides.self,
         RetiredAndChatting.self, ThrownOut.self, RevokedOnOneSide.self, ExecutionsInWeather.self,
         NeighboursInWeather.self, LongAbsence.self, LoneMajority.self, WaitingShare.self,

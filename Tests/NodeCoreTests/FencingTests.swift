@@ -21,6 +21,7 @@ private struct Held: FencedDecision {
     let token: FencingToken
     var seen = SeenTokens()
     var untilMs: UInt64 = 100
+    var isProposal = false
     func holds(at nowMs: UInt64) -> Bool { nowMs < untilMs }
 }
 
@@ -95,6 +96,16 @@ struct FencingTests {
         #expect(timers.wake == at(510) && timers.count == 1)
         let due = timers.pop(at(600))
         #expect(due?.key == [2] && due?.dueMs == 5_500 && timers.wake == nil && timers.count == 0)
+    }
+
+    @Test("A proposal is void once another node has decided in its term, and a new one begins the next term")
+    func proposals() {
+        let proposal = Held(node: cyd, token: token(1, 2), isProposal: true)
+        let grant = Held(node: ada, token: token(1, 1))
+        #expect([proposal, grant].highest?.node == ada && [proposal, grant].superseded(at: 0).isEmpty)
+        #expect([Held(node: cyd, token: token(2, 1), isProposal: true), grant].highest?.node == cyd)
+        #expect([grant].proposalToken(token(1, 2), by: cyd) == token(2, 1))
+        #expect([grant].proposalToken(token(1, 2), by: ada) == token(1, 2))
     }
 
     @Test("Of a thousand timers that move all the time each is due once")

@@ -37,6 +37,10 @@ package protocol DecidingService: Service {
     mutating func decide(
         _ command: Command, by caller: Caller, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Decision
+    /// The response to a command for which `decide` has returned `Decision.proposal`; nil while the proposal is open.
+    mutating func response(
+        to command: Command, by caller: Caller, _ body: RawSpan, _ engine: borrowing Engine
+    ) throws(NodeError) -> JSONValue?
 }
 
 extension DecidingService {
@@ -46,6 +50,10 @@ extension DecidingService {
         .Question
 
     package func isStrict(_ command: Command, _ engine: borrowing Engine) -> Bool { false }
+
+    package func response(
+        to command: Command, by caller: Caller, _ body: RawSpan, _ engine: borrowing Engine
+    ) -> JSONValue? { nil }
 
     private mutating func awaitsLease(_ command: Command, _ engine: inout Engine, _ now: Instant) -> Bool {
         isStrict(command, engine) && engine.awaitsLease(at: now)
@@ -59,10 +67,8 @@ extension DecidingService {
         _ command: Command, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         try engine.checkWritable()
-        // A coordinator that is not ready lets the command wait like a forwarded one.
-        if coordinator(of: command, engine) == engine.replica, !engine.isStale,
-            !awaitsLease(command, &engine, reaction.now)
-        {
+        // A strict command waits like a forwarded one, and so does any command while this coordinator is not ready.
+        if coordinator(of: command, engine) == engine.replica, !engine.isStale, !isStrict(command, engine) {
             let decision = try decide(command, by: call.caller, body, &engine, &reaction)
             if let session = call.session { return engine.answer(session, refusal: nil, &reaction) }
             return decision.reply(to: call.id, &reaction)
@@ -202,11 +208,16 @@ extension DecidingService {
         guard commands.questions.needsWork(reaction.now) else { return }
         for question in commands.questions.due(reaction.now) { ask(question, &engine, &reaction) }
         for question in commands.questions.answered {
-            guard let (decision, head) = question.answer else { continue }
-            // The decision stands even if this node has not read it in time. The answer's `Hypha-Clock` names the entry.
-            if let head, !engine.cluster.log.hasRead(head.log, head.sequence), question.deadline > reaction.now {
-                continue
+            guard var (decision, head) = question.answer else { continue }
+            let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
+            if decision.isProposal {
+                guard hasRead, let final = outcome(of: question.content, stamp: decision.stamp, engine) else {
+                    continue
+                }
+                (decision, head) = (final, nil)
             }
+            // The decision stands even if this node has not read it in time. The answer's `Hypha-Clock` names the entry.
+            guard hasRead || question.deadline <= reaction.now else { continue }
             commands.questions.remove(question.number)
             let id = question.content.call.id
             if let session = question.content.call.session {
@@ -225,9 +236,25 @@ extension DecidingService {
         for question in commands.questions.late(reaction.now) {
             commands.counters.timeouts += 1
             giveUp(question, &engine, &reaction) { node, subject in
-                "\(node) decides about \(subject) and did not answer within \(timeoutMs) ms; it may have decided all "
-                    + "the same. Send the request again in a moment: if that node is gone, another follows it"
+                question.answer != nil
+                    ? "no majority has stored the strict decision of \(node) about \(subject) within \(timeoutMs) ms; "
+                        + "it may still take effect. Send the request again to a node of the larger side"
+                    : "\(node) decides about \(subject) and did not answer within \(timeoutMs) ms; it may have decided "
+                        + "all the same. Send the request again in a moment: if that node is gone, another follows it"
             }
+        }
+    }
+
+    private mutating func outcome(
+        of request: ForwardedCommands<Command>.Forwarded, stamp: HybridTimestamp?, _ engine: borrowing Engine
+    ) -> Decision? {
+        do throws(NodeError) {
+            let body = request.body
+            return try response(to: request.command, by: request.call.caller, body.span.bytes, engine).map {
+                Decision($0, stamp: stamp)
+            }
+        } catch {
+            return Decision(error)
         }
     }
 

@@ -20,6 +20,11 @@ package struct Decision: Equatable, Sendable {
         (self.status, self.body, self.stamp, self.isTag) = (status, body, stamp, isTag)
     }
 
+    /// The command has led to a proposal (`FencedDecision`), and the response must wait for its confirmation.
+    package static func proposal(stamp: HybridTimestamp?) -> Decision { Decision(status: 202, body: [], stamp: stamp) }
+
+    var isProposal: Bool { status == 202 && body.isEmpty }
+
     /// Why it was refused; nil if it was not.
     var refusal: String? {
         status < 300 ? nil : (try? JSONValue(body))?["message"]?.string ?? "refused with \(status)"

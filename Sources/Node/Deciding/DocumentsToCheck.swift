@@ -76,6 +76,7 @@ package struct DocumentsToCheck: Sendable {
 
     package mutating func note(_ occurrence: Occurrence) {
         if case .membersChanged = occurrence { (isLiveStale, retryAt) = (true, nil) }
+        if case .stored(kind, let key) = occurrence { stale.note(key) }
     }
 
     /// Something else has changed that matters to a document.

@@ -3,6 +3,11 @@ import JSON
 
 /// What one node last decided about something that one agent holds at a time. Each node writes its decisions into a field of
 /// its own, so the sides of a partition overwrite nothing. The decision with the highest token counts.
+///
+/// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2).
+/// The coordinator first writes the grant as a *proposal*, which keeps other agents out and is given to nobody. Once a
+/// majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it was
+/// confirmed on the other side of a partition, so it confirms it for the same agent. A proposal does not expire.
 package protocol FencedDecision: Sendable {
     /// Who decided.
     var node: ReplicaID { get }
@@ -10,6 +15,8 @@ package protocol FencedDecision: Sendable {
     /// For each other node, the token of its last decision that this one took into account. A node that granted a higher token
     /// did so on the other side of a partition.
     var seen: SeenTokens { get }
+    /// Whether this grant still waits for its confirmation.
+    var isProposal: Bool { get }
     /// Whether somebody holds something by this decision.
     func holds(at nowMs: UInt64) -> Bool
 }
@@ -40,14 +47,29 @@ package struct SeenTokens: Equatable, Sendable {
 
 extension Array where Element: FencedDecision {
     /// The decision that counts: the one with the highest token; of two that are equal, the higher node's.
-    package var highest: Element? { self.max { ($0.token, $0.node) < ($1.token, $1.node) } }
+    ///
+    /// A proposal does not count if another node has decided in its term or a later one. That node has taken over without
+    /// knowing it, so no majority had stored it, and it was never confirmed.
+    package var highest: Element? {
+        lazy.filter { !$0.isProposal || !hasRival(of: $0.node, term: $0.token.term) }
+            .max { ($0.token, $0.node) < ($1.token, $1.node) }
+    }
+
+    private func hasRival(of node: ReplicaID, term: Int) -> Bool {
+        contains { $0.node != node && !$0.isProposal && $0.token.term >= term }
+    }
+
+    /// The token for a proposal of `me`: the given one, or the first of the next term if another node has used its term.
+    package func proposalToken(_ token: FencingToken, by me: ReplicaID) -> FencingToken {
+        hasRival(of: me, term: token.term) ? token.firstOfNextTerm : token
+    }
 
     /// Decisions by which an agent holds something although another decision counts, which was made without knowing of
     /// them: on the other side of a partition.
     package func superseded(at nowMs: UInt64) -> [Element] {
         guard let highest else { return [] }
         return filter { decision in
-            guard decision.node != highest.node, decision.holds(at: nowMs) else { return false }
+            guard decision.node != highest.node, !decision.isProposal, decision.holds(at: nowMs) else { return false }
             return highest.seen[decision.node].map { $0 < decision.token } ?? true
         }
     }

@@ -34,8 +34,10 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
         let first = FencingToken(clamping: 1 << counterBits | 1)
         guard let (token, node) = highest else { return first }
         if node == me, token.counter < 1 << counterBits - 1 { return FencingToken(clamping: token.rawValue + 1) }
-        return FencingToken(clamping: (token.term + 1) << counterBits | 1)
+        return token.firstOfNextTerm
     }
+
+    var firstOfNextTerm: FencingToken { FencingToken(clamping: (term + 1) << Self.counterBits | 1) }
 
     private init(clamping value: Int) { rawValue = min(value, Self.maximum) }
 

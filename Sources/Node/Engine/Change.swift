@@ -55,6 +55,8 @@ package enum Occurrence: Sendable {
     case unlinked(ReplicaID)
     /// A member joined, left, was found dead, or is back.
     case membersChanged
+    /// A majority has stored a field of this document, for which a service has asked (`Engine.isStoredByMajority`).
+    case stored(DocumentKind, [UInt8])
     /// A key of the cluster was added or dropped.
     case keysChanged
     /// Clients of other nodes began or ceased to consume queue groups (`Presence.takeChanges`).

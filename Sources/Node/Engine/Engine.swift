@@ -228,6 +228,7 @@ package struct Engine: ~Copyable, Sendable {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // A new node votes as soon as it has its links, not only at the next tick.
         if hasOccurrences || presence.seenMembers != cluster.memberChanges { declareStanding(&reaction) }
+        if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
         advancePartitions(&reaction)
@@ -405,8 +406,10 @@ package struct Engine: ~Copyable, Sendable {
     /// The log may have dropped its oldest entries to make room. The index must forget them before anything reads.
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
-    /// Applies what was added to the log since the last call, in order.
+    /// Applies what was added to the log since the last call, in order. The journal gets it first, because the next
+    /// write may drop it from memory.
     package mutating func applyNewEntries(_ reaction: inout Reaction) {
+        noteEntries()
         trimIndex()
         while index.end < cluster.log.end {
             let position = index.end

@@ -30,7 +30,9 @@ package struct Majority: Equatable, Sendable {
 /// The failure detector is not enough: a minority may need much longer to suspect its peers than they need to declare it
 /// dead, and one late datagram revives a member. So a node asks the members for a lease. A member grants it only while it
 /// regards the node as alive, and then needs at least four probe intervals to declare it dead. A grant lasts three
-/// intervals from the request, by the clock of the requester, so a delay can only shorten it.
+/// intervals from the request, by the clock of the requester, so a delay can only shorten it. It counts once the
+/// requester has read everything that the member has reported, so a new coordinator knows each decision that a majority
+/// has stored.
 ///
 /// A frame is a byte, 0 for a request and 1 for a grant, and 8 bytes of the requester's monotonic time in microseconds.
 struct MajorityLease: Sendable {
@@ -40,8 +42,9 @@ struct MajorityLease: Sendable {
     /// The probe intervals without strict work after which the lease is no longer renewed.
     static let idleIntervals: UInt64 = 60
 
-    /// For each member: when the last request was sent that it has granted.
-    var grants: [ReplicaID: Instant] = [:]
+    /// For each member: when the last request was sent that it has granted, and its report at the time of the grant.
+    var grants: [ReplicaID: (requestedAt: Instant, reported: VersionVector)] = [:]
+    var copies = MajorityCopies()
     /// The last strict work; nil while the lease is not renewed.
     var lastUse: Instant?
     /// Since when strict work has been waiting for the lease; nil if none is.
@@ -82,8 +85,9 @@ extension Engine {
     private func grantedMajority(at now: Instant) -> Majority {
         let durationMs = MajorityLease.durationIntervals * settings.profile.probeIntervalMs
         return majority { member in
-            let isGranted = lease.grants[member.replica].map { now.milliseconds(since: $0) < durationMs } ?? false
-            return member.replica == replica || member.state == .alive && isGranted
+            guard member.replica != replica else { return true }
+            guard member.state == .alive, let grant = lease.grants[member.replica] else { return false }
+            return now.milliseconds(since: grant.requestedAt) < durationMs && cluster.log.hasRead(grant.reported)
         }
     }
 
@@ -92,13 +96,14 @@ extension Engine {
         guard let lastUse = lease.lastUse, reaction.now >= lease.nextRenewal else { return }
         let intervalMs = settings.profile.probeIntervalMs
         let isIdle = reaction.now.milliseconds(since: lastUse) > MajorityLease.idleIntervals * intervalMs
-        guard !isIdle || lease.awaitedSince != nil else { return lease = MajorityLease() }
+        guard !isIdle || lease.awaitedSince != nil || !lease.copies.awaited.isEmpty else {
+            return lease = MajorityLease()
+        }
         lease.nextRenewal = reaction.now.advanced(milliseconds: intervalMs)
         lease.grants = lease.grants.filter { isPresent($0.key) }
         for member in cluster.membership.members where member.isPresent && member.replica != replica {
             sendLease(isGrant: false, requestedAt: reaction.now, to: member.replica, &reaction)
         }
-        noteGrants(at: reaction.now)
     }
 
     /// Requests the lease from a peer with a new link, so that strict work resumes right after a partition.
@@ -117,11 +122,13 @@ extension Engine {
         }
         // In a large cluster, a grant for an earlier start of this node may have waited for a link.
         guard lease.lastUse != nil, (startedAt...reaction.now).contains(requestedAt) else { return }
-        lease.grants[peer] = max(lease.grants[peer] ?? requestedAt, requestedAt)
-        noteGrants(at: reaction.now)
+        guard requestedAt >= lease.grants[peer]?.requestedAt ?? requestedAt else { return }
+        lease.grants[peer] = (requestedAt, cluster.replication.lastRead(by: peer) ?? VersionVector())
     }
 
-    private mutating func noteGrants(at now: Instant) {
+    /// Wakes the strict work that waits for the lease or for copies. Called for every input while there is strict work.
+    mutating func advanceLease(at now: Instant) {
+        if !lease.copies.awaited.isEmpty { advanceCopies() }
         guard lease.awaitedSince != nil, grantedMajority(at: now).isHere else { return }
         lease.awaitedSince = nil
         occurrences.append(.membersChanged)

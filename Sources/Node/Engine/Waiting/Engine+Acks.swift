@@ -129,13 +129,13 @@ extension Engine {
             counters.ackWait.observe(from: waiter.since, to: reaction.now)
             release(waiter, .timeout, &reaction)
         }
-        if acks.isEmpty { cluster.stopAsking() }
+        stopAskingIfIdle()
     }
 
     /// Answers everybody who waits with what is known by now.
     package mutating func releaseAcks(_ why: AckRelease, _ reaction: inout Reaction) {
         for waiter in acks.takeAll() { release(waiter, why, &reaction) }
-        cluster.stopAsking()
+        stopAskingIfIdle()
     }
 
     /// Answers the sessions that wait, before this node leaves and sends them away.

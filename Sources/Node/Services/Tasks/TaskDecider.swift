@@ -18,6 +18,8 @@ struct TaskDecider: Sendable {
         /// An agent with the required skills claims the task, or renews its claim; nil for the lease that the task
         /// names. An agent that waits for work gets it over this connection.
         case claim(String, leaseMs: UInt64?, at: ConsumerID? = nil)
+        /// A majority has stored the proposed claim.
+        case confirm
         /// The connection over which an agent was given the task is gone for good.
         case lost
         case complete(String, FencingToken, JSONValue)
@@ -65,6 +67,7 @@ struct TaskDecider: Sendable {
         case .check(let hasRetired): check(hasRetired, into: &effects)
         case .due(let moment): due(moment, into: &effects)
         case .claim(let agent, let leaseMs, let seat): try claim(agent, leaseMs, seat, into: &effects)
+        case .confirm: confirm(into: &effects)
         case .lost: if let agent = state.claimed?.agent { returnTask("\(agent.shown) is gone", into: &effects) }
         case .complete(let agent, let token, let result): try complete(agent, token, result, into: &effects)
         case .fail(let agent, let token, let reason, let isLost):
@@ -91,7 +94,8 @@ struct TaskDecider: Sendable {
             var renewed = decision(.claimed)
             renewed.lease = until
             renewed.seat = seat ?? claimed.seat
-            return write(renewed, into: &effects)
+            return state.terms.strict
+                ? propose(renewed, as: claimed.proposal ?? .renewal, into: &effects) : write(renewed, into: &effects)
         }
         if state.status == .waiting, let highest = state.highest {
             throw .conflict(
@@ -105,8 +109,24 @@ struct TaskDecider: Sendable {
             node: cluster.me, agent: agent, token: nextToken, lease: until, state: .claimed,
             attempt: (state.highest?.attempt ?? 0) + 1, atMs: cluster.nowMs, seen: seen)
         claim.seat = seat
+        guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         write(claim, into: &effects)
         publish("TaskClaimed", claim, by: agent, untilMs: until.untilMs, into: &effects)
+    }
+
+    private mutating func propose(_ claim: TaskClaim, as kind: TaskClaim.Proposal, into effects: inout [Effect]) {
+        var claim = claim
+        (claim.proposal, claim.token) = (kind, state.claims.proposalToken(claim.token, by: cluster.me))
+        write(claim, into: &effects)
+    }
+
+    private mutating func confirm(into effects: inout [Effect]) {
+        guard let proposed = state.claimed, proposed.isProposal else { return }
+        var claim = decision(.claimed)
+        claim.seat = proposed.seat
+        write(claim, into: &effects)
+        guard proposed.proposal == .claim else { return }
+        publish("TaskClaimed", claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)
     }
 
     /// Refuses claims while agents bid, and then those of agents that did not.

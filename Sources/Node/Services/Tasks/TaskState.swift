@@ -157,10 +157,14 @@ package struct TaskClaim: Equatable, FencedDecision {
         case superseded
     }
 
+    enum Proposal: String, Sendable {
+        case claim, renewal
+    }
+
     package let node: ReplicaID
     /// Who does it, or did it last; empty for nobody.
     package var agent: String
-    package let token: FencingToken
+    package var token: FencingToken
     /// Until when the claim or the pause lasts.
     package var lease: Lease
     var state: State
@@ -173,8 +177,12 @@ package struct TaskClaim: Equatable, FencedDecision {
     package var seen: SeenTokens
     /// The connection over which the agent was given the task; nil if it has claimed the task by itself.
     package var seat: ConsumerID?
+    /// Nil unless this claim of a strict task waits for its confirmation.
+    var proposal: Proposal?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
+
+    package var isProposal: Bool { proposal != nil }
 
     package func holds(at nowMs: UInt64) -> Bool { state == .claimed && lease.runs(at: nowMs) }
 
@@ -197,6 +205,7 @@ package struct TaskClaim: Equatable, FencedDecision {
             attempt: min(max(attempt, 0), 1 << 31), reason: value["reason"]?.string,
             atMs: Self.moment(value["at"]) ?? 0, seen: SeenTokens(value["seen"]))
         seat = ConsumerID(value)
+        proposal = value["proposal"]?.string.flatMap { Proposal(rawValue: $0) }
     }
 
     static func moment(_ value: JSONValue?) -> UInt64? {
@@ -209,7 +218,7 @@ package struct TaskClaim: Equatable, FencedDecision {
                 ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
                 ("state", .string(state.rawValue)), ("attempt", .number(attempt)), ("reason", .optional(reason)),
                 ("at", .number(Int(atMs))), ("seen", seen.json),
-            ] + (seat?.members ?? []))
+            ] + (seat?.members ?? []) + (proposal.map { [("proposal", .string($0.rawValue))] } ?? []))
     }
 }
 
@@ -281,7 +290,7 @@ package struct Bid: Equatable, Sendable {
 /// | field | value |
 /// |---|---|
 /// | `terms` | JSON, see `TaskTerms` |
-/// | `claim/<node>` | JSON `{agent, token, until, state, attempt, reason, at, seen}`: what that node last decided |
+/// | `claim/<node>` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal}`: what that node last decided |
 /// | `done/<node>` | JSON `{agent, token, attempt, result, at, superseded}`: the result that node accepted |
 /// | `rating` | JSON `{rating, by, at, note}`, of the work; in `poster_rating` of whoever posted it |
 /// | `bid/<agent>` | JSON `{price, note, at}`: for how much that agent would do it |
@@ -432,7 +441,8 @@ package struct TaskState: Equatable, Sendable {
         case .failed, .expired, .cancelled: return highest.map { $0.atMs + Self.keptMs }
         case .open: return [terms.deadlineMs, bidsUntilMs].compactMap { $0 }.min()
         case .claimed, .waiting:
-            guard let until = highest?.lease.untilMs else { return terms.deadlineMs }
+            guard let highest, !highest.isProposal else { return terms.deadlineMs }
+            let until = highest.lease.untilMs
             return terms.deadlineMs.map { min($0, until) } ?? until
         }
     }

@@ -243,7 +243,7 @@ package struct Tasks: DecidingService {
             ("deadline", terms.deadlineMs.map { .time($0) } ?? .null), ("lease_ms", .number(Int(terms.leaseMs))),
             ("retry_ms", .number(Int(terms.retryMs))), ("max_attempts", .number(terms.maxAttempts)),
             ("strict", .bool(terms.strict)), ("attempt", .number(result?.attempt ?? highest?.attempt ?? 0)),
-            ("token", claimed.map { .number($0.token.rawValue) } ?? .null),
+            ("token", claimed.flatMap { $0.proposal == .claim ? nil : .number($0.token.rawValue) } ?? .null),
             ("lease_until", claimed.map { .time($0.lease.untilMs) } ?? .null),
             ("retry_at", retryMs.map { .time($0) } ?? .null),
             ("reason", result == nil && claimed == nil ? .optional(highest?.reason) : .null),
@@ -309,7 +309,21 @@ package struct Tasks: DecidingService {
         var effects: [TaskDecider.Effect] = []
         try decider.handle(input, into: &effects)
         let stamp = try carryOut(effects, of: decider, &engine, &reaction)
+        guard !isStrict(command, engine) else { return .proposal(stamp: stamp) }
         return Decision(Self.view(of: try self.state(of: command.task, engine), engine), stamp: stamp)
+    }
+
+    package mutating func response(
+        to command: TaskCommand, by caller: Caller, _ body: RawSpan, _ engine: borrowing Engine
+    ) throws(NodeError) -> JSONValue? {
+        let state = try state(of: command.task, engine)
+        let agent = try command.read(body, by: caller, at: engine.settings.name).agent ?? ""
+        guard let claim = state.claimed, claim.agent.isSame(as: agent) else {
+            throw .conflict(
+                "the claim of \(agent.shown) ended before it was confirmed, and \(command.subject) is "
+                    + "\(state.status.rawValue) now; claim it again, or another one")
+        }
+        return claim.isProposal ? nil : Self.view(of: state, engine)
     }
 
     /// Refuses an agent that lacks a required skill: a capability or a resource.
@@ -467,6 +481,12 @@ package struct Tasks: DecidingService {
             }
             do throws(NodeError) {
                 var effects: [TaskDecider.Effect] = []
+                if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
+                    engine.isStoredByMajority(
+                        TaskState.claimPrefix + claim.node.description, of: .task, task, &reaction)
+                {
+                    try decider.handle(.confirm, into: &effects)
+                }
                 if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
                 let hasRetired = state.claimed.map { !engine.isAgent($0.agent) } ?? false
                 try decider.handle(.check(agentHasRetired: hasRetired), into: &effects)
@@ -482,7 +502,8 @@ package struct Tasks: DecidingService {
         index.note(key, TaskIndex.Entry(decider.state))
         // A task that has ended is removed by whichever node is its coordinator by then.
         documents.follow(
-            key, isLive: !status.isFinal && due != nil || decider.awaitsRevocation || owedMs != nil,
+            key,
+            isLive: status == .claimed || !status.isFinal && due != nil || decider.awaitsRevocation || owedMs != nil,
             dueMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil), engine, reaction)
     }
 

@@ -18,6 +18,8 @@ struct ExecutionDecider: Sendable {
         var refusals: [String: String] = [:]
         /// Parts whose outcome was not looked up, because that would have taken too long. Nothing is decided about them.
         var unknown: Set<String> = []
+        /// Parts whose proposed claims a majority has stored.
+        var stored: Set<String> = []
     }
 
     enum PartOutcome: Sendable {
@@ -95,7 +97,31 @@ struct ExecutionDecider: Sendable {
         var claim = new(part, .running)
         (claim.agent, claim.seat, claim.attempt, claim.lost) = (agent, seat, attempt, lost)
         claim.untilMs = cluster.nowMs + execution.workflow.steps[part.step].timeoutMs
+        return proposedIfStrict(claim, for: part)
+    }
+
+    private func proposedIfStrict(_ claim: PartClaim, for part: Execution.Part) -> PartClaim {
+        guard execution.workflow.steps[part.step].isStrict else { return claim }
+        var claim = claim
+        claim.token = (execution.claims[part.name] ?? []).proposalToken(claim.token, by: cluster.me)
+        claim.isProposal = true
         return claim
+    }
+
+    /// This node's copy of a claim. Under the token of another node, that one's claim might still be the one that counts.
+    private func adopt(_ claim: PartClaim, for part: Execution.Part) -> PartClaim {
+        var mine = claim.node == cluster.me ? claim : new(part, .running)
+        (mine.seat, mine.agent, mine.attempt) = (claim.seat, claim.agent, claim.attempt)
+        (mine.lost, mine.atMs, mine.untilMs, mine.isProposal) = (claim.lost, claim.atMs, claim.untilMs, false)
+        mine.seen = (execution.claims[part.name] ?? []).seen(by: cluster.me, at: cluster.nowMs)
+        return mine
+    }
+
+    private func confirm(_ proposal: PartClaim, for part: Execution.Part, into effects: inout [Effect]) {
+        if case .request(let type, _) = execution.work(part) {
+            effects.append(.request(part, type: type, attempt: proposal.attempt))
+        }
+        effects.append(.claim(part.name, adopt(proposal, for: part)))
     }
 
     /// Fails a part without another attempt.
@@ -146,8 +172,10 @@ struct ExecutionDecider: Sendable {
     ) {
         var claim = new(part, .running)
         (claim.attempt, claim.untilMs) = (attempt, cluster.nowMs + execution.workflow.steps[part.step].timeoutMs)
+        claim = proposedIfStrict(claim, for: part)
+        guard !claim.isProposal || cluster.majority.isHere else { return }
         wake(at: claim.untilMs)
-        effects.append(.request(part, type: type, attempt: attempt))
+        if !claim.isProposal { effects.append(.request(part, type: type, attempt: attempt)) }
         effects.append(.claim(part.name, claim))
     }
 
@@ -157,6 +185,7 @@ struct ExecutionDecider: Sendable {
         let isDue = claim.untilMs > 0 && claim.untilMs <= cluster.nowMs
         switch (execution.work(part), claim.state) {
         case (_, .failed): return
+        case _ where claim.isProposal: if facts.stored.contains(part.name) { confirm(claim, for: part, into: &effects) }
         case (.agent, .running), (.capability, .running):
             if let failure = execution.failure(part.name), failure.isLost, claim.lost < Self.maximumLost {
                 return effects.append(.offer(part, attempt: claim.attempt, lost: claim.lost + 1))
@@ -201,17 +230,17 @@ struct ExecutionDecider: Sendable {
         }
         let seat = facts.workers.filter { $0.value.agent == claim.agent }.keys.min()
         guard claim.seat != nil || seat != nil else { return wake(at: claim.untilMs) }
-        // Under the token of another node, that one's claim might still be the one that counts.
-        var mine = claim.node == cluster.me ? claim : new(part, .running)
-        (mine.seat, mine.agent, mine.attempt) = (seat, claim.agent, claim.attempt)
-        (mine.lost, mine.atMs) = (claim.lost, claim.atMs)
-        mine.seen = (execution.claims[part.name] ?? []).seen(by: cluster.me, at: cluster.nowMs)
+        // Giving a strict part to its agent again is a grant like the first one.
+        let isStrict = execution.workflow.steps[part.step].isStrict
+        guard seat == nil || !isStrict || cluster.majority.isHere else { return wake(at: claim.untilMs) }
+        var mine = adopt(claim, for: part)
+        mine.seat = seat
         mine.untilMs =
             seat == nil
             ? min(claim.untilMs, cluster.nowMs + Self.reconnectMs)
             : claim.atMs + execution.workflow.steps[part.step].timeoutMs
         wake(at: mine.untilMs)
-        effects.append(.claim(part.name, mine))
+        effects.append(.claim(part.name, seat == nil ? mine : proposedIfStrict(mine, for: part)))
     }
 
     private mutating func retry(

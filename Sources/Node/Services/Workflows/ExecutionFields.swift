@@ -125,6 +125,7 @@ struct PartClaim: FencedDecision, Equatable {
     var seen = SeenTokens()
     /// Other agents that had the part before, the latest last. Their results may still come.
     var earlierAgents: [String] = []
+    var isProposal = false
 
     func holds(at nowMs: UInt64) -> Bool { state == .running }
 
@@ -144,6 +145,7 @@ struct PartClaim: FencedDecision, Equatable {
         seen = SeenTokens(value["seen"])
         seat = ConsumerID(value)
         earlierAgents = value["earlier"]?.elements?.compactMap(\.string) ?? []
+        isProposal = value["proposal"] == .bool(true)
     }
 
     var json: JSONValue {
@@ -152,6 +154,7 @@ struct PartClaim: FencedDecision, Equatable {
             ("until", .number(Int(untilMs))), ("attempt", .number(attempt)), ("at", .number(Int(atMs))),
         ]
         if let seat { members += seat.members }
+        if isProposal { members.append(("proposal", .bool(true))) }
         if lost > 0 { members.append(("lost", .number(lost))) }
         if let reason { members.append(("reason", .string(reason))) }
         let earlier = earlierAgents.filter { !$0.isSame(as: agent) }

@@ -212,7 +212,7 @@ extension Workflows {
             let task = "\(execution.id):\(part.name)"
             current.insert(task)
             // The claim stays until the coordinator has seen the failure.
-            guard execution.failure(part.name) == nil else { continue }
+            guard execution.failure(part.name) == nil, !claim.isProposal else { continue }
             guard !engine.meter.isOver(slice) else {
                 documents.note(Array(execution.id.utf8))
                 continue

@@ -65,7 +65,15 @@ extension Workflows {
             // The decider's own claims count, too. They may exceed the limit for results a little.
             try execution.checkRoom(for: [], added: -Execution.maximumWeight / 4)
             var effects: [ExecutionDecider.Effect] = []
-            decider.check(facts(execution, mandate, engine), into: &effects)
+            var facts = facts(execution, mandate, engine)
+            for part in execution.open where decider.cluster.majority.isHere {
+                guard let claim = execution.claim(part.name), claim.isProposal else { continue }
+                let field = "\(ExecutionField.claim)\(claim.node)/\(part.name)"
+                if engine.isStoredByMajority(field, of: .execution, execution.id, &reaction) {
+                    facts.stored.insert(part.name)
+                }
+            }
+            decider.check(facts, into: &effects)
             listen(key, execution)
             return try carryOut(effects, of: decider, key, mandate, &engine, &reaction)
         } catch {

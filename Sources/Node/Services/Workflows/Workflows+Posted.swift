@@ -34,7 +34,7 @@ extension Workflows {
         let claim = state?.claimed.flatMap { $0.seat == nil ? nil : $0 }
         note(own, claim, engine)
         deliver(id, state, claim, tasks, &engine, &reaction)
-        guard let state, tasks.decides(about: id, engine) else { return absent[key] = nil }
+        guard let state, claim?.isProposal != true, tasks.decides(about: id, engine) else { return absent[key] = nil }
         do throws(NodeError) {
             if let claim, let seat = claim.seat, !Workers.isPoll(seat.session),
                 workers.workers[seat]?.agent != claim.agent
@@ -131,7 +131,9 @@ extension Workflows {
             guard let token = given[id], claim?.token != token || claim?.seat?.session != session else { continue }
             withdraw(id, from: session, isDone: state?.status == .completed, &engine, &reaction)
         }
-        guard let state, let claim, let seat = claim.seat, seat.node == engine.replica else { return }
+        guard let state, let claim, !claim.isProposal, let seat = claim.seat, seat.node == engine.replica else {
+            return
+        }
         let isWanted = hand(id, claim.token, to: claim.agent, at: seat.session, &engine, &reaction) { _ in
             let terms = state.terms
             return .object([

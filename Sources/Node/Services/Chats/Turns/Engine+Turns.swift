@@ -32,6 +32,12 @@ extension Engine {
         if let rules = documents.value(of: TurnState.rulesField, in: name).flatMap({ try? JSONValue($0) }) {
             state.rules = TurnRules(rules)
         }
+        if let proposal = state.proposal {
+            throw NodeError(
+                status: 503,
+                message: "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) "
+                    + "yet; send the message again in a moment, or to a node of the larger side")
+        }
         let holder = state.holder(at: nowMs)
         if let token {
             guard let given = FencingToken(rawValue: token), let highest = state.highest, given <= highest.token else {

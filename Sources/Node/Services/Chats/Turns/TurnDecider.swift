@@ -19,6 +19,8 @@ struct TurnDecider: Sendable {
         case due(UInt64)
         /// The agent that has the turn has sent so many messages.
         case spoke(Int)
+        /// A majority has stored the proposal, or the chat is not strict any more.
+        case confirm
         /// An agent wants to speak.
         case ask(String, priority: Int)
         /// Somebody grants the turn to an agent; nil for the next agent in the queue.
@@ -68,6 +70,7 @@ struct TurnDecider: Sendable {
             guard cluster.decides, let most = state.rules.messages, count >= most else { return }
             end(.released, by: nil, "has sent \(count) messages", into: &effects)
             advance(into: &effects)
+        case .confirm: confirm(into: &effects)
         case .ask(let agent, let priority): try ask(agent, priority, into: &effects)
         case .grant(let agent, let by): try grant(agent, by: by, into: &effects)
         case .release(let agent, let token): try release(agent, token, into: &effects)
@@ -228,12 +231,23 @@ struct TurnDecider: Sendable {
     }
 
     private mutating func give(_ agent: String, by: String?, into effects: inout [Effect]) {
-        let grant = TurnGrant(
-            node: cluster.me, agent: agent, token: nextToken,
+        var grant = TurnGrant(
+            node: cluster.me, agent: agent,
+            token: state.rules.strict ? state.grants.proposalToken(nextToken, by: cluster.me) : nextToken,
             lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
+        if state.rules.strict { (grant.isProposal, grant.proposer) = (true, by) }
         write(grant, into: &effects)
         if state.position(of: agent) != nil { dequeue(agent, into: &effects) }
-        publish("speaker_granted", agent, by: by, grant: grant, into: &effects)
+        if !grant.isProposal { publish("speaker_granted", agent, by: by, grant: grant, into: &effects) }
+    }
+
+    private mutating func confirm(into effects: inout [Effect]) {
+        guard let proposal = state.proposal else { return }
+        let grant = TurnGrant(
+            node: cluster.me, agent: proposal.agent, token: proposal.node == cluster.me ? proposal.token : nextToken,
+            lease: proposal.lease, state: .granted, seen: seen)
+        write(grant, into: &effects)
+        publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)
     }
 
     /// Ends the turn that runs.

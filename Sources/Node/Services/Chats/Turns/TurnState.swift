@@ -96,6 +96,9 @@ struct TurnGrant: Equatable, FencedDecision {
     let lease: Lease
     var state: State
     var seen = SeenTokens()
+    var isProposal = false
+    /// For a proposal: the moderator or operator who has made it.
+    var proposer: String?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
@@ -115,13 +118,15 @@ struct TurnGrant: Equatable, FencedDecision {
         self.init(
             node: node, agent: agent, token: token, lease: Lease(untilMs: until), state: state,
             seen: SeenTokens(value["seen"]))
+        (isProposal, proposer) = (value["proposal"] != nil, value["proposal"]?.string)
     }
 
     var json: JSONValue {
-        .object([
-            ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
-            ("state", .string(state.rawValue)), ("seen", seen.json),
-        ])
+        .object(
+            [
+                ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
+                ("state", .string(state.rawValue)), ("seen", seen.json),
+            ] + (isProposal ? [("proposal", proposer.map { .string($0) } ?? .bool(true))] : []))
     }
 
     func holds(at nowMs: UInt64) -> Bool { state == .granted && lease.runs(at: nowMs) }
@@ -133,7 +138,7 @@ struct TurnGrant: Equatable, FencedDecision {
 /// |---|---|
 /// | `rules` | JSON, see `TurnRules` |
 /// | `queue/<agent>` | JSON `{stamp, priority}`: since when the agent waits, in milliseconds |
-/// | `grant/<node>` | JSON `{agent, token, until, state, seen}`: that node's last decision |
+/// | `grant/<node>` | JSON `{agent, token, until, state, seen, proposal}`: that node's last decision |
 /// | `owner` | 16 hexadecimal digits: the coordinator while that node is present |
 struct TurnState: Equatable, Sendable {
     /// An agent that waits for the turn.
@@ -197,10 +202,13 @@ struct TurnState: Equatable, Sendable {
     var highest: TurnGrant? { grants.highest }
     /// The grant of the turn. Only the coordinator ends it when its time is over.
     var granted: TurnGrant? { highest.flatMap { $0.state == .granted ? $0 : nil } }
-    /// The grant, if its time is not over.
-    func holder(at nowMs: UInt64) -> TurnGrant? { granted.flatMap { $0.lease.runs(at: nowMs) ? $0 : nil } }
+    var proposal: TurnGrant? { granted.flatMap { $0.isProposal ? $0 : nil } }
+    /// The grant, if it is confirmed and its time is not over.
+    func holder(at nowMs: UInt64) -> TurnGrant? {
+        granted.flatMap { !$0.isProposal && $0.lease.runs(at: nowMs) ? $0 : nil }
+    }
     /// When something is due at the coordinator, in milliseconds since the Unix epoch.
-    var dueMs: UInt64? { granted?.lease.untilMs }
+    var dueMs: UInt64? { proposal == nil ? granted?.lease.untilMs : nil }
     /// The agents that have the turn or wait for it.
     var agents: [String] { (granted.map { [$0.agent] } ?? []) + queue.map(\.agent) }
 

@@ -96,7 +96,8 @@ package struct Turns: DecidingService {
     }
 
     package func isStrict(_ command: TurnCommand, _ engine: borrowing Engine) -> Bool {
-        TurnState(of: command.chat, engine).rules.strict
+        let state = TurnState(of: command.chat, engine)
+        return state.rules.strict || state.proposal != nil
     }
 
     package mutating func decide(
@@ -111,14 +112,23 @@ package struct Turns: DecidingService {
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
         let stamp = try carryOut(effects, of: decider, &engine, &reaction)
+        return try response(to: command, by: caller, body, engine).map { Decision($0, stamp: stamp) }
+            ?? .proposal(stamp: stamp)
+    }
+
+    package func response(
+        to command: TurnCommand, by caller: Caller, _ body: RawSpan, _ engine: borrowing Engine
+    ) throws(NodeError) -> JSONValue? {
         let state = TurnState(of: command.chat, engine)
-        var view = Self.view(of: state, in: command.chat, state.granted, engine)
-        if case .ask(let agent, _) = input {
+        // Only a strict command can wait. New rules that make a chat strict are not one.
+        guard state.proposal == nil || command.action == .setRules else { return nil }
+        var view = Self.view(of: state, in: command.chat, state.proposal == nil ? state.granted : nil, engine)
+        if case .ask(let agent, _) = try command.read(body, by: caller, state.rules, at: engine.settings.name) {
             view.append(("agent_id", .string(agent)))
             view.append(("granted", .bool(state.granted?.agent.isSame(as: agent) ?? false)))
             view.append(("position", state.position(of: agent).map { .number($0 + 1) } ?? .null))
         }
-        return Decision(.object(view), stamp: stamp)
+        return .object(view)
     }
 
     /// Refuses what the caller has no right to (docs/guides/turns.md has the table), and agents that are no members.
@@ -152,7 +162,7 @@ package struct Turns: DecidingService {
             try checkLeads("change how turns are taken")
             if let moderator = new.moderator, moderator != rules.moderator { _ = try role(of: moderator) }
         // An agent that is no member any more may still give back its turn.
-        case .release, .look, .due, .spoke: break
+        case .release, .look, .due, .spoke, .confirm: break
         }
     }
 
@@ -258,6 +268,14 @@ package struct Turns: DecidingService {
                     return
                 }
                 var effects: [TurnDecider.Effect] = []
+                if decides, let proposal = state.proposal,
+                    !state.rules.strict
+                        || decider.cluster.majority.isHere
+                            && engine.isStoredByMajority(
+                                TurnState.grantPrefix + proposal.node.description, of: .turn, chat, &reaction)
+                {
+                    try decider.handle(.confirm, into: &effects)
+                }
                 if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
                 let gone = decides ? decider.state.agents.filter { !engine.isMember($0, of: chat) } : []
                 try decider.handle(.look(gone: gone), into: &effects)
