@@ -291,7 +291,8 @@ public struct Cluster: Sendable {
     ) {
         if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }
         lastInput = now
-        replication.log.makeRoom()
+        // The caller may close a link before it has read the entries that came with the last input.
+        if case .linkClosed = input {} else { replication.log.makeRoom() }
         switch input {
         case .tick:
             // This process stood still. It may be a copy of one that goes on, too.

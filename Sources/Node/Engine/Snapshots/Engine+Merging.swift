@@ -42,10 +42,7 @@ extension Engine {
         while !meter.isOver(slice), journal?.takesMore ?? true, var current = merge.take() {
             var isDone = false
             do throws(DecodeError) {
-                isDone = try step(&current, now: reaction.now) { engine in
-                    engine.noteEntries()
-                    engine.applyNewEntries(&reaction)
-                }
+                isDone = try step(&current, now: reaction.now) { $0.applyNewEntries(&reaction) }
             } catch {
                 counters.malformedStates += 1
                 reaction.log(.warning, "a part of a snapshot is malformed (\(error)); it is left out")
@@ -131,7 +128,6 @@ extension Engine {
     /// A clone of a running process has written other entries into a log.
     mutating func noteFork(of log: ReplicaID, _ reaction: inout Reaction) {
         applyNewEntries(&reaction)
-        noteEntries()
         journal?.note(.forked) { $0.append(replica: log) }
         if log == cluster.log.me { beginLog(&reaction) }
     }

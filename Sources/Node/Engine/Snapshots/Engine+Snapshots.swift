@@ -180,7 +180,6 @@ extension Engine {
             return cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         }
         applyNewEntries(&reaction)
-        noteEntries()
         journal?.note(.merged) { out in
             out.append(varint: UInt64(parts.count { $0.kind != .entries }))
             heads.encode(into: &out)
