@@ -46,10 +46,12 @@ extension Queues {
         let progress = logs.map { log in
             let coordinator = decider.coordinator(ofLog: log)
             let settled = decider.joined(log)
+            // Earlier entries join the group when a partition heals in which both sides have created it.
+            let through = min(settled.through, settled.next(from: decider.first(of: log)) - 1)
             return JSONValue.object(
                 [("log", .string(log.description))] + (coordinator.map { [("decider", .string($0.description))] } ?? [])
                     + [
-                        ("through", .number(Int(settled.through))), ("open", .number(settled.open.count)),
+                        ("through", .number(Int(through))), ("open", .number(settled.open.count)),
                     ])
         }
         return .object(members + [("sessions", .array(sessions)), ("logs", .array(progress))])
