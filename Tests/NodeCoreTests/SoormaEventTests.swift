@@ -253,6 +253,21 @@ struct SoormaEventTests {
         #expect(it.ids(2, at: 1).filter { asked.contains($0) } == [asked[1]])
     }
 
+    @Test("a result that either of two clients may have published finishes no other request of theirs")
+    func ambiguousEvidence() {
+        var it = EnvelopeWorld()
+        it.listen(1, at: 0, as: "w", ["action-requests"])
+        let asked = [it.ask("c0", at: 1), it.ask("shared", at: 1)]
+        it.listen(2, at: 0, as: "w", ["action-requests"])
+        // The second client has more room, so it gets an event with the same correlation id.
+        let again = it.ask("shared", at: 1)
+        #expect(it.ids(2, at: 0) == [again])
+        it.publish(#""topic":"action-results","type":"started","correlation_id":"shared""#, at: 0, by: "w")
+        it.world.close(1, at: 0)
+        it.run(100)
+        #expect(it.ids(2, at: 0).contains(asked[0]))
+    }
+
     @Test("an agent that says that it stops keeps what it was sent")
     func stopping() {
         var it = EnvelopeWorld()

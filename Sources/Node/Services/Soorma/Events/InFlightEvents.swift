@@ -20,6 +20,11 @@ struct Evidence: Equatable, Sendable {
     /// the other side of a partition, and it says nothing about the progress of clients here.
     var isRemote = false
 
+    func isAbout(_ event: InFlightEvents.Event) -> Bool {
+        (correlation != 0 && [event.correlation, event.task].contains(correlation))
+            || (task != 0 && [event.correlation, event.task].contains(task)) || (data != 0 && event.data == data)
+    }
+
     /// A hash of canonical text; never 0.
     static func hash(_ text: RawSpan) -> UInt64 { max(1, XXH64.hash(text)) }
     static func hash(_ text: String) -> UInt64 { hash(JSONText.canonical(text).span.bytes) }
@@ -110,26 +115,24 @@ struct InFlightEvents: Sendable {
         return (take(max(0, deliveredCount - Self.window)), notified != nil)
     }
 
+    /// Whether this client was sent an event that the evidence is about.
+    func mayHaveGiven(_ evidence: Evidence) -> Bool {
+        entries.prefix(deliveredCount).contains { evidence.isAbout($0.event) } || past.contains(evidence.correlation)
+    }
+
     /// The client has given evidence. Returns the events that are done.
     mutating func note(_ evidence: Evidence, now: Instant) -> [Event] {
-        func isMeant(_ event: Event) -> Bool {
-            (evidence.correlation != 0 && [event.correlation, event.task].contains(evidence.correlation))
-                || (evidence.task != 0 && [event.correlation, event.task].contains(evidence.task))
-                || (evidence.data != 0 && event.data == evidence.data)
-        }
         let delivered = entries[..<deliveredCount]
         let answers = delivered.indices.filter { evidence.type != 0 && entries[$0].event.response == evidence.type }
-        var answered = answers.first { isMeant(entries[$0].event) }
-        if answered == nil, evidence.isOwn, delivered.first?.isBegun == false,
-            !delivered.contains(where: { isMeant($0.event) }), !past.contains(evidence.correlation)
-        {
+        var answered = answers.first { evidence.isAbout(entries[$0].event) }
+        if answered == nil, evidence.isOwn, delivered.first?.isBegun == false, !mayHaveGiven(evidence) {
             answered = answers.first
         }
         if let answered {
             lastEvidence = now
             return take(answered + 1)
         }
-        guard let begun = delivered.firstIndex(where: { !$0.isBegun && isMeant($0.event) }) else { return [] }
+        guard let begun = delivered.firstIndex(where: { !$0.isBegun && evidence.isAbout($0.event) }) else { return [] }
         entries[begun].isBegun = true
         lastEvidence = now
         return take(begun)

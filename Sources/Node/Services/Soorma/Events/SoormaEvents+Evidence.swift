@@ -110,7 +110,12 @@ extension SoormaEvents {
     mutating func follow(_ publication: Publication, _ queues: inout Queues, _ reaction: inout Reaction) {
         let evidence = publication.evidence
         if publication.isRequest { requesters.note(evidence.correlation, publication.agent, at: publication.node) }
-        for session in evidence.isRemote ? [] : sessions[publication.agent]?.sorted() ?? [] {
+        var clients = evidence.isRemote ? [] : sessions[publication.agent]?.sorted() ?? []
+        // After a redelivery, two clients here have the event. The evidence then shows the progress of neither.
+        if clients.count > 1, clients.count(where: { streams[$0]?.inFlight.mayHaveGiven(evidence) == true }) > 1 {
+            clients = []
+        }
+        for session in clients {
             let done = streams[session]?.inFlight.note(evidence, now: reaction.now) ?? []
             counters.proven += done.count
             finish(done, of: session, &queues, &reaction)
