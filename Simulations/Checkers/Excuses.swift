@@ -73,7 +73,7 @@ extension Cluster {
     /// cannot measure.
     var idsAreIdempotent: Bool { tally[.farClocks] == 0 }
 
-    /// Whether a node may have forgotten the id of a dropped event, and so counts a second copy of it in the signals.
+    /// Whether a node may have forgotten the id of a dropped event, and so takes a second copy of it for a new event.
     var forgetsIDs: Bool { forgetsCopies && tally[.jumps] > 0 }
 
     /// The counters of `Finally.neverCounted` that may rise in this run.

@@ -35,6 +35,7 @@ extension Cluster {
                     "nobody takes a message twice while the nodes see each other",
                     "\(name) took \(id) at node \(earlier.node), and then at node \(call.node)")
             }
+            society.mail.takenFrom[copy, default: []].insert(message["replica"]?.text ?? "")
             society.mail.taken[copy, default: []].append(call.acknowledgement(nodes.count))
         }
         guard list.count < most, society.mail.wasAlone(number, agent) else { return }
@@ -68,8 +69,12 @@ extension Cluster {
             for agent in Society.agents {
                 let peek = look(node, .mailboxes(.peek(agent: SocialAct.name(agent), type: nil, most: 1_000)))
                 let waiting = peek.flatMap { try? JSONReader.parse($0) }?.array ?? []
-                for id in waiting.compactMap({ $0["id"]?.text })
-                where society.mail.taken[.init(id: id, agent: agent)]?.contains(where: { survives($0) }) ?? false {
+                for message in waiting {
+                    let id = message["id"]?.text ?? ""
+                    let copy = Mail.Copy(id: id, agent: agent)
+                    guard society.mail.taken[copy]?.contains(where: { survives($0) }) ?? false else { continue }
+                    let isSecondCopy = society.mail.takenFrom[copy]?.contains(message["replica"]?.text ?? "") == false
+                    if isSecondCopy, forgetsIDs { continue }
                     throw Violation(
                         "a message that was taken does not come back",
                         "\(id) for \(SocialAct.name(agent)) at node \(node.index)")

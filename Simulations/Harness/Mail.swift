@@ -23,6 +23,8 @@ struct Mail: Sendable {
     var kept: [Kept] = []
     /// Who said that a message was taken.
     var taken: [Copy: [Acknowledgement]] = [:]
+    /// The logs from which a message was taken. One that was sent twice is in two.
+    var takenFrom: [Copy: Set<String>] = [:]
     /// The highest number that any node has read of each log, if logs are short.
     var heads: [UInt64: UInt64] = [:]
     /// The last requests for messages of each agent, and whether no other was made at about the same time.
