@@ -12,9 +12,13 @@ final class BudgetWorkload: Workload {
     private final class Budget {
         let agent: String
         let isDaily: Bool
+        /// `Cluster.setBackDisks` at its creation. Only a later one can hold a share of it.
+        let earlierSetBacks: Int
         var allowed: [(amount: Int, period: UInt64, source: Acknowledgement)] = []
 
-        init(agent: String, isDaily: Bool) { (self.agent, self.isDaily) = (agent, isDaily) }
+        init(agent: String, isDaily: Bool, earlierSetBacks: Int) {
+            (self.agent, self.isDaily, self.earlierSetBacks) = (agent, isDaily, earlierSetBacks)
+        }
     }
 
     private static let limit = 1_000
@@ -28,7 +32,8 @@ final class BudgetWorkload: Workload {
     func step() {
         guard let node = cluster.anyNode(&random) else { return }
         if let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) { return reserve(budget, at: node) }
-        let budget = Budget(agent: "spender-\(budgets.count)", isDaily: random.oneIn(3))
+        let budget = Budget(
+            agent: "spender-\(budgets.count)", isDaily: random.oneIn(3), earlierSetBacks: cluster.setBackDisks)
         budgets.append(budget)
         let body = #"{"value":{"tokens":\#(Self.limit),"per":"\#(budget.isDaily ? "day" : "total")"}}"#
         cluster.send(.context(.set(namespace: "budgets", key: budget.agent)), body, by: node.operatorClaim, to: node)
@@ -43,7 +48,7 @@ final class BudgetWorkload: Workload {
             guard response.json["id"] != nil, let sentIn, sentIn == period(of: budget) else { return }
             budget.allowed.append((amount, sentIn, response.source))
             let sum = budget.allowed.filter { $0.period == sentIn }.reduce(0) { $0 + $1.amount }
-            guard sum > Self.limit * (1 + cluster.setBackDisks) else { return }
+            guard sum > Self.limit * (1 + cluster.setBackDisks - budget.earlierSetBacks) else { return }
             throw Violation("no more than a budget is spent", "\(sum) of \(Self.limit) by \(budget.agent)")
         }
     }

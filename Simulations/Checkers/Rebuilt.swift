@@ -72,26 +72,34 @@ extension Cluster {
     func rebuildsAlike() throws(Violation) {
         let views = Cluster.remembered + (options.keptEntries == 0 ? Cluster.counting : [])
         for node in running where !node.isPaused && node.state == .up {
-            // What has become due is done before.
-            feed(node, .tick)
-            let before = views.map { answer(of: node, $0.request) }
-            let floor = node.core?.engine.cluster.log.start
-            rebuild(node)
-            for (view, before) in zip(views, before) {
-                var after = answer(of: node, view.request)
-                // Long work is done little by little.
-                for _ in 0..<100 where after != before {
-                    feed(node, .tick)
-                    after = answer(of: node, view.request)
-                }
-                if let violation { throw violation }
-                // A write of the node itself may have made retention drop entries.
-                guard after != before, node.core?.engine.cluster.log.start == floor else { continue }
-                throw Violation(
-                    "a service that reads everything again answers as before",
-                    "\(view.name) at node \(node.index): \(Finally.firstDifference(before, after))")
+            // A write of the node itself may make retention drop entries. Then the comparison begins again.
+            for attempt in 1... {
+                // What has become due is done before.
+                feed(node, .tick)
+                let floor = node.core?.engine.cluster.log.start
+                guard let difference = try differenceAfterRebuilding(node, views) else { break }
+                guard node.core?.engine.cluster.log.start == floor || attempt == 3 else { continue }
+                throw Violation("a service that reads everything again answers as before", difference)
             }
         }
+    }
+
+    private func differenceAfterRebuilding(_ node: Node, _ views: [View]) throws(Violation) -> String? {
+        let before = views.map { answer(of: node, $0.request) }
+        rebuild(node)
+        for (view, before) in zip(views, before) {
+            var after = answer(of: node, view.request)
+            // Long work is done little by little.
+            for _ in 0..<100 where after != before {
+                feed(node, .tick)
+                after = answer(of: node, view.request)
+            }
+            if let violation { throw violation }
+            if after != before {
+                return "\(view.name) at node \(node.index): \(Finally.firstDifference(before, after))"
+            }
+        }
+        return nil
     }
 
     private func answer(of node: Node, _ request: AnyRequest) -> [UInt8] {

@@ -6,17 +6,17 @@ import Tasks
 
 /// Requests a strict task and a strict turn at random nodes while the network is cut.
 ///
-/// A minority keeps granting until it suspects its peers, which must happen before the majority takes over. So during
-/// one cut, grants may move from one side to the other, but never back.
+/// Of the requests that are sent during one cut, only those of one side may be granted.
 final class StrictWorkload: Workload {
     private static let name = "strict"
+    private static let slotMs = 100
 
     private unowned let cluster: Cluster
     private var random: Dice
     private var setup: Acknowledgement?
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
-    /// The grants for the task and for the turn, with the times of their requests and responses.
-    private var grants: [String: [(node: Int, sentAt: UInt64, at: UInt64)]] = [:]
+    /// The grants for the task and for the turn, with the times of their requests.
+    private var grants: [String: [(node: Int, sentAt: UInt64)]] = [:]
     /// For each machine: the history in which it could reach a member of the original cluster.
     private var acquainted: [Int: Int] = [:]
     private var turnTokens: Set<Double> = []
@@ -31,16 +31,15 @@ final class StrictWorkload: Workload {
         }
         guard let node = cluster.anyNode(&random) else { return }
         guard let setup, cluster.survives(setup) else { return create(at: node) }
-        // Right after a change of the cut, nodes may still disagree about the coordinator because of the previous one.
-        guard !cut.cuts.isEmpty, cluster.now > cut.since + 4_000 * cluster.options.profile.probeIntervalMs else {
-            return
-        }
+        guard !cut.cuts.isEmpty else { return }
         let body = #"{"agent_id":"\#(Self.name)"}"#
         for other in cluster.nodes where random.oneIn(2) {
             cluster.send(.tasks(.claim(Self.name)), body, to: other) { [self] (response) throws(Violation) in
                 if response.isSuccess { try noteGrant(of: "task", response) }
             }
         }
+        // A turn that began before the cut may still be running.
+        guard cluster.now > cut.since + 2_000 * UInt64(Self.slotMs) else { return }
         cluster.send(.turns(.ask(chat: Self.name)), body, to: node) { [self] (response) throws(Violation) in
             guard response.json["granted"] == .bool(true), response.json["strict"] == .bool(true),
                 let token = response.json["token"]?.number, turnTokens.insert(token).inserted
@@ -50,22 +49,21 @@ final class StrictWorkload: Workload {
     }
 
     private func create(at node: Node) {
-        cluster.createTaskAndChat(Self.name, isStrict: true, slotMs: 100, at: node) { [self] in setup = $0 }
+        cluster.createTaskAndChat(Self.name, isStrict: true, slotMs: Self.slotMs, at: node) { [self] in setup = $0 }
     }
 
     private func noteGrant(of subject: String, _ response: Response) throws(Violation) {
         let (node, sentAt) = (response.source.node, response.source.at)
         guard cut.cuts == cluster.network.cuts, sentAt >= cut.since else { return }
         let earlier = grants[subject, default: []].filter { $0.sentAt >= cut.since }
-        grants[subject] = earlier + [(node, sentAt, cluster.now)]
+        grants[subject] = earlier + [(node, sentAt)]
         let side = side(of: node)
-        guard let first = earlier.first(where: { side.contains($0.node) }), cluster.tally[.clones] == 0,
-            let other = earlier.first(where: { !side.contains($0.node) && $0.sentAt > first.at && $0.at < sentAt }),
+        guard let other = earlier.first(where: { !side.contains($0.node) }), cluster.tally[.clones] == 0,
             !isSecondCluster(side), !isSecondCluster(self.side(of: other.node))
         else { return }
         throw Violation(
             "only one side of a partition grants strict requests",
-            "the \(subject) was granted at node \(first.node), then at node \(other.node), then at node \(node)")
+            "the \(subject) was granted at node \(other.node) and at node \(node)")
     }
 
     private func remembers(_ index: Int) -> Bool {
