@@ -370,7 +370,10 @@ extension Mailboxes {
         reservations.remove(of: wanted.agent) { $0.until <= now || !engine.isPresent($0.peer) }
         let reserved = reservations.entries(of: wanted.agent)
         func isFree(_ entry: Mailbox.Entry) -> Bool {
-            reserved.isEmpty || !reserved.contains(engine.name(ofEntryAt: entry.position))
+            guard !reserved.isEmpty else { return true }
+            // A copy with a lower stamp may have arrived since the message was reserved.
+            let copies = entry.hasCopies ? engine.copies(of: entry.position) : []
+            return !([entry.position] + copies).contains { reserved.contains(engine.name(ofEntryAt: $0)) }
         }
         let excess = waiting.filter { engine.index.isCanonical($0.position) }.dropLast(engine.settings.mailboxSize)
             .filter(isFree)
