@@ -17,14 +17,16 @@ extension ReplicatedLog {
     /// their retirement would show their entries again.
     ///
     /// A node that was declared gone may be alive on the other side of a partition, where no known member is. So its
-    /// log is named for as long as its entries are held here.
+    /// log is named for as long as its entries are held here. So is a log that went on after its node had retired it, because
+    /// that node was started from an image of the writer's disk.
     public func seen(through position: Int) -> VersionVector {
         var seen = vector(through: position)
         for at in retirements.all.indices.reversed() {
             let (log, by) = (retirements.all[at].log, retirements.all[at].by)
             if at < retirements.firstUnstable, head(of: by.replica, through: position) >= by.sequence {
                 guard at >= retirements.all.count - Retirements.maximumUnstable else { break }
-                guard knownSlot(of: log) != nil, node(of: log) != node(of: by.replica) else { continue }
+                let mayBeAlive = node(of: log) != node(of: by.replica) || retirements[log].count > 1
+                guard knownSlot(of: log) != nil, mayBeAlive else { continue }
             }
             seen.advance(log, to: head(of: log, through: position))
         }
