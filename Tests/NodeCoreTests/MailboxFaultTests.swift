@@ -221,7 +221,8 @@ struct MailboxFaultTests {
         var good: [UInt8] = []
         var read = VersionVector()
         read.advance(peer, to: 3)
-        MailboxFrame.ask(1, WantedMessages(agent: [97], type: .vote, most: 5), read: read).encode(into: &good)
+        MailboxFrame.ask(1, WantedMessages(agent: [97], type: .vote, most: 5), read: read, dropped: read).encode(
+            into: &good)
         for end in 0..<good.count { samples.append(Array(good[..<end])) }
         for bytes in samples {
             world.act(0) { core, reaction in

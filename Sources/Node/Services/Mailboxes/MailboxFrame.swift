@@ -16,14 +16,14 @@ struct WantedMessages: Hashable, Sendable {
 ///
 /// | frame | bytes |
 /// |---|---|
-/// | 0 ask | number, agent, type as text or empty, how many at most, what the coordinator must have read: a vector |
+/// | 0 ask | number, agent, type as text or empty, how many at most, two vectors: what the coordinator must have read, and what the sender no longer holds |
 /// | 1 reserved | number, agent, a count and for each entry 8 of replica and its number |
 /// | 2 refuse | number: this node is not the coordinator, or has not read that far; ask again |
 /// | 3 release | number, agent: nothing of what was reserved was taken |
 ///
 /// Numbers and counts are varints, texts have their length before them.
 enum MailboxFrame {
-    case ask(UInt64, WantedMessages, read: VersionVector)
+    case ask(UInt64, WantedMessages, read: VersionVector, dropped: VersionVector)
     case reserved(UInt64, agent: [UInt8], [EntryName])
     case refuse(UInt64)
     case release(UInt64, agent: [UInt8])
@@ -36,13 +36,14 @@ enum MailboxFrame {
             out += bytes
         }
         switch self {
-        case .ask(let number, let wanted, let read):
+        case .ask(let number, let wanted, let read, let dropped):
             out.append(0)
             out.append(varint: number)
             append(wanted.agent)
             append(wanted.type.map { Array("\($0.word)".utf8) } ?? [])
             out.append(varint: UInt64(wanted.most))
             read.encode(into: &out)
+            dropped.encode(into: &out)
         case .reserved(let number, let agent, let entries):
             out.append(1)
             out.append(varint: number)
@@ -79,7 +80,8 @@ enum MailboxFrame {
             guard word.isEmpty || type != nil else { throw .badValue(field: "type") }
             let most = try cursor.count(bytes, limit: NodeSettings.mailboxSizes.upperBound)
             self = .ask(
-                number, WantedMessages(agent: name, type: type, most: most), read: try VersionVector(&cursor, bytes))
+                number, WantedMessages(agent: name, type: type, most: most), read: try VersionVector(&cursor, bytes),
+                dropped: try VersionVector(&cursor, bytes))
         case 1:
             let name = try agent()
             var entries: [EntryName] = []

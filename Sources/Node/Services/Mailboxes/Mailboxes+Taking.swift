@@ -90,7 +90,12 @@ extension Mailboxes {
             let name = engine.name(ofEntryAt: entry.position)
             read.advance(name.log, to: name.sequence)
         }
-        let frame = MailboxFrame.ask(question.number, wanted, read: read)
+        // Retention may have dropped messages here that the coordinator still holds.
+        var dropped = VersionVector()
+        for slot in 0..<engine.cluster.log.slotCount where engine.cluster.log.floor(of: slot) > 1 {
+            dropped.advance(engine.cluster.log.replica(in: slot), to: engine.cluster.log.floor(of: slot) - 1)
+        }
+        let frame = MailboxFrame.ask(question.number, wanted, read: read, dropped: dropped)
         engine.send(MailboxFrame.type, to: coordinator, &reaction) { frame.encode(into: &$0) }
     }
 
@@ -304,8 +309,8 @@ extension Mailboxes {
         }
         let answer: MailboxFrame
         switch frame {
-        case .ask(let number, let wanted, let read):
-            answer = reserve(wanted, for: peer, number, after: read, &engine, &reaction)
+        case .ask(let number, let wanted, let read, let dropped):
+            answer = reserve(wanted, for: peer, number, after: read, except: dropped, &engine, &reaction)
         case .reserved(let number, let agent, let entries):
             if let question = receives[number], question.content.wanted.agent == agent {
                 if question.answer == nil { receives.note(entries, to: number) }
@@ -324,14 +329,14 @@ extension Mailboxes {
     /// Reserves messages for a client of a peer.
     private mutating func reserve(
         _ wanted: WantedMessages, for peer: ReplicaID, _ number: UInt64, after read: VersionVector,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        except dropped: VersionVector, _ engine: inout Engine, _ reaction: inout Reaction
     ) -> MailboxFrame {
         guard engine.canDecide, engine.cluster.log.hasRead(read), index.mailbox(of: wanted.agent, engine) != nil,
             coordinator(of: wanted.agent, engine) == engine.replica
         else { return .refuse(number) }
         var entries = reservations.entries(of: wanted.agent, for: peer, number) ?? []
         if entries.isEmpty {
-            let found = select(wanted, engine, now: reaction.now)
+            let found = select(wanted, except: dropped, engine, now: reaction.now)
             entries = found.chosen.map { engine.name(ofEntryAt: $0.position) }
             // This also tells all nodes who the coordinator is.
             settle(wanted.agent, found.waiting, taken: [], dropped: found.excess, &engine, &reaction)
@@ -362,9 +367,10 @@ extension Mailboxes {
             .sorted { $0.priority > $1.priority }
     }
 
-    /// Selects messages that are not reserved for another client.
+    /// Selects messages that are not reserved for another client. The client's node has `dropped` the logs up to there.
     private mutating func select(
-        _ wanted: WantedMessages, _ engine: borrowing Engine, now: Instant
+        _ wanted: WantedMessages, except dropped: VersionVector = VersionVector(), _ engine: borrowing Engine,
+        now: Instant
     ) -> Selection {
         let waiting = index.waiting(for: wanted.agent, engine)
         reservations.remove(of: wanted.agent) { $0.until <= now || !engine.isPresent($0.peer) }
@@ -379,6 +385,8 @@ extension Mailboxes {
             .filter(isFree)
         var (chosen, bytes) = ([Mailbox.Entry](), 0)
         for entry in Self.inOrder(waiting, wanted.type, engine) where isFree(entry) {
+            let name = engine.name(ofEntryAt: entry.position)
+            guard name.sequence > dropped[name.log] else { continue }
             bytes += Int(engine.cluster.log.record(at: entry.position).length)
             guard chosen.count < wanted.most, chosen.isEmpty || bytes < Reaction.maximumListBytes else { break }
             chosen.append(entry)
