@@ -102,6 +102,7 @@ extension DecidingService {
             guard engine.canDecide, !awaitsLease(forwarded.command, &engine, reaction.now) else { return }
             let decision = decideNow(
                 forwarded.command, by: forwarded.call.caller, forwarded.body, &engine, &reaction)
+            commands.decidedAt = reaction.now
             return commands.questions.note((decision, engine.lastOwnEntry), to: number)
         }
         let frame = CommandFrame.ask(
@@ -205,6 +206,7 @@ extension DecidingService {
     /// Goes on with commands that wait: asks again, answers those that were decided and have been read here, and gives
     /// up.
     package mutating func advanceCommands(_ engine: inout Engine, _ reaction: inout Reaction) {
+        defer { commands.decidedAt = nil }
         guard commands.questions.needsWork(reaction.now) else { return }
         for question in commands.questions.due(reaction.now) { ask(question, &engine, &reaction) }
         for question in commands.questions.answered {

@@ -7,7 +7,8 @@ import JSON
 /// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2).
 /// The coordinator first writes the grant as a *proposal*, which keeps other agents out and is given to nobody. Once a
 /// majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it was
-/// confirmed on the other side of a partition, so it confirms it for the same agent. A proposal does not expire.
+/// confirmed on the other side of a partition, so it confirms it for the same agent. A proposal does not expire, and
+/// the time of the grant begins with its confirmation.
 package protocol FencedDecision: Sendable {
     /// Who decided.
     var node: ReplicaID { get }

@@ -22,10 +22,12 @@ package struct ForwardedCommands<Command: ForwardableCommand>: Sendable {
     /// What this node has decided for clients of its peers.
     package var decisions = RememberedDecisions()
     package var counters = CommandCounters()
+    /// When this node decided a waiting command of its own. A decision that writes nothing causes no other wake-up.
+    var decidedAt: Instant?
 
     package init() {}
 
-    package var wake: Instant? { questions.wake }
+    package var wake: Instant? { decidedAt ?? questions.wake }
 
     package func hasRoom(for bytes: Int) -> Bool {
         questions.hasRoom && questions.heldBytes + bytes <= Self.maximumBytes

@@ -6,7 +6,7 @@ import JSON
 package struct LongPolls<Subject: Hashable & Sendable>: Sendable {
     private static var maximum: Int { 10_000 }
 
-    private var requests: [RequestID: (subject: Subject, due: Instant)] = [:]
+    private var requests: [RequestID: (subject: Subject, due: Instant, isExtended: Bool)] = [:]
     private var bySubject: [Subject: [RequestID]] = [:]
     /// Requests whose time is up, the next one last, and the last turn in which one was handed out.
     private var late: [RequestID] = []
@@ -33,14 +33,14 @@ package struct LongPolls<Subject: Hashable & Sendable>: Sendable {
             throw NodeError(
                 status: 503, message: "\(requests.count) requests wait here already; ask again later, or another node")
         }
-        requests[id] = (subject, due)
+        requests[id] = (subject, due, false)
         bySubject[subject, default: []].append(id)
         wake = .earliest(wake, due)
     }
 
     /// A request waits no more. Returns for what it did.
     @discardableResult package mutating func remove(_ id: RequestID) -> Subject? {
-        guard let (subject, _) = requests.removeValue(forKey: id) else { return nil }
+        guard let (subject, _, _) = requests.removeValue(forKey: id) else { return nil }
         if let at = bySubject[subject]?.firstIndex(of: id) { bySubject[subject]?.remove(at: at) }
         if bySubject[subject]?.isEmpty ?? false { bySubject[subject] = nil }
         if requests.isEmpty { wake = nil }
@@ -57,6 +57,12 @@ package struct LongPolls<Subject: Hashable & Sendable>: Sendable {
     /// The same for all that wait for a subject.
     package mutating func hurry(all subject: Subject, _ now: Instant) {
         for id in requests(for: subject) { hurry(id, now) }
+    }
+
+    /// Lets a request wait until this moment at least. Only the first call for a request has an effect.
+    package mutating func extendOnce(_ id: RequestID, until due: Instant) {
+        guard let request = requests[id], !request.isExtended else { return }
+        requests[id] = (request.subject, max(request.due, due), true)
     }
 
     /// Takes out the next request whose time is up; nil if there is none for this turn.

@@ -122,8 +122,16 @@ struct TaskDecider: Sendable {
 
     private mutating func confirm(into effects: inout [Effect]) {
         guard let proposed = state.claimed, proposed.isProposal else { return }
+        // The agent's request has failed long ago, so it does not know of the claim.
+        if proposed.proposal == .claim, proposed.node == cluster.me, proposed.seat == nil,
+            !proposed.lease.runs(at: cluster.nowMs)
+        {
+            return returnTask("no majority had stored the claim of \(proposed.agent.shown) in time", into: &effects)
+        }
         var claim = decision(.claimed)
         claim.seat = proposed.seat
+        claim.lease = Lease(
+            untilMs: cluster.nowMs + proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs))
         write(claim, into: &effects)
         guard proposed.proposal == .claim else { return }
         publish("TaskClaimed", claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)

@@ -26,7 +26,7 @@ package struct TaskTerms: Equatable, Sendable {
     let retryMs: UInt64
     let maxAttempts: Int
     /// During a partition it can be claimed only on the side that sees more than half of the cluster.
-    let strict: Bool
+    package let strict: Bool
     /// What the agent earns that does it, in credits.
     package let reward: Int
     package let choice: Choice

@@ -503,7 +503,7 @@ package struct Tasks: DecidingService {
         // A task that has ended is removed by whichever node is its coordinator by then.
         documents.follow(
             key,
-            isLive: status == .claimed || !status.isFinal && due != nil || decider.awaitsRevocation || owedMs != nil,
+            isLive: !status.isFinal && (due != nil || state.terms.strict) || decider.awaitsRevocation || owedMs != nil,
             dueMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil), engine, reaction)
     }
 

@@ -121,7 +121,9 @@ struct ExecutionDecider: Sendable {
         if case .request(let type, _) = execution.work(part) {
             effects.append(.request(part, type: type, attempt: proposal.attempt))
         }
-        effects.append(.claim(part.name, adopt(proposal, for: part)))
+        var claim = adopt(proposal, for: part)
+        (claim.atMs, claim.untilMs) = (cluster.nowMs, cluster.nowMs + execution.workflow.steps[part.step].timeoutMs)
+        effects.append(.claim(part.name, claim))
     }
 
     /// Fails a part without another attempt.
@@ -230,9 +232,12 @@ struct ExecutionDecider: Sendable {
         }
         let seat = facts.workers.filter { $0.value.agent == claim.agent }.keys.min()
         guard claim.seat != nil || seat != nil else { return wake(at: claim.untilMs) }
-        // Giving a strict part to its agent again is a grant like the first one.
-        let isStrict = execution.workflow.steps[part.step].isStrict
-        guard seat == nil || !isStrict || cluster.majority.isHere else { return wake(at: claim.untilMs) }
+        // An agent that seems gone may still work on a strict part, so that stays with it until the timeout. It gets the
+        // part again only if its first connection is known to have ended.
+        if execution.workflow.steps[part.step].isStrict {
+            let hasEnded = claim.seat.map { cluster.present.contains($0.node) } ?? true
+            guard seat != nil, hasEnded, cluster.majority.isHere else { return wake(at: claim.untilMs) }
+        }
         var mine = adopt(claim, for: part)
         mine.seat = seat
         mine.untilMs =

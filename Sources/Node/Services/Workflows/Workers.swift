@@ -198,7 +198,7 @@ struct Workers: Sendable {
     }
 }
 
-/// Requests for work that ended without any, as many as may still be given some by a node that has not heard of their end.
+/// The last requests for work that have ended. A coordinator that does not know of that may still assign work to them.
 struct Missed: Sendable {
     private static let maximum = 10_000
     private var requests: Set<RequestID> = []

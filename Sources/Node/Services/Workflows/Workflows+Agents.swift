@@ -212,7 +212,11 @@ extension Workflows {
             let task = "\(execution.id):\(part.name)"
             current.insert(task)
             // The claim stays until the coordinator has seen the failure.
-            guard execution.failure(part.name) == nil, !claim.isProposal else { continue }
+            guard execution.failure(part.name) == nil else { continue }
+            if claim.isProposal {
+                holdPoll(seat.session, engine, reaction)
+                continue
+            }
             guard !engine.meter.isOver(slice) else {
                 documents.note(Array(execution.id.utf8))
                 continue
@@ -232,6 +236,13 @@ extension Workflows {
         }
     }
 
+    /// Keeps a request for work open until a majority has had the time to store the claim that was proposed for it.
+    mutating func holdPoll(_ session: SessionID, _ engine: borrowing Engine, _ reaction: borrowing Reaction) {
+        guard Workers.isPoll(session) else { return }
+        let due = reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs)
+        waits.extendOnce(Workers.request(session), until: due)
+    }
+
     /// Sends an agent here a task that it was given, once. Returns false if the agent did not wait long enough.
     mutating func hand(
         _ task: String, _ token: FencingToken, to agent: String, at session: SessionID, _ engine: inout Engine,
@@ -240,7 +251,7 @@ extension Workflows {
         guard sent[session]?[task] != token else { return true }
         if Workers.isPoll(session) {
             let request = Workers.request(session)
-            guard waits.contains(request) else { return !missed.contains(request) }
+            guard waits.contains(request) else { return sent[session]?[task] != nil || !missed.contains(request) }
             ready[session, default: []].append(data(engine))
         } else {
             guard engine.sessions[session]?.agent == agent else { return true }
@@ -315,7 +326,7 @@ extension Workflows {
     mutating func endPoll(
         _ request: RequestID, _ tasks: [JSONValue], _ engine: inout Engine, _ reaction: inout Reaction
     ) {
-        if tasks.isEmpty { missed.insert(request) }
+        missed.insert(request)
         engine.presence.close(Workers.poll(request))
         workers.noteChange()
         reaction.reply(request, .array(tasks))

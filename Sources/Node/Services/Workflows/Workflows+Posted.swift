@@ -39,6 +39,10 @@ extension Workflows {
             if let claim, let seat = claim.seat, !Workers.isPoll(seat.session),
                 workers.workers[seat]?.agent != claim.agent
             {
+                // An agent that seems gone may still work on a strict task, so that stays with it until the lease ends.
+                if state.terms.strict, workers.seat(of: claim.agent) == nil || !engine.isPresent(seat.node) {
+                    return absent[key] = nil
+                }
                 return try wait(for: claim.agent, key, &tasks, &engine, &reaction)
             }
             absent[key] = nil
@@ -128,12 +132,15 @@ extension Workflows {
         _ reaction: inout Reaction
     ) {
         for (session, given) in sent {
-            guard let token = given[id], claim?.token != token || claim?.seat?.session != session else { continue }
+            guard let token = given[id] else { continue }
+            // A request that has received the task keeps it when another coordinator renews the claim.
+            if claim?.seat?.session == session, claim?.token == token || Workers.isPoll(session) { continue }
             withdraw(id, from: session, isDone: state?.status == .completed, &engine, &reaction)
         }
-        guard let state, let claim, !claim.isProposal, let seat = claim.seat, seat.node == engine.replica else {
+        guard let state, let claim, let seat = claim.seat, seat.node == engine.replica else {
             return
         }
+        guard !claim.isProposal else { return holdPoll(seat.session, engine, reaction) }
         let isWanted = hand(id, claim.token, to: claim.agent, at: seat.session, &engine, &reaction) { _ in
             let terms = state.terms
             return .object([

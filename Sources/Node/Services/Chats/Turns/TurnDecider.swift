@@ -245,7 +245,7 @@ struct TurnDecider: Sendable {
         guard let proposal = state.proposal else { return }
         let grant = TurnGrant(
             node: cluster.me, agent: proposal.agent, token: proposal.node == cluster.me ? proposal.token : nextToken,
-            lease: proposal.lease, state: .granted, seen: seen)
+            lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
         write(grant, into: &effects)
         publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)
     }
