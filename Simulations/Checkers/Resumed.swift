@@ -135,7 +135,8 @@ extension Cluster {
         nodes.first { node in
             guard node.isRunning, let vector = node.core?.engine.cluster.log.vector, let observer,
                 !network.isCut(node.index, observer),
-                nodes[observer].core?.engine.cluster.membership.member(node.replica)?.isPresent ?? false
+                let member = nodes[observer].core?.engine.cluster.membership.member(node.replica),
+                member.isPresent, member.gossip == node.address
             else { return false }
             return vector.entries.contains {
                 gap.covers(EntryName(replica: $0.replica.rawValue, sequence: $0.sequence))
