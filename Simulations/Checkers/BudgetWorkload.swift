@@ -12,7 +12,7 @@ final class BudgetWorkload: Workload {
     private final class Budget {
         let agent: String
         let isDaily: Bool
-        /// `Cluster.setBackDisks` at its creation. Only a later one can hold a share of it.
+        /// The disks that were set back before its creation, and so hold no share of it. A clone may still be running.
         let earlierSetBacks: Int
         var allowed: [(amount: Int, period: UInt64, source: Acknowledgement)] = []
 
@@ -33,7 +33,8 @@ final class BudgetWorkload: Workload {
         guard let node = cluster.anyNode(&random) else { return }
         if let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) { return reserve(budget, at: node) }
         let budget = Budget(
-            agent: "spender-\(budgets.count)", isDaily: random.oneIn(3), earlierSetBacks: cluster.setBackDisks)
+            agent: "spender-\(budgets.count)", isDaily: random.oneIn(3),
+            earlierSetBacks: cluster.setBackDisks - cluster.tally[.clones])
         budgets.append(budget)
         let body = #"{"value":{"tokens":\#(Self.limit),"per":"\#(budget.isDaily ? "day" : "total")"}}"#
         cluster.send(.context(.set(namespace: "budgets", key: budget.agent)), body, by: node.operatorClaim, to: node)
