@@ -288,7 +288,8 @@ extension Cluster {
         let completed = done(survives) { if case .complete = $0 { true } else { false } }
         for case (.complete(let id, _, _), let done) in completed {
             // Finished tasks are kept for a week.
-            if jumped.ms >= 7 * 86_400_000, done.at < jumped.at, !tasks.contains(where: { $0["id"]?.text == id }) {
+            if jumped.ms >= 7 * 86_400_000, done.holder.at < jumped.at, !tasks.contains(where: { $0["id"]?.text == id })
+            {
                 continue
             }
             guard let task = tasks.first(where: { $0["id"]?.text == id }), task["status"]?.text == "completed" else {

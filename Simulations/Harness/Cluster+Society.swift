@@ -72,7 +72,7 @@ extension Cluster {
             let unread = answer.clock?.missing(from: read).entries.first,
             let coordinator = nodes.first(where: { $0.logs.contains { unread.matches(ReplicaID($0)) } })
         else { return call.acknowledgement(nodes.count) }
-        return Acknowledgement(node: coordinator.index, history: coordinator.history)
+        return Acknowledgement(node: coordinator.index, history: coordinator.history, at: call.askedAt)
     }
 
     /// A node has answered; the agents hear of it a little later.
