@@ -219,12 +219,22 @@ public struct ReplicatedLog: Sendable {
         guard let slot = slots[replica] else {
             return ended[replica].map { $0.sequence <= sequence ? $0.time : 0 } ?? 0
         }
+        return rememberedTime(slot, sequence) ?? logs[slot].timeline.time(at: sequence)
+    }
+
+    /// An upper bound for the packed time of an entry that was read. Exact if the entry is still remembered.
+    func latestTime(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
+        guard let slot = slots[replica] else { return ended[replica]?.time ?? 0 }
+        return rememberedTime(slot, sequence) ?? logs[slot].time
+    }
+
+    private func rememberedTime(_ slot: Int, _ sequence: UInt64) -> UInt64? {
         if let position = position(slot: slot, sequence: sequence) { return records[position].time }
         for position in records.start..<start {
             let record = records[position]
             if record.slot == Int32(slot), record.sequence == sequence { return record.time }
         }
-        return logs[slot].timeline.time(at: sequence)
+        return nil
     }
 
     /// The first held entry of a log that is stamped at `time`, packed, or later; one past its head if there is none.

@@ -153,7 +153,7 @@ extension Replication {
             guard let slot = log.knownSlot(of: replica), reorderBuffer.entry(slot: slot, sequence: head + 1) == nil
             else { continue }
             // The log may end with a survey, which is no reason for another one otherwise.
-            if isRelaying { survey.lastWrite = max(survey.lastWrite, log.time(of: replica, at: head)) }
+            if isRelaying { survey.lastWrite = max(survey.lastWrite, log.latestTime(of: replica, at: head)) }
             let agree =
                 writer == node
                 || (isRelaying

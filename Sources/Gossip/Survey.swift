@@ -205,7 +205,7 @@ extension Replication {
 
     /// In a large cluster: whether every known member has read everything that this node has of a node's logs.
     public func isReadByEverybody(_ node: ReplicaID) -> Bool {
-        log.allLogs(of: node).allSatisfy { log.time(of: $0, at: log.head(of: $0)) <= survey.settled }
+        log.allLogs(of: node).allSatisfy { log.latestTime(of: $0, at: log.head(of: $0)) <= survey.settled }
     }
 
     /// In a large cluster: whether this node has everything that any known member wrote up to a stamp time, in
@@ -214,7 +214,7 @@ extension Replication {
 
     /// Whether every known member has read an entry, as far as this node can tell.
     func isReadByEverybody(_ entry: VersionVector.Entry, _ known: [ReplicaID]) -> Bool {
-        if isRelaying { return log.time(of: entry.replica, at: entry.sequence) <= survey.settled }
+        if isRelaying { return log.latestTime(of: entry.replica, at: entry.sequence) <= survey.settled }
         return known.allSatisfy { peer in
             log.head(of: entry.replica, in: stability.vector(of: peer) ?? VersionVector()) >= entry.sequence
         }
