@@ -203,7 +203,7 @@ extension Queues {
             let entry = engine.entry(of: id).map { EntryKey(log: $0.log, sequence: $0.sequence) }
             if let key = groups[name]?.consumers.key(of: id) ?? entry {
                 settle(key, of: name, &reaction, isAck ? nil : delayMs)
-                if isAck { ackCopies(of: key, in: name, engine, &reaction) }
+                if isAck { ackCopies(of: key, id: id, in: name, engine, &reaction) }
             } else {
                 unknown.append(id.text)
             }
@@ -214,9 +214,15 @@ extension Queues {
     /// Two nodes may have accepted one id, and both copies may have been handed out. A client names only the id, so its
     /// acknowledgement counts for all of them.
     private mutating func ackCopies(
-        of key: EntryKey, in name: String, _ engine: borrowing Engine, _ reaction: inout Reaction
+        of key: EntryKey, id: UUID, in name: String, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) {
-        guard let position = engine.position(of: key) else { return }
+        // Retention may have dropped this copy and not the others.
+        let (positions, own) = (engine.index.positions(of: id), EntryName(log: key.log, sequence: key.sequence))
+        guard positions.count > 1,
+            let position = positions.first(where: {
+                $0 >= engine.cluster.log.remembered && engine.name(ofEntryAt: $0) == own
+            })
+        else { return }
         for copy in engine.copies(of: position) {
             let entry = engine.name(ofEntryAt: copy)
             settle(EntryKey(log: entry.log, sequence: entry.sequence), of: name, &reaction, nil)
