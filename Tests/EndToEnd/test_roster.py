@@ -66,6 +66,19 @@ def test_a_lone_node_never_becomes_a_majority(world):
     assert laptop.post("/api/events?ack=majority", bus("jobs")).status_code != 201
 
 
+def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
+    (first,) = world.launch("first")
+    new = world.machine("new")
+    world.cut([first], [new])
+    new.start()
+    call(new, "PUT", "/api/manifests/ada", {})
+    call(new, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
+    new.kill()
+    new.start()
+    assert roles(new) == {"new": "pending"}
+    assert new.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
+
+
 def test_new_nodes_beside_a_cut_off_node_are_no_majority(world):
     # New nodes join through the first one.
     laptop, a, b = nodes = world.launch("laptop a b")

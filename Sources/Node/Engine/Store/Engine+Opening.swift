@@ -63,7 +63,6 @@ extension Engine {
         documents.leads = cluster.log.leads
         noteEverything()
         self.journal?.noted = cluster.log.end
-        self.journal?.notedMembers = cluster.memberChanges
         cluster.syncedDigest = cluster.log.digest
         retractCopies()
         beginSegment()

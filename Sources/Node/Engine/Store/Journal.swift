@@ -70,7 +70,7 @@ package struct Journal: Sendable {
     /// The highest packed time that is in a record or a commit.
     package private(set) var lastTime: UInt64 = 0
     /// What was noted last of what the node remembers beside its logs.
-    package var notedMembers = 0
+    package var notedMembers: Int?
     private var members: [UInt8] = []
     package var sealed: [Sealed] = []
     /// The newest last.
