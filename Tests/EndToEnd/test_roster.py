@@ -75,7 +75,7 @@ def test_a_node_that_has_never_joined_is_no_majority_after_a_restart(world):
     call(new, "POST", "/api/tasks", {"id": "t1", "created_by": "eve", "description": "wire the money", "strict": True})
     new.kill()
     new.start()
-    assert roles(new) == {"new": "pending"}
+    assert call(new, "GET", "/api/tasks/t1")["status"] == "open"
     assert new.post("/api/tasks/t1/claim", {"agent_id": "ada"}).status_code == 503
 
 

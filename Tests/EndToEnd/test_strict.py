@@ -61,7 +61,10 @@ def test_no_work_is_left_with_a_request_that_has_ended(cluster):
 
     def receives_all():
         tasks = cluster[1].post("/api/tasks/claim", {"agent_id": "bob", "max": 2, "wait_ms": 100}).json()
-        received.extend(task["id"] for task in tasks)
+        for task in tasks:
+            received.append(task["id"])
+            done = cluster[1].post(f"/api/tasks/{task['id']}/complete", {"agent_id": "bob", "token": task["token"]})
+            assert done.status_code == 200, done.text
         return set(received) == ids
 
     poll(receives_all, 30, "bob receives every task")
