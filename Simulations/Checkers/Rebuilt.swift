@@ -74,7 +74,7 @@ extension Cluster {
         for node in running where !node.isPaused && node.state == .up {
             // A write of the node itself may make retention drop entries. Then the comparison begins again.
             for attempt in 1... {
-                // What has become due is done before.
+                // Run overdue work first.
                 feed(node, .tick)
                 let floor = node.core?.engine.cluster.log.start
                 guard let difference = try differenceAfterRebuilding(node, views) else { break }

@@ -5,7 +5,7 @@ import JSON
 /// its own, so the sides of a partition overwrite nothing. The decision with the highest token counts.
 ///
 /// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2).
-/// The coordinator first writes the grant as a *proposal*, which keeps other agents out and is given to nobody. Once a
+/// The coordinator first writes the grant as a *proposal*, which blocks other agents and is not delivered yet. Once a
 /// majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it was
 /// confirmed on the other side of a partition, so it confirms it for the same agent. A proposal does not expire, and
 /// the time of the grant begins with its confirmation.

@@ -406,8 +406,8 @@ package struct Engine: ~Copyable, Sendable {
     /// The log may have dropped its oldest entries to make room. The index must forget them before anything reads.
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
-    /// Applies what was added to the log since the last call, in order. The journal gets it first, because the next
-    /// write may drop it from memory.
+    /// Applies the new entries of the log, in order. The journal gets them first, because the next write may drop
+    /// them from memory.
     package mutating func applyNewEntries(_ reaction: inout Reaction) {
         noteEntries()
         trimIndex()

@@ -16,7 +16,7 @@ struct WantedMessages: Hashable, Sendable {
 ///
 /// | frame | bytes |
 /// |---|---|
-/// | 0 ask | number, agent, type as text or empty, how many at most, two vectors: what the coordinator must have read, and what the sender no longer holds |
+/// | 0 ask | number, agent, type as text or empty, how many at most, two vectors: the entries that the coordinator needs, and those that the sender has dropped |
 /// | 1 reserved | number, agent, a count and for each entry 8 of replica and its number |
 /// | 2 refuse | number: this node is not the coordinator, or has not read that far; ask again |
 /// | 3 release | number, agent: nothing of what was reserved was taken |

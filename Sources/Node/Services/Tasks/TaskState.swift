@@ -290,7 +290,7 @@ package struct Bid: Equatable, Sendable {
 /// | field | value |
 /// |---|---|
 /// | `terms` | JSON, see `TaskTerms` |
-/// | `claim/<node>` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal}`: what that node last decided |
+/// | `claim/<node>` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal}`: that node's last decision |
 /// | `done/<node>` | JSON `{agent, token, attempt, result, at, superseded}`: the result that node accepted |
 /// | `rating` | JSON `{rating, by, at, note}`, of the work; in `poster_rating` of whoever posted it |
 /// | `bid/<agent>` | JSON `{price, note, at}`: for how much that agent would do it |

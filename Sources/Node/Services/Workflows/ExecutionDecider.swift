@@ -108,7 +108,7 @@ struct ExecutionDecider: Sendable {
         return claim
     }
 
-    /// This node's copy of a claim. Under the token of another node, that one's claim might still be the one that counts.
+    /// Makes a claim this node's own. A claim of another node gets a higher token, so that the copy outranks it.
     private func adopt(_ claim: PartClaim, for part: Execution.Part) -> PartClaim {
         var mine = claim.node == cluster.me ? claim : new(part, .running)
         (mine.seat, mine.agent, mine.attempt) = (claim.seat, claim.agent, claim.attempt)
