@@ -337,7 +337,7 @@ extension Cluster {
             }
             try Ancestry(events, ledger: ledger, origins: always.origins).check(decay: Cluster.decay)
         }
-        try Finally.graphKept(testimonies[0].graph, ledger: ledger.graph, survives: survives)
+        try Finally.graphKept(testimonies[0].graph, ledger: ledger.graph, hadCopies: startedImages, survives: survives)
         try societyAgrees(survivors, survives)
         for (node, testimony) in zip(survivors, testimonies) {
             try doors(of: node, testimony, keepAll && !hasHoles ? events : try Finally.events(testimony))

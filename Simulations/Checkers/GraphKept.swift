@@ -44,7 +44,7 @@ struct ShownNode {
 extension Finally {
     /// Checks a node's list of graph nodes against what agents asked for and what nodes took.
     static func graphKept(
-        _ graph: [UInt8], ledger: GraphLedger, survives: (Acknowledgement) -> Bool
+        _ graph: [UInt8], ledger: GraphLedger, hadCopies: Bool = false, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
         guard let list = (try? JSONReader.parse(graph))?.array else {
             throw Violation("GET /api/nodes answers an array", String(decoding: graph.prefix(300), as: UTF8.self))
@@ -62,7 +62,7 @@ extension Finally {
         for id in Set(ledger.taken.keys).union(shown.keys).sorted() {
             func check(_ field: GraphField, _ value: GraphValue) throws(Violation) {
                 let allowed = ledger.allowed(
-                    field, of: id, number: shown[id]?.value(of: .number)
+                    field, of: id, number: shown[id]?.value(of: .number), hadCopies: hadCopies
                 ) { $0.holders.contains(where: survives) }
                 if !allowed.contains(value) { throw broken(field, of: id, shows: value, ledger) }
             }

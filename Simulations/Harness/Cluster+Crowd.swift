@@ -186,8 +186,10 @@ extension Cluster {
             let write = ledger.graph.writes[place]
             if let id = write.node ?? (try? JSONReader.parse(answer.body))?["id"]?.text, let stamp {
                 crowd.calls[call].taken = .graph(id: id, stamp)
+                let read = write.removes ? node.core?.engine.cluster.log.heads.context : nil
                 ledger.graph.take(
-                    place, of: id, at: stamp, now: now, by: crowd.calls[call].acknowledgement(nodes.count))
+                    place, of: id, at: stamp, now: now, by: crowd.calls[call].acknowledgement(nodes.count)
+                ) { read?.covers($0) ?? true }
             } else if !write.mayChangeNothing {
                 fail("a write to the graph is answered with its stamp", "\(answer.status) at node \(node.index)")
             }

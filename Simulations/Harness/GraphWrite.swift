@@ -115,6 +115,8 @@ struct GraphTaken: Sendable {
     let at: UInt64
     /// Who is known to have it: who took it, and who said later that it is there.
     var holders: Set<Acknowledgement>
+    /// For a removal: the earlier writes that had not reached its node.
+    var concurrent: Set<HybridTimestamp> = []
 }
 
 /// All that was asked for and done in the graph.
@@ -133,11 +135,16 @@ struct GraphLedger: Sendable {
     }
 
     /// A node says that the write at this place is there under this stamp: it took it just now, or found it done.
-    mutating func take(_ place: Int, of id: String, at stamp: HybridTimestamp, now: UInt64, by life: Acknowledgement) {
+    mutating func take(
+        _ place: Int, of id: String, at stamp: HybridTimestamp, now: UInt64, by life: Acknowledgement,
+        hasRead: (HybridTimestamp) -> Bool = { _ in true }
+    ) {
         if let known = taken[id]?.firstIndex(where: { $0.stamp == stamp }) {
             taken[id]![known].holders.insert(life)
         } else {
-            taken[id, default: []].append(GraphTaken(place: place, stamp: stamp, at: now, holders: [life]))
+            var new = GraphTaken(place: place, stamp: stamp, at: now, holders: [life])
+            if writes[place].removes { new.concurrent = Set((taken[id] ?? []).map(\.stamp).filter { !hasRead($0) }) }
+            taken[id, default: []].append(new)
         }
     }
 
@@ -170,9 +177,10 @@ struct GraphLedger: Sendable {
     func taken(_ stamp: HybridTimestamp, of id: String) -> GraphTaken? { taken[id]?.first { $0.stamp == stamp } }
 
     /// What a field may show to somebody who has at least the writes for which `isKnown`: the last of these, or any later
-    /// one.
+    /// one. With `hadCopies`, a write may outlive a removal that it was concurrent with.
     func allowed(
-        _ field: GraphField, of id: String, number: GraphValue? = nil, isKnown: (GraphTaken) -> Bool
+        _ field: GraphField, of id: String, number: GraphValue? = nil, hadCopies: Bool = false,
+        isKnown: (GraphTaken) -> Bool
     ) -> [GraphValue] {
         var known: (stamp: HybridTimestamp, value: GraphValue)?
         let writes = (taken[id] ?? []).compactMap { taken in
@@ -181,7 +189,10 @@ struct GraphLedger: Sendable {
         for (taken, value) in writes where isKnown(taken) && (known.map { $0.stamp < taken.stamp } ?? true) {
             known = (taken.stamp, value)
         }
-        let others = writes.filter { taken, _ in known.map { $0.stamp < taken.stamp } ?? true }
+        let concurrent = hadCopies ? known.flatMap { taken($0.stamp, of: id) }?.concurrent ?? [] : []
+        let others = writes.filter { taken, _ in
+            known.map { $0.stamp < taken.stamp } ?? true || concurrent.contains(taken.stamp)
+        }
         let unknown = unanswered(id, number).compactMap { self.writes[$0].value(of: field, at: $0) }
         return [known?.value ?? .absent] + others.map(\.value) + unknown
     }
