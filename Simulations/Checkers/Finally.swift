@@ -317,7 +317,13 @@ extension Cluster {
                     _ = announced(sighting, event)
                 }
             }
-            try Finally.nothingLost(all, ledger: ledger, survives: survives)
+            // A node that has given entries up as lost does not list them, even if a peer does.
+            var elsewhere: [JSON] = []
+            for other in testimonies.dropFirst() where hasHoles {
+                elsewhere += try Finally.events(other) + other.topics.flatMap(\.events)
+            }
+            let unlisted = elsewhere.filter { $0["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place) != nil }
+            try Finally.nothingLost(unlisted + all, ledger: ledger, survives: survives)
             // What a node tells in its first moment, its witness may be too late to see.
             let unseen = all.first { event in
                 guard let place = event["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place(of:)) else {
