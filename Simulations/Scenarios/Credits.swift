@@ -40,6 +40,38 @@ struct CreditShares: Scenario {
     }
 }
 
+/// A node leaves during a partition, and its peer spends the shares that it was given. The other side learns of the leave
+/// by gossip before it reads those entries.
+struct ShareOfALeaver: Scenario {
+    static let name = "share-of-a-leaver"
+    static let promise = "No node inherits a share that its owner has given away."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        (options.bytesPerMs, options.forgetMs) = (100, 4_000)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        for agent in 0..<3 { try cluster.act(.grant(agent, id: EventKey(&cluster.faults).text), at: 1) }
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        try cluster.part([0])
+        try cluster.run(milliseconds: 300_000)
+        for number in 0..<200 { try cluster.writeKey("filler", number, at: 2) }
+        cluster.leave(1)
+        try cluster.run(milliseconds: 20_000)
+        for agent in 0..<3 { cluster.pay(from: agent, to: 3, amount: Society.grant, at: 2) }
+        try cluster.run(milliseconds: 1_000)
+        cluster.heal()
+        for _ in 0..<300 {
+            for agent in 0..<3 { cluster.pay(from: agent, to: 3, amount: Society.grant, at: 0) }
+            try cluster.run(milliseconds: 100)
+        }
+        try cluster.expectBalances([0, 0, 0, 3 * Society.grant], "a share is spent once")
+    }
+}
+
 /// A node and an image of its disk spend the same share on two sides of a partition.
 struct ClonedShare: Scenario {
     static let name = "cloned-share"

@@ -96,7 +96,10 @@ extension Engine {
         let roster = cluster.roster
         let isStrict = documents.value(of: BoundedCounter.noTakeOverField, in: document) != nil
         gone.removeAll { roster.contains($0) || isStrict && !cluster.removed.contains($0) || !knowsAll(of: $0, roster) }
-        let heir = coordinator(of: Array(document.utf8), preferred: nil)
+        // Not the coordinator: that changes with the health of members, which two nodes may see differently for a moment.
+        let hash = XXH64.hash(Array(document.utf8).span.bytes)
+        let heirs = roster.members.map { (XXH64.avalanche(hash ^ $0.replica.rawValue), $0.replica) }
+        guard let heir = heirs.max(by: <)?.1 else { return counter }
         for node in gone { counter.inherit(from: node, by: heir) }
         return counter
     }
@@ -106,15 +109,18 @@ extension Engine {
         nodes.prefix(3).map { shownName($0).shown }.joined(separator: ", ")
     }
 
-    /// Whether nobody can know of a write of a node that this one has not read: everybody is here, and has read no more.
+    /// Whether no member can hold an unread write of a node that has left the roster: all are present, and have read no more.
+    ///
+    /// Vectors omit retired logs. An unread retirement was written before the link opened, so the handshakes cover those.
     private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
+        guard cluster.replication.hasReadHandshakes != false else { return false }
         let isSettled = cluster.replication.isRelaying && cluster.replication.isReadByEverybody(node)
         return roster.members.allSatisfy { member in
             guard member.replica != replica else { return true }
             if isSettled { return member.isPresent }
             guard member.isPresent, let vector = cluster.replication.vector(of: member.replica) else { return false }
             return vector.entries.allSatisfy {
-                cluster.log.node(of: $0.replica) != node || cluster.log.hasRead($0.replica, $0.sequence)
+                cluster.log.hasRead($0.replica, $0.sequence) || roster.contains(cluster.log.node(of: $0.replica))
             }
         }
     }
