@@ -322,7 +322,9 @@ extension Cluster {
             for other in testimonies.dropFirst() where hasHoles {
                 elsewhere += try Finally.events(other) + other.topics.flatMap(\.events)
             }
-            let unlisted = elsewhere.filter { $0["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place) != nil }
+            let unlisted = elsewhere.filter {
+                $0["id"]?.text.flatMap(EventKey.init(text:)).flatMap(ledger.place) != nil
+            }
             try Finally.nothingLost(unlisted + all, ledger: ledger, survives: survives)
             // What a node tells in its first moment, its witness may be too late to see.
             let unseen = all.first { event in

@@ -38,6 +38,7 @@ enum Scenarios {
         SameIDAtTwoPeers.self, ManyPeers.self, Restarts.self, HastyRestarts.self, ManyRestarts.self,
         ManyRestartsByDefault.self, CrashLoop.self,
         PowerLoss.self, RestartOfAll.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
+        ShareOfALeaver.self, ClonedResults.self,
         CreditShares.self, ClonedShare.self, LostSpending.self, RevokedDuringAbsence.self, RestartedCoordinator.self,
         StuckCoordinator.self, CutOffCoordinator.self, StrictAtTheCut.self,
         HoppingClients.self, FieldOnBothSides.self, RoleOfRemoved.self, TurnOnBothSides.self, TaskOnBothSides.self,

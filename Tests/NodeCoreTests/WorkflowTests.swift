@@ -141,7 +141,7 @@ struct ExecutionTests {
             if let part = execution.open.randomElement(&dice), let claim = execution.claim(part.name),
                 claim.state == .running
             {
-                var result = PartResult(node: node, token: claim.token, agent: "ada", value: nil)
+                var result = PartResult(token: claim.token, agent: "ada", value: nil)
                 if dice.below(4) == 0 {
                     (result.reason, result.retryMs) = ("no", dice.below(50))
                 } else {
@@ -154,6 +154,21 @@ struct ExecutionTests {
             now += dice.below(2_000)
         }
         Issue.record("the execution does not end")
+    }
+
+    @Test("A cancellation outranks a later resumption from another node", arguments: [(1, 2), (2, 1)])
+    func cancellationStays(canceller: UInt64, resumer: UInt64) throws {
+        let workflow = try Workflow(try JSONValue(Array(#"{"steps":[{"id":"a","agent":"ada"}]}"#.utf8)))
+        let terms = ExecutionTerms(
+            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(nil), definers: [])
+        let fields = [(canceller, "cancelled", UInt64(2)), (resumer, "running", 3)].map { log, state, ms in
+            DocumentMap.Field(
+                name: "wish/\(ReplicaID(log))", value: JSONValue.object([("state", .string(state))]).encoded(),
+                stamp: HybridTimestamp(milliseconds: ms, replica: ReplicaID(log)))
+        }
+        let created = HybridTimestamp(milliseconds: 1, replica: ReplicaID(1))
+        let execution = Execution("x", terms, workflow, created: created, fields.sorted { $0.name < $1.name })
+        #expect(execution.outcome?.status == .cancelled)
     }
 }
 

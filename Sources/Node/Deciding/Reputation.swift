@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 
 extension DocumentKind {
@@ -36,14 +37,14 @@ package enum Merit: String, CaseIterable, Sendable {
     }
 }
 
-/// How well an agent behaves: counters that only grow, with a slot for each node that counts, and the last reasons.
+/// How well an agent behaves: counters that only grow, with a slot for each log, and the last reasons.
 ///
 /// | field of `reputation/<agent>` | value |
 /// |---|---|
-/// | `<merit>/<node>` | how often, as decimal digits |
+/// | `<merit>/<log>` | how often, as decimal digits |
 /// | `reason/<node>/<number>` | JSON `{merit, about, by, note, at}`: one of the last 20 that the node has counted |
 ///
-/// A node writes only its own fields, and only higher numbers. So the last write to a slot is its highest, and the slots
+/// A log writes only its own slots, and only higher numbers. So the last write to a slot is its highest, and the slots
 /// are those of a `PNCounter`.
 package struct Reputation: Equatable, Sendable {
     private static let reasonPrefix = "reason/"
@@ -93,13 +94,17 @@ package struct Reputation: Equatable, Sendable {
     fileprivate static func changes(
         _ merit: Merit, _ reason: JSONValue, of document: String, _ engine: borrowing Engine
     ) -> [DocumentMap.Change] {
-        func count(_ merit: Merit) -> Int64 {
-            engine.documents.value(of: "\(merit.rawValue)/\(engine.replica)", in: document).flatMap { Self.count($0) }
-                ?? 0
+        let slot = "\(merit.rawValue)/\(engine.cluster.log.me)"
+        let before = engine.documents.value(of: slot, in: document).flatMap { count($0) } ?? 0
+        var number: Int64 = 0
+        for field in Merit.allCases.flatMap({ engine.documents.fields(of: document, prefix: $0.rawValue + "/") }) {
+            guard let log = ReplicaID(text: String(field.name.suffix(16))),
+                engine.cluster.log.node(of: log) == engine.replica
+            else { continue }
+            number = (number + (count(field.value) ?? 0)) % Int64(maximumReasons)
         }
-        let number = Merit.allCases.reduce(0) { $0 + count($1) } % Int64(maximumReasons)
         return [
-            .set(field: "\(merit.rawValue)/\(engine.replica)", value: Array("\(count(merit) + 1)".utf8)),
+            .set(field: slot, value: Array("\(before + 1)".utf8)),
             .set(field: "\(reasonPrefix)\(engine.replica)/\(number)", value: reason.encoded()),
         ]
     }

@@ -180,7 +180,7 @@ extension Chats {
         receiptsDue = index.pendingReceipts.isEmpty ? nil : max(later, next)
     }
 
-    /// Writes how far participants have come, as packed times. Removes what nodes said of them that are gone for good.
+    /// Writes how far participants have come, as packed times. Removes their lower receipts of logs that have ended.
     mutating func writeReceipts(
         _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
@@ -189,17 +189,20 @@ extension Chats {
         for (participant, time) in times.sorted(by: { $0.key < $1.key }) {
             var value: [UInt8] = []
             value.append(littleEndian: time)
-            let field = "\(prefix)\(index[chat].name(of: participant))/\(engine.replica)"
+            let field = "\(prefix)\(index[chat].name(of: participant))/\(engine.cluster.log.me)"
             changes.append(.set(field: field, value: value))
         }
-        engine.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, _ in
-            // A node that may still write keeps its receipt: a later one could be on its way, with an older stamp.
+        func hasEnded(_ log: ReplicaID) -> Bool {
+            let node = engine.cluster.log.node(of: log)
+            return node == engine.replica || engine.cluster.membership.member(node) == nil
+        }
+        engine.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, stamp in
             guard field.range(after: prefix) != nil, let receipt = Receipt(field, value),
-                receipt.node != engine.replica, engine.cluster.membership.member(receipt.node) == nil,
+                receipt.log != engine.cluster.log.me, hasEnded(receipt.log),
                 let participant = index[chat].participants.index(of: field.extracting(receipt.agent)),
                 times[participant].map({ receipt.time <= $0 }) ?? false
             else { return }
-            changes.append(.unset(field: String(decoding: field.array, as: UTF8.self)))
+            changes.append(.expire(field: String(decoding: field.array, as: UTF8.self), written: stamp))
         }
         let stamp = try engine.put(name, Array(changes.prefix(DocumentMap.maximumChanges)), &reaction)
         index[chat].hasStaleReceipts = true

@@ -9,8 +9,8 @@ import JSON
 /// |---|---|
 /// | `member/<agent>` | JSON `{in, since, by?, why?, away}`. Stays when the agent leaves: since when it is out |
 /// | `role/<agent>` | JSON text. Makes nobody a member |
-/// | `r/<agent>/<node>` | 8 bytes, a read receipt: the packed time up to which the agent told that node it has read |
-/// | `d/<agent>/<node>` | 8 bytes, a delivery receipt: the same for messages that this node sent to the agent |
+/// | `r/<agent>/<log>` | 8 bytes, a read receipt: the packed time up to which the agent has read |
+/// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
 struct Participant: Sendable {
     /// Why an agent is out of the chat.
     enum Absence: String, Sendable {
@@ -113,7 +113,8 @@ struct Receipt {
     let isRead: Bool
     /// Where the agent's name lies in the field's.
     let agent: Range<Int>
-    let node: ReplicaID
+    /// The log that wrote it.
+    let log: ReplicaID
     /// A packed time.
     let time: UInt64
 
@@ -121,11 +122,11 @@ struct Receipt {
     init?(_ field: RawSpan, _ value: RawSpan) {
         let nameEnd = field.byteCount - 17
         guard nameEnd > 2, let time = value.packedTime,
-            let node = ReplicaID(text: String(decoding: field.extracting((nameEnd + 1)...).array, as: UTF8.self))
+            let log = ReplicaID(text: String(decoding: field.extracting((nameEnd + 1)...).array, as: UTF8.self))
         else { return nil }
         isRead = field.range(after: Self.readPrefix) != nil
         guard isRead || field.range(after: Self.deliveredPrefix) != nil else { return nil }
-        (agent, self.node, self.time) = (2..<nameEnd, node, time)
+        (agent, self.log, self.time) = (2..<nameEnd, log, time)
     }
 }
 

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 
 /// What models were asked and what that cost, counted by agent, model and day.
@@ -34,7 +35,7 @@ extension Spending {
                 let name = Array("\(model)\u{0}\(agent)".utf8)
                 var text: [UInt8] = []
                 text.append(hex: XXH64.hash(name.span.bytes), digits: 16)
-                return "\(engine.replica)/\(String(decoding: text, as: UTF8.self))"
+                return "\(engine.cluster.log.me)/\(String(decoding: text, as: UTF8.self))"
             }
             if engine.documents.value(of: field(), in: document) == nil, counts[field()] == nil,
                 engine.documents.fieldCount(of: document) + counts.count >= maximumSpendFields

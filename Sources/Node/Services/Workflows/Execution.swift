@@ -83,8 +83,8 @@ package struct Execution: Sendable {
             updatedMs = max(updatedMs, field.wallMs)
             if let (node, part) = ExecutionField.split(field.name, ExecutionField.claim) {
                 if let claim = PartClaim(node: node, value) { claims[part, default: []].append(claim) }
-            } else if let (node, part) = ExecutionField.split(field.name, ExecutionField.result) {
-                if var result = PartResult(node: node, value, at: field.stamp) {
+            } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.result) {
+                if var result = PartResult(value, at: field.stamp) {
                     result.atMs = field.wallMs
                     results[part, default: []].append(result)
                 }
@@ -93,9 +93,10 @@ package struct Execution: Sendable {
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.note) {
                 if field.stamp > notes[part]?.stamp ?? .none { notes[part] = (value["value"] ?? .null, field.stamp) }
             } else if ExecutionField.split(field.name, ExecutionField.wish) != nil {
-                guard let state = value["state"]?.string, field.stamp > wish?.stamp ?? .none else { continue }
-                // Nothing brings back what was cancelled.
-                if wish?.state != Status.cancelled.rawValue || state == Status.cancelled.rawValue {
+                guard let state = value["state"]?.string else { continue }
+                // A cancellation outranks a later pause or resumption from the other side of a partition.
+                let rank = (state == Status.cancelled.rawValue ? 1 : 0, field.stamp)
+                if rank > (isCancelled ? 1 : 0, wish?.stamp ?? .none) {
                     wish = (state, value["by"]?.string ?? "", field.stamp)
                 }
             } else if ExecutionField.split(field.name, ExecutionField.end) != nil,
@@ -135,7 +136,7 @@ package struct Execution: Sendable {
         results.keys.sorted().flatMap { part -> [Conflict] in
             guard let kept = result(part) else { return [] }
             return (results[part] ?? []).filter {
-                $0.value != nil && !$0.agent.isEmpty && $0.node != kept.node && $0.atMs >= sinceMs
+                $0.value != nil && !$0.agent.isEmpty && $0.stamp != kept.stamp && $0.atMs >= sinceMs
             }.map {
                 Conflict(
                     kind: .doubleExecution, subject: id, detail: part,

@@ -267,7 +267,7 @@ struct ExecutionDecider: Sendable {
         let token = execution.claim(part.name)?.token ?? new(part, .running).token
         switch outcome {
         case .value(let value):
-            effects.append(.result(part.name, PartResult(node: cluster.me, token: token, agent: "", value: value)))
+            effects.append(.result(part.name, PartResult(token: token, agent: "", value: value)))
         case .failure(let reason): effects.append(.claim(part.name, fail(part.name, reason)))
         }
     }

@@ -2,6 +2,7 @@ import Access
 import CRDT
 import Deciding
 import Engine
+import Gossip
 import JSON
 
 extension DocumentKind {
@@ -16,17 +17,18 @@ extension HybridTimestamp {
     static let none = HybridTimestamp(time: 0, replica: ReplicaID(0))
 }
 
-/// The document `execution/<id>`. Every field has one writer, so the sides of a partition overwrite nothing.
+/// The document `execution/<id>`. Every field has one writer, so the sides of a partition overwrite nothing. That writer
+/// is a log, so a disk image cannot overwrite the results of the node whose id it shares. Only claims belong to nodes.
 ///
 /// | field | written by | value |
 /// |---|---|---|
 /// | `terms` | who accepted it | `ExecutionTerms` |
 /// | `claim/<node>/<part>` | a node that decided | `PartClaim`: who does a part, or until when it waits |
-/// | `result/<node>/<part>` | the node at which the agent answered | `PartResult` |
-/// | `note/<node>/<part>` | the node at which the agent spoke | `{token, value}`: what the next attempt is given |
-/// | `usage/<node>/<part>` | the node that a gateway told | what models were asked: `[{model, promptTokens, …}]` |
-/// | `wish/<node>` | the node that was asked | `{state, by, at}`: cancelled, paused or running |
-/// | `end/<node>` | a node that decided | `{status, output, error, at}` |
+/// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
+/// | `note/<log>/<part>` | the node at which the agent spoke | `{token, value}`: what the next attempt is given |
+/// | `usage/<log>/<part>` | the node that a gateway told | what models were asked: `[{model, promptTokens, …}]` |
+/// | `wish/<log>` | the node that was asked | `{state, by, at}`: cancelled, paused or running |
+/// | `end/<log>` | a node that decided | `{status, output, error, at}` |
 ///
 /// A part is a step, `step.3` for the fourth element of its list, or `undo.step`.
 enum ExecutionField {
@@ -38,12 +40,17 @@ enum ExecutionField {
     static let wish = "wish/"
     static let end = "end/"
 
-    /// Takes `<prefix><node>[/<part>]` apart.
-    static func split(_ name: String, _ prefix: String) -> (node: ReplicaID, part: String)? {
+    /// The name of the field that this node writes now.
+    static func own(_ prefix: String, _ part: String? = nil, _ engine: borrowing Engine) -> String {
+        "\(prefix)\(prefix == claim ? engine.replica : engine.cluster.log.me)" + (part.map { "/\($0)" } ?? "")
+    }
+
+    /// Takes `<prefix><writer>[/<part>]` apart.
+    static func split(_ name: String, _ prefix: String) -> (writer: ReplicaID, part: String)? {
         guard name.utf8.starts(with: prefix.utf8) else { return nil }
         let rest = name.dropping(bytes: prefix.utf8.count)
-        guard let node = ReplicaID(text: String(rest.prefix(16))) else { return nil }
-        return (node, rest.utf8.count > 17 ? rest.dropping(bytes: 17) : "")
+        guard let writer = ReplicaID(text: String(rest.prefix(16))) else { return nil }
+        return (writer, rest.utf8.count > 17 ? rest.dropping(bytes: 17) : "")
     }
 }
 
@@ -166,7 +173,6 @@ struct PartClaim: FencedDecision, Equatable {
 
 /// What an agent said about a part, at whichever node.
 struct PartResult: Equatable, Sendable {
-    let node: ReplicaID
     let token: FencingToken
     let agent: String
     /// What came out; nil for a failure.
@@ -184,16 +190,14 @@ struct PartResult: Equatable, Sendable {
     /// The wall time of `stamp`.
     var atMs: UInt64 = 0
 
-    init(node: ReplicaID, token: FencingToken, agent: String, value: JSONValue?) {
-        (self.node, self.token, self.agent, self.value) = (node, token, agent, value)
+    init(token: FencingToken, agent: String, value: JSONValue?) {
+        (self.token, self.agent, self.value) = (token, agent, value)
     }
 
-    init?(node: ReplicaID, _ json: JSONValue, at stamp: HybridTimestamp) {
+    init?(_ json: JSONValue, at stamp: HybridTimestamp) {
         guard let token = FencingToken(json["token"]) else { return nil }
         let reason = json["reason"]?.string
-        self.init(
-            node: node, token: token, agent: json["agent"]?.string ?? "",
-            value: reason == nil ? json["value"] ?? .null : nil)
+        self.init(token: token, agent: json["agent"]?.string ?? "", value: reason == nil ? json["value"] ?? .null : nil)
         (self.reason, isFinal, self.stamp) = (reason, json["final"] == .bool(true), stamp)
         isLost = json["lost"] == .bool(true)
         retryMs = json["retry_ms"]?.whole

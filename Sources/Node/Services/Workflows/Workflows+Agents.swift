@@ -131,7 +131,7 @@ extension Workflows {
         guard known.end == nil else {
             throw .conflict("execution \(known.id.shown) is \(known.status.rawValue); nobody needs this any more")
         }
-        var result = PartResult(node: engine.replica, token: token, agent: agent, value: nil)
+        var result = PartResult(token: token, agent: agent, value: nil)
         switch verb {
         case .complete: (result.value, result.usage) = (body["result"] ?? .null, body["usage"] ?? .null)
         case .fail:
@@ -142,7 +142,7 @@ extension Workflows {
         case .output, .ask, .log: return try say(task, verb, body, known, by: agent, &engine, &reaction)
         case .checkpoint:
             let note = JSONValue.object([("token", .number(token.rawValue)), ("value", body["value"] ?? .null)])
-            return try write(note, Self.field(ExecutionField.note, part, engine), of: known, &engine, &reaction)
+            return try write(note, ExecutionField.own(ExecutionField.note, part, engine), of: known, &engine, &reaction)
         }
         flush(task, &engine, &reaction)
         try put(result, part, known, &engine, &reaction)
@@ -165,7 +165,8 @@ extension Workflows {
     mutating func put(
         _ result: PartResult, _ part: String, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        try write(result.json, Self.field(ExecutionField.result, part, engine), of: execution, &engine, &reaction)
+        try write(
+            result.json, ExecutionField.own(ExecutionField.result, part, engine), of: execution, &engine, &reaction)
         // What the gateway has counted, the agent need not say.
         if result.usage != .null, execution.usages[part] == nil {
             let isFirst =
@@ -282,10 +283,10 @@ extension Workflows {
     private func release(
         _ part: String, _ claim: PartClaim, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
-        var result = PartResult(node: engine.replica, token: claim.token, agent: claim.agent, value: nil)
+        var result = PartResult(token: claim.token, agent: claim.agent, value: nil)
         (result.reason, result.isLost) = ("\(claim.agent.shown) did not wait any longer", true)
         let change = DocumentMap.Change.set(
-            field: "\(ExecutionField.result)\(engine.replica)/\(part)", value: result.json.encoded())
+            field: ExecutionField.own(ExecutionField.result, part, engine), value: result.json.encoded())
         _ = try? engine.put(DocumentKind.execution.name(execution.id), [change], &reaction)
     }
 

@@ -201,7 +201,7 @@ extension Workflows {
             if let task = try body.text("taskId"), let (id, part) = Self.part(task, engine) {
                 let known = try execution(id, for: engine.caller, engine)
                 isFirst = known.usages.isEmpty
-                let field = "\(ExecutionField.usage)\(engine.replica)/\(part)"
+                let field = ExecutionField.own(ExecutionField.usage, part, engine)
                 let mine = engine.documents.value(of: field, in: DocumentKind.execution.name(id)).flatMap {
                     try? JSONValue($0)
                 }

@@ -54,7 +54,8 @@ extension Workflows {
                 guard error.status != 503, let part = effect.part else { throw error }
                 failed = part
                 decided.set(
-                    Self.field(ExecutionField.claim, part, engine), decider.fail(part, error.message).json.encoded())
+                    ExecutionField.own(ExecutionField.claim, part, engine),
+                    decider.fail(part, error.message).json.encoded())
             }
         }
         guard !decided.changes.isEmpty else { return false }
@@ -68,10 +69,6 @@ extension Workflows {
         return true
     }
 
-    static func field(_ prefix: String, _ part: String, _ engine: borrowing Engine) -> String {
-        "\(prefix)\(engine.replica)/\(part)"
-    }
-
     private mutating func carryOut(
         _ effect: ExecutionDecider.Effect, of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
         _ decided: inout Decided, _ engine: inout Engine, _ reaction: inout Reaction
@@ -79,12 +76,12 @@ extension Workflows {
         let execution = decider.execution
         switch effect {
         case .claim(let part, let claim):
-            decided.set(Self.field(ExecutionField.claim, part, engine), claim.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.claim, part, engine), claim.json.encoded())
         case .result(let part, let result):
             let value = try Self.encode(result.json, "the result")
             try execution.checkRoom(for: value, added: decided.weight)
             if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, engine) }
-            decided.set(Self.field(ExecutionField.result, part, engine), value)
+            decided.set(ExecutionField.own(ExecutionField.result, part, engine), value)
         case .offer(let part, let attempt, let lost):
             if execution.workflow.steps[part.step].isStrict, !decider.cluster.majority.isHere { return }
             var wanted = Self.need(of: part, execution)
@@ -104,7 +101,7 @@ extension Workflows {
             counters.given += 1
             if lost > 0 { counters.lost += 1 }
             let claim = decider.give(part, to: agent, at: seat, attempt: attempt, lost: lost)
-            decided.set(Self.field(ExecutionField.claim, part.name, engine), claim.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.claim, part.name, engine), claim.json.encoded())
             decided.seats[part.name] = seat
             decided.given[seat, default: 0] += 1
         case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &engine, &reaction)
@@ -119,7 +116,7 @@ extension Workflows {
                 ("status", .string(status.rawValue)), ("output", output), ("error", .optional(error)),
                 ("at", .number(Int(decider.cluster.nowMs))),
             ])
-            decided.set("\(ExecutionField.end)\(engine.replica)", try Self.encode(end, "the output"))
+            decided.set(ExecutionField.own(ExecutionField.end, nil, engine), try Self.encode(end, "the output"))
             decided.events.append(("ended", [("status", .string(status.rawValue)), ("error", .optional(error))]))
         }
     }

@@ -51,7 +51,7 @@ extension Workflows {
                 }
                 results.removeAll { $0.part == step }
                 let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: engine.replica)
-                results.append((step, PartResult(node: engine.replica, token: token, agent: terms.by, value: value)))
+                results.append((step, PartResult(token: token, agent: terms.by, value: value)))
             }
         }
         let new = engine.newID().text
@@ -60,7 +60,7 @@ extension Workflows {
             var free = result
             free.usage = .null
             return DocumentMap.Change.set(
-                field: Self.field(ExecutionField.result, part, engine), value: free.json.encoded())
+                field: ExecutionField.own(ExecutionField.result, part, engine), value: free.json.encoded())
         }
         let stamp = try begin(new, terms, fields: fields, &engine, &reaction)
         reaction.reply(

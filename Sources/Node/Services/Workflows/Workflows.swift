@@ -365,7 +365,7 @@ package struct Workflows: Service {
             DocumentKind.execution.name(id),
             [
                 .set(
-                    field: "\(ExecutionField.wish)\(engine.replica)",
+                    field: ExecutionField.own(ExecutionField.wish, nil, engine),
                     value: JSONValue.object([("state", .string(state.rawValue)), ("by", .string(by))]).encoded())
             ], &reaction)
         reaction.reply(
@@ -406,7 +406,7 @@ package struct Workflows: Service {
             }
             let token = known.claim(step)?.token ?? FencingToken.next(after: nil, by: engine.replica)
             try put(
-                PartResult(node: engine.replica, token: token, agent: agent, value: value), step, known, &engine,
+                PartResult(token: token, agent: agent, value: value), step, known, &engine,
                 &reaction)
         }
         reaction.reply(call.id, view(of: try execution(id, for: engine.caller, engine), engine))
