@@ -1,4 +1,5 @@
 import Batch
+import CRDT
 import Engine
 import Events
 import Gossip
@@ -273,14 +274,14 @@ struct MergedCopies: Scenario {
 
 extension Cluster {
     /// Posts a reward of 0.2, and returns its place in the ledger.
-    @discardableResult fileprivate func reward(at node: Int) throws(Violation) -> Int {
+    @discardableResult func reward(at node: Int, after clock: CompactVector? = nil) throws(Violation) -> Int {
         let (key, scope) = (EventKey(&faults), Crowd.scopes[0])
         let body =
             #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
             + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
         let place = ledger.add(
             Posting(key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0)))
-        begin(.event(place, other: false), agent: 0, at: node, level: .local)
+        begin(.event(place, other: false), agent: 0, at: node, clock: clock, level: .local)
         try run(milliseconds: 100)
         return place
     }

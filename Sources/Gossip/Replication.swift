@@ -528,7 +528,7 @@ public struct Replication: Sendable {
             if reportsTime { isReportDue = true }
             if needsSurveys, !isMerging { advanceSurvey(others, now: now, into: &effects) }
             if !isRelaying {
-                stability.advance(known: others.known, ownFloor: clock.time, log: log)
+                stability.advance(known: others.known, ownFloor: clock.time, clockMs: clock.clockMs, log: log)
             }
             log.stableTime = max(log.stableTime, stability.stableTime ?? 0)
             log.askForRoom(clockMs: clock.clockMs)

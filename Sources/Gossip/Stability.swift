@@ -35,6 +35,15 @@ struct Stability: Sendable {
         var stable = 0
     }
 
+    /// Members that are no longer known. Another member may hold entries of theirs that its last report does not name,
+    /// so they limit the cuts until every known member has reported again.
+    private struct Departure: Sendable {
+        /// Their lowest stamp floor.
+        var stampFloor: UInt64
+        /// The packed time that the new reports must reach. The next `advance` lowers it to the stamp clock.
+        var time = UInt64.max
+    }
+
     /// Cuts kept for each purpose, so that one of the right age is always there.
     private static let cutsPerWindow: UInt64 = 16
     private static let maximumCuts = 24
@@ -43,6 +52,8 @@ struct Stability: Sendable {
     /// The members passed to the last `advance`.
     private var known: Set<ReplicaID> = []
     private var rings: [Ring]
+    /// At most two. Further departures join the second, so that constant churn cannot prolong the first.
+    private var departures: [Departure] = []
     /// Whether the cuts leave out a member of the roster.
     private(set) var hasAbsent = false
 
@@ -82,12 +93,22 @@ struct Stability: Sendable {
     mutating func note(hasAbsent: Bool) -> Bool {
         guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return false }
         rings = rings.map { Ring(windowMs: $0.windowMs) }
+        // The member may have been removed instead.
+        noteDeparture(stampFloor: 0)
         return true
     }
 
+    private mutating func noteDeparture(stampFloor: UInt64) {
+        let joined = departures.count == 2 ? departures.removeLast().stampFloor : .max
+        departures.append(Departure(stampFloor: min(stampFloor, joined)))
+    }
+
     /// Takes new cuts and finds out which are stable. `known` are all other members that may still send entries. All
-    /// later stamps of this node are above `ownFloor`.
-    mutating func advance(known: [ReplicaID], ownFloor: UInt64, log: borrowing ReplicatedLog) {
+    /// later stamps of this node are above `ownFloor`, and `clockMs` is its stamp clock.
+    mutating func advance(known: [ReplicaID], ownFloor: UInt64, clockMs: UInt64, log: borrowing ReplicatedLog) {
+        if let floor = self.known.subtracting(known).map({ peers[$0]?.stampFloor ?? 0 }).min() {
+            noteDeparture(stampFloor: floor)
+        }
         for (peer, state) in peers {
             guard known.contains(peer) else {
                 peers[peer] = nil
@@ -98,8 +119,11 @@ struct Stability: Sendable {
                 peers[peer]?.claimed = nil
             }
         }
-        var complete = ownFloor
+        var complete = UInt64.max
         for peer in known { complete = min(complete, peers[peer]?.stampFloor ?? 0) }
+        for i in departures.indices { departures[i].time = min(departures[i].time, clockMs << 16) }
+        departures.removeAll { $0.time <= complete }
+        complete = departures.reduce(min(complete, ownFloor)) { min($0, $1.stampFloor) }
         for peer in known { meet(peer) }
         self.known = Set(known)
         for i in rings.indices {

@@ -29,7 +29,7 @@ private struct Bench {
     }
 
     mutating func advance(known: [ReplicaID] = [bob, cyd], ms: UInt64) {
-        stability.advance(known: known, ownFloor: ms << 16, log: log)
+        stability.advance(known: known, ownFloor: ms << 16, clockMs: ms, log: log)
     }
 
     /// Up to when something can be collected, in milliseconds.
@@ -78,6 +78,22 @@ struct StabilityTests {
         #expect(bench.collectable(ms: 999_000) == nil)
         bench.advance(known: [bob], ms: 100_000)
         #expect(bench.collectable(ms: 999_000) == 100_000, "until it is known no more")
+    }
+
+    @Test("passes a departed member only when the others have reported again, also under constant churn")
+    mutating func departed() {
+        bench.claim(bob, ms: 100_000)
+        bench.claim(cyd, ms: 90_000)
+        bench.advance(ms: 100_000)
+        bench.advance(known: [bob], ms: 105_000)
+        #expect(bench.collectable(ms: 999_000) == 90_000, "bob may have read older entries of cyd since its report")
+        for second in 106...120 as ClosedRange<UInt64> {
+            let visitor = ReplicaID(second)
+            for peer in [bob, visitor] { bench.claim(peer, ms: (second - 1) * 1_000) }
+            bench.advance(known: [bob, visitor], ms: second * 1_000)
+        }
+        let reported = bench.collectable(ms: 999_000) ?? 0
+        #expect(reported >= 112_000)
     }
 
     @Test("needs no one else when a node is alone")

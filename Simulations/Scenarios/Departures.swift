@@ -1,0 +1,52 @@
+import CRDT
+import Context
+import Engine
+import Gossip
+import NodeCore
+
+/// A node passes its last entries to one peer and is replaced. The third node hears of the replacement before it reads them.
+struct ReplacedWriter: Scenario {
+    static let name = "replaced-writer"
+    static let promise = "Nodes do not compact past the entries of a replaced member that a peer still holds."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+        (options.operationsMs, options.bytesPerMs) = (1_000, 200)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([2])
+        try cluster.writeBacklog(at: 2)
+        for node in [2, 1] { try cluster.reward(at: node) }
+        try cluster.run(milliseconds: 15_000)
+        cluster.cut(Cut.between([1], [0, 2]))
+        try cluster.run(milliseconds: 40_000)
+        cluster.crash(0)
+        cluster.strike(.wipe(downMs: 100), cluster.nodes[2])
+        cluster.heal()
+        try cluster.run(milliseconds: 20_000)
+        cluster.start(0)
+        try cluster.reunite()
+        try cluster.expectZero(Finally.approximations)
+    }
+}
+
+extension Cluster {
+    /// Writes a megabyte, which takes five seconds over a link of 200 bytes a millisecond.
+    fileprivate func writeBacklog(at node: Int) throws(Violation) {
+        let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
+        for _ in 0..<50 {
+            let request = ContextRequest.set(namespace: SocialAct.namespace, key: "padding")
+            try expect(200..<300, "a partition stops no write", .context(request), body, at: node)
+        }
+    }
+
+    fileprivate func expectZero(_ counter: String) throws(Violation) {
+        for node in running {
+            let value = try metrics(of: node)[counter]
+            if value != 0 { throw Violation("\(counter) stays 0", "\(value ?? -1) at node \(node.index)") }
+        }
+    }
+}
