@@ -33,6 +33,38 @@ struct ReplacedWriter: Scenario {
     }
 }
 
+/// A node returns from a partition over a slow link. Its peer has read more of a dead node's log, and has retired it.
+struct RetiredWhileAway: Scenario {
+    static let name = "retired-while-away"
+    static let promise = "A node that is catching up calls no write lost that its peer holds in a retired log."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        (options.forgetMs, options.bytesPerMs) = (20_000, 200)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.writeKey("first", 1, at: 2)
+        try cluster.run(milliseconds: 1_000)
+        cluster.cut(Cut.between([1], [0, 2]))
+        cluster.tally.add(.partitions)
+        try cluster.writeBacklog(at: 2)
+        let clock = CompactVector(cluster.nodes[2].read)
+        try cluster.run(milliseconds: 20_000)
+        cluster.crash(2)
+        try cluster.run(milliseconds: 60_000)
+        cluster.heal()
+        try cluster.eventually("the nodes meet again", withinMs: 60_000) { cluster in
+            cluster.nodes[1].core?.engine.cluster.replication.isBehindPeer == true ? nil : "node 1 has no link"
+        }
+        try cluster.reward(at: 1, after: clock)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.expectZero("hypha_clock_lost_total")
+    }
+}
+
 extension Cluster {
     /// Writes a megabyte, which takes five seconds over a link of 200 bytes a millisecond.
     fileprivate func writeBacklog(at node: Int) throws(Violation) {

@@ -200,11 +200,15 @@ struct ClockTests {
         #expect(world.metric(0, "clock_lost_total") == 2)
     }
 
-    @Test("does not call lost what a linked peer has, nor anything while no peer is heard")
+    @Test("does not call lost what a linked peer has, nor anything while a peer is ahead or none is heard")
     func notLost() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let link = world.link(0, 1)
         let gone = CompactVector(ReplicaID(0xdead), sequence: 3)
+        #expect(world.ask(0, as: 8, after: gone) == nil)
+        world.tick(0, afterMs: 2_000)
+        #expect(world.answers(0, to: 8).map(\.lost).compactMap(clock) == [gone])
+
         // Node 1 says that it has read a log of which node 0 has nothing yet.
         var vector = VersionVector()
         vector.advance(ReplicaID(0xdead), to: 3)
@@ -215,15 +219,14 @@ struct ClockTests {
         vector.encode(into: &frame)
         let range = Frame.end(start, into: &frame)
         world.give(.linkFrame(link), Array(frame[range]), to: 0)
-        #expect(world.ask(0, after: gone) == nil)
-        world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0).map(\.status) == [503])
-
-        // One more entry, of which it said nothing, is lost: unless nobody can be asked.
+        // It may have read the next entry, too, and retired the log since.
         let next = CompactVector(ReplicaID(0xdead), sequence: 4)
-        #expect(world.ask(0, as: 8, after: next) == nil)
+        #expect(world.ask(0, as: 10, after: gone) == nil)
+        #expect(world.ask(0, as: 11, after: next) == nil)
         world.tick(0, afterMs: 2_000)
-        #expect(world.answers(0, to: 8).map(\.lost).compactMap(clock) == [next])
+        #expect(world.answers(0, to: 10).map(\.status) == [503])
+        #expect(world.answers(0, to: 11).map(\.status) == [503])
+
         for i in 0..<2 { world.give(.linkClosed(link), [], to: i) }
         #expect(world.ask(0, as: 9, after: next) == nil)
         world.tick(0, afterMs: 2_000)

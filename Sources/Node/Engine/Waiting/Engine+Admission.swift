@@ -10,7 +10,8 @@ import JSON
 /// a write accepted as it is. An entry that only a dead log held is not waited for twice: it is named and dropped.
 ///
 /// An entry is **lost** if its log belongs to no present member, and no linked present peer has read it, by what the peers
-/// reported last. A node with present peers and a link to none of them cannot know, and calls nothing lost.
+/// reported last. A node with present peers and a link to none of them cannot know, and calls nothing lost. Neither does a
+/// node that is behind a peer, because the peer may have read on in any log and retired it.
 extension Engine {
     /// How far this node has read, computed again only when that changed.
     struct ReadPosition: Sendable {
@@ -38,8 +39,8 @@ extension Engine {
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
             // An unknown log may be the new one of a member without a link.
-            let isSure = entry.isNamed(in: known) ? areHeard : areAllHeard && (!isBehind || entry.isNamed(in: read))
-            return isSure && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
+            let isSure = entry.isNamed(in: known) ? areHeard : areAllHeard
+            return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
         }
     }
 
