@@ -65,6 +65,37 @@ struct RetiredWhileAway: Scenario {
     }
 }
 
+/// A disk in a large cluster loses a write. The only other copy is at a member that has just been cut off.
+struct DistantCopy: Scenario {
+    static let name = "distant-copy"
+    static let promise = "A damaged node in a large cluster asks every member before it gives up an entry."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 4, hasDisks: true, &dice)
+        (options.segmentBytes, options.meshLimit) = (1 << 20, 1)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.run(milliseconds: 5_000)
+        let holder = cluster.nodes[1...].first {
+            cluster.nodes[0].core?.engine.cluster.replication.vector(of: $0.replica) != nil
+        }!.index
+        let others = (1..<4).filter { $0 != holder }
+        cluster.cut(Cut.between([0, holder], others))
+        cluster.tally.add(.partitions)
+        for key in ["first", "damaged-key", "third", "fourth"] { try cluster.writeKey(key, 1, at: 0) }
+        try cluster.run(milliseconds: 2_500)
+        cluster.damage("damaged-key", at: 0)
+        cluster.cut(Cut.between([holder], [0] + others))
+        cluster.start(0)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.reunite()
+        try cluster.expectZero("hypha_log_lost_total")
+    }
+}
+
 extension Cluster {
     /// Writes a megabyte, which takes five seconds over a link of 200 bytes a millisecond.
     fileprivate func writeBacklog(at node: Int) throws(Violation) {

@@ -20,17 +20,8 @@ struct LostWrite: Scenario {
         let keys = ["first", "second", "damaged-key", "fourth", "fifth"]
         for key in keys { try cluster.writeKey(key, 1, at: 0) }
         try cluster.run(milliseconds: 1_000)
-        cluster.crash(0)
-        let (node, name) = (cluster.nodes[0], Array("damaged-key".utf8))
-        for (file, content) in node.disk!.held.sorted(by: { $0.key < $1.key }) {
-            for at in content.bytes.indices where content.bytes[at...].starts(with: name) {
-                node.disk!.flip(file, at: at, bit: 0)
-            }
-        }
-        cluster.tally.add(.rottenDisks)
-        cluster.noteDamage(node)
-        cluster.harm(node)
-        node.harm.isAccepted = true
+        cluster.damage("damaged-key", at: 0)
+        cluster.nodes[0].harm.isAccepted = true
         cluster.cut(Cut.between([1], [0, 2]))
         cluster.start(0)
         try cluster.run(milliseconds: 60_000)
@@ -79,5 +70,21 @@ struct OldBackup: Scenario {
         try cluster.reunite()
         try cluster.expectWaitingMail([], "a message that was taken does not come back")
         try cluster.expectJobs([], at: [cluster.openConsumer(at: 0)], "finished work is not delivered again")
+    }
+}
+
+extension Cluster {
+    /// Kills a node, and flips a bit wherever its disk holds this text.
+    func damage(_ text: String, at index: Int) {
+        crash(index)
+        let (node, name) = (nodes[index], Array(text.utf8))
+        for (file, content) in node.disk!.held.sorted(by: { $0.key < $1.key }) {
+            for at in content.bytes.indices where content.bytes[at...].starts(with: name) {
+                node.disk!.flip(file, at: at, bit: 0)
+            }
+        }
+        tally.add(.rottenDisks)
+        noteDamage(node)
+        harm(node)
     }
 }

@@ -65,22 +65,26 @@ extension Cluster {
         if let slot = log.knownSlot(of: replica) { replication.log.markForked(slot) }
     }
 
-    /// Whether this node is linked to every known member; in a large cluster, to all its neighbours.
+    /// Whether this node is linked to every known member.
     public var isLinkedToAll: Bool {
-        let known = membership.others.known
-        guard !replication.isRelaying else {
-            return replication.links.count >= min(known.count, Mesh.choices(members: membership.presentCount))
+        membership.others.known.allSatisfy { peer in replication.links.contains { $0.peer == peer } }
+    }
+
+    /// In a large cluster, opens links to all present members. It waits until this node has its neighbours, which
+    /// usually makes the call unnecessary.
+    public mutating func linkToAll(now: Instant) {
+        let count = membership.presentCount
+        guard !mesh.isFull, replication.links.count >= min(count - 1, Mesh.choices(members: count)) else { return }
+        let sought = mesh.sought
+        for member in membership.members where !sought.contains(member.replica) {
+            _ = mesh.seek(member, for: .frames, now: now)
         }
-        return known.allSatisfy { peer in replication.links.contains { $0.peer == peer } }
     }
 
     /// Whether this node has learnt the roster from a peer, and can read from every member of it.
     public var reachesRoster: Bool {
         guard !replication.links.isEmpty, !membership.me.isPending || !tableSenders.isEmpty else { return false }
-        return roster.members.allSatisfy { member in
-            member.replica == replication.node
-                || (replication.isRelaying ? member.isPresent : mesh.link(to: member.replica) != nil)
-        }
+        return roster.members.allSatisfy { $0.replica == replication.node || mesh.link(to: $0.replica) != nil }
     }
 
     /// Sets whether this node reads entries of peers. It must not while the disk takes none.

@@ -34,8 +34,10 @@ extension Engine {
     /// Ends the wait when no peer can supply anything more.
     mutating func advanceRecovery(_ reaction: inout Reaction) {
         guard merge == nil, incoming == nil, !cluster.replication.isRepairing, !cluster.replication.isBehindPeer,
-            journal?.takesMore == true, let waiting = recovering, hasAskedEnough(waiting, now: reaction.now)
+            journal?.takesMore == true, let waiting = recovering
         else { return }
+        // Neighbours may lack entries that a more distant member has.
+        guard hasAskedEnough(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
         recovering = nil
         noteEntries()
         journal?.note(.closingGaps) { _ in }
