@@ -32,7 +32,9 @@ extension Cluster {
         let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
         let isFounder = isAlone && (node.disk == nil || node.harm.isHarmed)
         if isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
-        if isFounder, node.life > 0, !running.isEmpty { wasFoundedAgain = true }
+        // The only seed has no address to ask, so it cannot know of a cluster that is left only on disks either.
+        let isOnDisks = index == 0 && !options.knowsAll && nodes.dropFirst().contains { $0.disk != nil && $0.life > 0 }
+        if isFounder, node.life > 0, !running.isEmpty || isOnDisks { wasFoundedAgain = true }
         let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }

@@ -34,7 +34,7 @@ final class Cluster {
     var hasLeftUnheard = false
     /// A node may have been cut off before the others had heard of it, so the sides may be two clusters.
     var startedAmongStrangers = false
-    /// A node without memory has started a second cluster beside the running one.
+    /// A node without memory has started a second cluster beside the first, which runs or is left on disks.
     var wasFoundedAgain = false
     var trace = Trace()
     /// The first promise that was broken.
