@@ -126,6 +126,33 @@ struct GroupTakeover: Scenario {
     }
 }
 
+/// A node starts from a disk image, and later reads two of its own logs in one turn: the rest of a known one, and a new one.
+struct GroupCatchUp: Scenario {
+    static let name = "group-catch-up"
+    static let promise = "A coordinator that reads several logs at once delivers the events of all of them."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let image = cluster.nodes[0].disk!.image()
+        try cluster.part([2])
+        var ids = [cluster.publishJob(at: 0)]
+        try cluster.run(milliseconds: 1_000)
+        try cluster.restartNow(0)
+        ids.append(cluster.publishJob(at: 0))
+        try cluster.run(milliseconds: 1_000)
+        // Node 0 meets node 2 first, so it is no longer stale when it reads the events from node 1.
+        cluster.heal()
+        cluster.cut(Cut.between([1], [0, 2]))
+        try cluster.restart(0, from: image)
+        try cluster.run(milliseconds: 30_000)
+        try cluster.reunite()
+        try cluster.drainJobs(ids, by: cluster.openConsumer(at: 0), "no event of a repair is skipped")
+    }
+}
+
 /// Two nodes accept one request, and assign their copies to the same client of a Soorma agent. That client disconnects.
 struct SoormaCopies: Scenario {
     static let name = "soorma-copies"

@@ -48,6 +48,9 @@ struct QueueGroup: Sendable {
         }
     }
 
+    /// Extends the backlog to include a position of the log.
+    mutating func scan(from position: Int) { backlog = min(backlog ?? position, position) }
+
     /// When progress has to be written; nil if there is none.
     var writeDue: Instant? {
         guard !decider.dirty.isEmpty else { return nil }

@@ -312,10 +312,11 @@ extension Queues {
             }
             matchingSteps +=
                 engine.readEvent(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
-            for name in names where groups[name]?.backlog == nil {
-                guard !engine.meter.isOver(offering), beginDeciding(name, engine) else {
-                    // The group finds this event and later ones by scanning the log.
-                    groups[name]?.backlog = event.position
+            for name in names {
+                guard groups[name]?.backlog == nil, !engine.meter.isOver(offering), beginDeciding(name, engine) else {
+                    // The group finds this event and later ones by scanning the log. A scan that was requested in this
+                    // turn may begin after the event.
+                    groups[name]?.scan(from: event.position)
                     touch(name)
                     continue
                 }
@@ -328,8 +329,8 @@ extension Queues {
 
     /// Lets all groups find the events from a position on by scanning the log.
     private mutating func scanLater(from position: Int) {
-        for name in groups.keys.sorted() where groups[name]?.backlog == nil {
-            groups[name]?.backlog = position
+        for name in groups.keys.sorted() {
+            groups[name]?.scan(from: position)
             touch(name)
         }
     }
@@ -347,8 +348,7 @@ extension Queues {
         if key.sequence < floor { decide(name, .dropped(key.log, before: floor), &engine, &reaction) }
         let from = max(key.sequence, floor, min(first, log.head(of: slot) + 1))
         guard let position = log.position(slot: slot, sequence: from) else { return }
-        let backlog = groups[name]?.backlog ?? position
-        groups[name]?.backlog = min(backlog, position)
+        groups[name]?.scan(from: position)
     }
 
     private mutating func scan(
