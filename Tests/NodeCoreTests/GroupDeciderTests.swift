@@ -240,6 +240,20 @@ struct GroupDeciderTests {
         #expect(it.assigned(it.find(3...3) + it.find(9...9)) == ["3@1 to ada/1", "9@1 to ada/1"])
     }
 
+    @Test("keeps the order of a log that it has coordinated before")
+    func secondTakeover() {
+        var it = Deciding(ada, present: [ada], orphans: [bob])
+        let alone = it.decider.view
+        it.give(.joined(seat(ada, 1), limit: 1), .found(entry(1), position: 1))
+        it.give(
+            .found(entry(5, of: bob), position: 2), .found(entry(2), position: 3),
+            .found(entry(6, of: bob), position: 4))
+        it.give(.clusterChanged(ClusterView(me: ada, present: [ada, bob], orphans: [], hasMajority: true, log: ada)))
+        it.give(.clusterChanged(alone), .found(entry(5, of: bob), position: 2), .found(entry(6, of: bob), position: 4))
+        it.give(.joined(seat(ada, 1), limit: 9))
+        #expect(it.decider.joined(bob).open.map(\.sequence) == [5, 6])
+    }
+
     @Test("looks through its own log again after it was impaired, even without progress there")
     func impaired() {
         var it = Deciding(ada, present: [ada, bob])

@@ -122,11 +122,13 @@ extension GroupDecider {
     /// Drops items that are settled or that another node coordinates now, and looks for entries that this node
     /// coordinates now.
     mutating func reconsider(_ log: ReplicaID, into effects: inout [Effect]) {
+        let freshBefore = freshCount
         for key in items.keys.filter({ $0.log == log }).sorted() where isSettled(key) || coordinator(of: key) != view.me
         {
             revoke(key, into: &effects)
             remove(key)
         }
+        if freshCount < freshBefore { compactFresh() }
         var lowest: UInt64?
         for entry in (mine[log]?.open ?? []) + (others[log]?.open ?? []) {
             let key = EntryKey(log: log, sequence: entry.sequence)
@@ -140,6 +142,14 @@ extension GroupDecider {
             lowest = min(lowest ?? .max, joined(log).next(from: first(of: log)))
         }
         if let lowest { effects.append(.look(EntryKey(log: log, sequence: lowest))) }
+    }
+
+    /// Removes the keys of dropped items from the queue. An entry that is found again must not get its old place: it could
+    /// overtake an earlier entry of its log, and so settle it.
+    private mutating func compactFresh() {
+        var kept = ChunkedQueue<EntryKey>()
+        for at in fresh.start..<fresh.end where items[fresh[at]] != nil { kept.append(fresh[at]) }
+        fresh = kept
     }
 
     /// Forgets the entries that were found and never handed out, so that they are found again together with earlier ones.
