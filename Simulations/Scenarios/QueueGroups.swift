@@ -153,6 +153,34 @@ struct GroupCatchUp: Scenario {
     }
 }
 
+/// In a large cluster, a node starts from a disk image and gets a consumer. Then it learns that it has run in later epochs.
+struct ConsumerInOldEpoch: Scenario {
+    static let name = "consumer-in-old-epoch"
+    static let promise = "Peers know the consumers of a node that has moved to a later epoch."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, hasDisks: true, &dice)
+        options.meshLimit = 1
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let image = cluster.nodes[1].disk!.image()
+        for _ in 0..<2 { try cluster.restartNow(1) }
+        try cluster.startTogether()
+        _ = cluster.openConsumer(at: 1)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.part([1])
+        try cluster.restart(1, from: image)
+        let consumer = cluster.openConsumer(at: 1)
+        try cluster.reunite()
+        let ids = [0, 2].map { cluster.publishJob(at: $0) }
+        try cluster.drainJobs(ids, by: consumer, "a consumer gets the events of other nodes")
+    }
+}
+
 /// Two nodes accept one request, and assign their copies to the same client of a Soorma agent. That client disconnects.
 struct SoormaCopies: Scenario {
     static let name = "soorma-copies"

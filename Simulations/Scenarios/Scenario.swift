@@ -46,7 +46,7 @@ enum Scenarios {
         NeighboursInWeather.self, LongAbsence.self, LoneMajority.self, WaitingShare.self,
         GroupBacklog.self, GroupRetries.self, GroupTakeover.self, SoormaCopies.self, MailboxOrder.self,
         ReplacedWriter.self, RetiredWhileAway.self, DistantCopy.self,
-        MailboxReceivers.self, GroupCatchUp.self,
+        MailboxReceivers.self, GroupCatchUp.self, ConsumerInOldEpoch.self,
         MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
         MergedCopies.self, MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self,
         FullCoordinator.self, BackloggedPeer.self,

@@ -212,6 +212,13 @@ extension Cluster {
         send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
     }
 
+    /// Repeats this node's notices if it has begun a later epoch.
+    mutating func renewNotices(into effects: inout [Effect], _ out: inout [UInt8]) {
+        for notice in notices.followEpoch(of: membership.me) {
+            send(notice, on: mesh.linkIDs.filter { mesh.peer(on: $0) != nil }, into: &effects, &out)
+        }
+    }
+
     /// Whether the next announcement should tell everything.
     public func isWholeDue(_ type: Frame.FrameType) -> Bool {
         notices.isWholeDue(Notices.Key(origin: membership.me.replica, type: type.rawValue))

@@ -439,6 +439,7 @@ public struct Cluster: Sendable {
             case .changed(let member, let was):
                 memberChanges += 1
                 hasNewMembers = true
+                if member.replica == membership.me.replica { renewNotices(into: &effects, &out) }
                 followMember(member, was: was, into: &effects)
                 mesh.changed(member, isProven: membership.isProven(member.replica), now: now, into: &meshEffects)
                 if !member.isPresent { clock.forget(member.replica) }

@@ -199,6 +199,15 @@ struct Notices: Sendable {
         }
     }
 
+    /// Moves this node's series to its present epoch. Returns the notices that repeat them there; none if they were current.
+    ///
+    /// Peers may hold a series that a copy of this node wrote in an epoch in between, and they ignore earlier epochs.
+    mutating func followEpoch(of me: Member) -> [Notice] {
+        let old = series.filter { $0.key.origin == me.replica && $0.value.epoch != me.incarnation.epoch }.keys
+        for key in old { series[key]?.epoch = me.incarnation.epoch }
+        return old.isEmpty ? [] : notices(of: me.replica)
+    }
+
     /// What a node has told, in order.
     func notices(of origin: ReplicaID) -> [Notice] {
         series.filter { $0.key.origin == origin }.sorted { $0.key < $1.key }.flatMap {
