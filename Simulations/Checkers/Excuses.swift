@@ -58,6 +58,15 @@ extension Cluster {
     /// Whether some machine's clock is days behind now, so that it cannot know that a token has expired.
     var hasClockDaysBehind: Bool { nodes.contains { $0.skewMs < -Plan.mostWrongMs } }
 
+    /// Whether a node dates its writes days too early by both of its clocks: its machine's clock is days behind, and it has
+    /// read no stamp from before its start or from another node. Peers cannot tell such a write from an old one.
+    func backdatesWrites(_ node: Node) -> Bool {
+        node.skewMs < -Plan.mostWrongMs && node.read.entries.allSatisfy { node.logs.contains($0.replica.rawValue) }
+    }
+
+    /// Whether a backdated write seems to be older than the week for which finished votes are kept.
+    var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farWrongMs) >= 7 * 86_400_000 }
+
     /// Whether a write may have arrived after its peers had compacted past it. They wait for every member of the roster,
     /// so its writer was unknown to them, its stamp came from a wrong clock, or it was kept only in a copy of a disk.
     var hadLateWrites: Bool {

@@ -11,6 +11,8 @@ final class VoteWorkload: Workload {
     private final class Vote {
         let id: String
         let quorum: Int
+        /// See `Cluster.backdatesWrites`.
+        var isBackdated = false
         /// For each option, the agents that have ever chosen it.
         var chosen: [String: Set<String>] = [:]
         var ballots: [(agent: String, source: Acknowledgement)] = []
@@ -54,6 +56,7 @@ final class VoteWorkload: Workload {
             for voter in Self.voters { cluster.introduce(voter, at: node) }
         }
         let vote = Vote(id: "v\(votes.count)", quorum: 1 + Int(random.below(4)))
+        vote.isBackdated = cluster.backdatesWrites(node)
         votes.append(vote)
         let body =
             #"{"id":"\#(vote.id)","question":"q","options":\#(Self.options),"voters":\#(Self.voters),"#
@@ -91,7 +94,7 @@ final class VoteWorkload: Workload {
             let request = AnyRequest.votes(.vote(vote.id, waitMs: 0))
             let (status, json) = try cluster.answer(request, at: 0)
             try cluster.everywhere("all nodes show the same result of a vote", request) { ($0, $1) == (status, json) }
-            if status == 404, cluster.hasSkippedAWeek { continue }
+            if status == 404, vote.isBackdated ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek { continue }
             if status == 200 { try Self.checkCounts(vote, json) }
             let (voted, late) = (Self.agents(json["voted"]), Self.agents(json["late"]))
             for (agent, source) in vote.ballots
