@@ -31,6 +31,38 @@ struct LostWrite: Scenario {
     }
 }
 
+/// A disk loses an entry that came with a merge. Its node starts, saves a snapshot, and starts again without its peer.
+struct DamagedHistory: Scenario {
+    static let name = "damaged-history"
+    static let promise = "A node that has recovered from damage does not find that damage again at its next start."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        options.segmentBytes = 128 << 10
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([0])
+        try cluster.overflowLog(at: 1)
+        cluster.publishJob(at: 1, topic: "tasks.test.done")
+        try cluster.run(milliseconds: 1_000)
+        try cluster.reunite()
+        cluster.damage("tasks.test.done", at: 0)
+        try cluster.startTogether()
+        let padding = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
+        for _ in 0..<4 {
+            try cluster.expect(200..<300, "a key is written", SocialAct(what: .context(key: 0)).request, padding, at: 0)
+        }
+        try cluster.writeKey("last", 1, at: 0)
+        try cluster.run(milliseconds: 1_000)
+        cluster.crash(1)
+        try cluster.restartNow(0)
+        try cluster.expectKey("last", 1, at: [0], Self.promise)
+    }
+}
+
 /// A backup holds a waiting job and a waiting message. Both are finished, and their receipts expire with their log. Then
 /// the backup is started with a longer retention, so it still holds them after the merge.
 struct OldBackup: Scenario {

@@ -49,7 +49,7 @@ enum Scenarios {
         MailboxReceivers.self, GroupCatchUp.self, ConsumerInOldEpoch.self,
         MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
         MergedCopies.self, MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self,
-        FullCoordinator.self, BackloggedPeer.self,
+        DamagedHistory.self, FullCoordinator.self, BackloggedPeer.self,
         Storm.self,
     ]
 

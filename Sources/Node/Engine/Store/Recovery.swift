@@ -414,7 +414,11 @@ struct Recovery: ~Copyable {
             while (try? engine.step(&merge, now: now) { _ in }) != true {}
         case .closingGaps: gaps = .close
         case .settled:
-            (gaps, damage) = (.block, [])
+            gaps = .block
+            // All history was on the disk when this record was written, so missing history is damage. Placeholders made
+            // here would be in no segment, and a start from a later snapshot would miss them.
+            guard isBeforeSnapshot || !engine.cluster.log.lacksHistory else { return }
+            damage = []
             if !isBeforeSnapshot { engine.settleHistory() }
             engine.replayNewEntries()
         case .forked: engine.cluster.restoreFork(of: try cursor.replica(bytes))
