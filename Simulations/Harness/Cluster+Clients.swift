@@ -82,7 +82,7 @@ extension Cluster {
         return read
     }
 
-    private func drop(_ client: Client) {
+    func drop(_ client: Client) {
         guard let session = client.session else { return }
         hangUp(session)
         client.disconnect()

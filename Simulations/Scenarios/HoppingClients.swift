@@ -1,3 +1,4 @@
+import CRDT
 import Gossip
 
 /// Four peers and a dozen clients with cursors that hop between them, quick and slow, while peers are cut off, killed and
@@ -42,5 +43,59 @@ struct HoppingClients: Scenario {
             $0.tally[.resumes] >= 40 && $0.tally[.aheadResumes] >= 1
         }
         try cluster.finally()
+    }
+}
+
+/// Two new nodes find each other first, and then a restarted node with a long history. A client resumes at one of them
+/// when that has read only a part of the retired log, which the cursor does not name.
+struct ResumeAtNewcomer: Scenario {
+    static let name = "resume-at-newcomer"
+    static let promise = "A node that has not read a retirement yet shows no event of the retired log again."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        (options.disks, options.bytesPerMs) = (Options.allDisks(1), 200)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let client = Client(number: 0, dice: Dice(seed: 0), interests: [.events, .bus], budget: nil, wantsAll: true)
+        cluster.crowd.clients = [client]
+        func connect(at node: Int) throws(Violation) {
+            client.advice = [node]
+            cluster.connect(client.number)
+            try cluster.run(milliseconds: 100)
+        }
+        try cluster.startTogether()
+        cluster.publishJob(at: 0)
+        let padding = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
+        for _ in 0..<8 {
+            try cluster.expect(200..<300, "a key is written", SocialAct(what: .context(key: 0)).request, padding, at: 0)
+        }
+        try cluster.restartNow(0)
+        cluster.publishJob(at: 0)
+        try cluster.run(milliseconds: 20_000)
+        try connect(at: 0)
+        cluster.drop(client)
+
+        let retired = cluster.nodes[0].replica
+        try check(cluster, "a cursor leaves out a retired log") { _ in
+            client.cursor.flatMap(CompactVector.init(cursor:))?.entries.contains { $0.matches(retired) } == false
+        }
+        for node in [1, 2] { cluster.crash(node) }
+        cluster.cut(Cut.between([0], [1, 2]))
+        cluster.startAll()
+        cluster.publishJob(at: 1)
+        try cluster.run(milliseconds: 5_000)
+        cluster.heal()
+        try cluster.eventually("a new node reads the history", withinMs: 60_000) {
+            $0.nodes[2].read[retired] > 0 ? nil : "node 2 has none of it"
+        }
+        try check(cluster, "the history arrives in several parts") {
+            $0.nodes[2].read[retired] < $0.nodes[0].read[retired]
+        }
+        try connect(at: 2)
+        try cluster.becomesWhole(trustMs: 20_000, eventsMs: 20_000)
+        try cluster.everyClientHasAll()
     }
 }

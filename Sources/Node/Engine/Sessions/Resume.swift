@@ -151,8 +151,7 @@ extension Engine {
         // Logs may have become known since.
         resume.covered.merge(cluster.log.known(of: resume.seen))
         if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
-        // A cursor leaves out retired logs. A new node may hold one and still lack its retirement.
-        if settings.epoch == 1, resume.lost.isEmpty, cluster.replication.isJoining, isAhead(resume, now: reaction.now) {
+        if resume.lost.isEmpty, isAhead(resume, now: reaction.now), mayLackRetirement(resume, now: reaction.now) {
             return suspend(resume, of: session)
         }
         while resume.at < resume.positions.count || resume.through < index.end {
@@ -193,6 +192,26 @@ extension Engine {
         sessions.setResume(session, nil)
         sessions.tune(session, into: &reaction.effects)
         return .done
+    }
+
+    /// Whether a log may look new to a client only because its cursor leaves out retired logs, and this node has not read
+    /// the retirement yet. A node retires its logs in a later one. So the cursor then names an unknown log, and covers no log
+    /// of that node. The doubt ends when this node has caught up and the writer cannot have a later log.
+    private func mayLackRetirement(_ resume: Resume, now: Instant) -> Bool {
+        if settings.epoch == 1, cluster.replication.isJoining { return true }
+        let (log, known) = (cluster.log, cluster.log.everKnown)
+        guard resume.seen.entries.contains(where: { !$0.isNamed(in: known) }) else { return false }
+        let seen = Set(resume.covered.entries.map { log.node(of: $0.replica) } + [settings.replica])
+        let writers = log.vector.entries.map { log.node(of: $0.replica) }.filter { !seen.contains($0) }
+        guard !writers.isEmpty else { return false }
+        let peers = peerKnowledge(now: now)
+        guard !peers.isBehind else { return true }
+        return writers.contains { writer in
+            guard let member = cluster.membership.member(writer), member.isPresent else {
+                return !cluster.membership.isWhole
+            }
+            return member.incarnation.epoch > 1 && cluster.replication.vector(of: writer) == nil && !peers.areAllHeard
+        }
     }
 
     /// Stores a waiting resume, including the events and gaps that its client has received.

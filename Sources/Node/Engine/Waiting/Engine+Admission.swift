@@ -27,10 +27,10 @@ extension Engine {
         /// How far the peers have read, and how far this node has.
         fileprivate let read: VersionVector, known: VersionVector
         fileprivate let areHeard: Bool
-        fileprivate let areAllHeard: Bool
+        let areAllHeard: Bool
 
         /// Whether peers are ahead of this node. Their vectors may then omit logs that only they know to be retired.
-        fileprivate let isBehind: Bool
+        let isBehind: Bool
 
         /// Whether no present node has written or read any of a log.
         func neverHeard(of entry: CompactVector.Entry) -> Bool {
