@@ -43,7 +43,11 @@ extension Cluster {
     /// name it no more, and should it turn up after all, it is new.
     private func mayBeForgotten(_ name: EntryName, since: UInt64, _ client: Client) -> Bool {
         // A cursor omits retired logs and relies on their retirement entry. If a disk loses it, the client gets a gap.
-        let isLost = client.gaps.contains { $0.to == .max } && nodes.contains { $0.disk != nil && $0.harm.wasEver }
+        // While a member is away, no node can know that the entry is lost, so the gap may come after the repeated events.
+        let isDestroyed = client.resumedFrom.entries.contains { log in !nodes.contains { log.isNamed(in: $0.read) } }
+        let isLost =
+            (isDestroyed || client.gaps.contains { $0.to == .max })
+            && nodes.contains { $0.disk != nil && $0.harm.wasEver }
         // A node with an old disk may lack that entry although a peer has it.
         let read = Dictionary(uniqueKeysWithValues: client.readAtConnect.map { (ReplicaID($0), $1) })
         let isSetBack =
