@@ -259,7 +259,7 @@ extension Cluster {
         }
         node.witness.recover(recovered ?? [], after: isWhole ? previous : nil)
         if options.keptEntries > 0 { node.witness.readBefore = readAside(node) }
-        node.missesHistory = !isWhole || recovered == nil || (previous?.missesHistory ?? false)
+        node.missesHistory = !isWhole || recovered == nil || (previous?.missesHistory ?? harm.wasEver)
         node.witness.missesHistory = node.missesHistory
         // It may have nothing but documents.
         node.hasRecovered = last != nil || recovered?.isEmpty != true

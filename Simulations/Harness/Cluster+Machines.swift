@@ -57,7 +57,8 @@ extension Cluster {
         if node.disk != nil { recovered = recoveredEvents(node) }
         openSession(at: node, filter: nil, interests: [.events, .bus])
         if node.disk != nil { recall(node, recovered, after: previous, harm, was: last) }
-        if harm.isHarmed { node.lastWitness = node.witness }
+        // The earlier witness has seen events that are lost, and this one may list some that are not on the disk yet.
+        if harm.isHarmed { node.lastWitness = nil }
         for log in node.logs { always.begins(log, witness: node.witness) }
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }
     }
