@@ -116,10 +116,9 @@ extension Replication {
         while log.retirements.stable < log.retirements.all.count {
             let at = log.retirements.stable
             let retired = log.retirements.all[at].log
-            guard
-                at < log.retirements.firstUnstable
-                    || !others.hasAbsent && isReadByEverybody(log.retirements.all[at].by, others.known)
-            else { return }
+            guard at < log.retirements.firstUnstable || isReadByRoster(log.retirements.all[at].by, others) else {
+                return
+            }
             log.retirements.stable += 1
             if let slot = log.knownSlot(of: retired) {
                 guard !log.isNamed(slot) else { continue }

@@ -72,6 +72,8 @@ public struct Survey: Sendable {
 
     /// A packed time: every known member has read everything that is stamped up to it.
     private(set) var settled: UInt64 = 0
+    /// The same for the whole roster. The asking node may have forgotten a member that this node still knows.
+    private(set) var settledForRoster: UInt64 = 0
     /// The last stamp of an entry that is no survey.
     var lastWrite: UInt64 = 0
 
@@ -142,7 +144,10 @@ public struct Survey: Sendable {
     /// The answers have left.
     mutating func passed() { passing = VersionVector() }
 
-    mutating func settle(_ time: UInt64) { settled = max(settled, time) }
+    mutating func settle(_ result: Result) {
+        settled = max(settled, result.time)
+        if !result.isPartial { settledForRoster = max(settledForRoster, result.time) }
+    }
 }
 
 extension Replication {
@@ -171,7 +176,7 @@ extension Replication {
             isReportDue = true
         }
         guard result.sequence > 0, result.time > self.survey.settled else { return }
-        self.survey.settle(result.time)
+        self.survey.settle(result)
         // Nodes forget an absent member at different times. One that still waits for it must not compact without it.
         guard !result.isPartial || stability.hasAbsent else { return }
         // Whoever has read that survey has read everything that it depends on.
@@ -211,6 +216,13 @@ extension Replication {
     /// In a large cluster: whether this node has everything that any known member wrote up to a stamp time, in
     /// milliseconds, or nothing was written since the last result.
     public func isSurveyed(throughMs: UInt64) -> Bool { survey.settled >= min(throughMs << 16, survey.lastWrite) }
+
+    /// Whether every member of the roster has read an entry, as far as this node can tell.
+    func isReadByRoster(_ entry: VersionVector.Entry, _ others: Others) -> Bool {
+        guard !others.hasAbsent else { return false }
+        guard isRelaying else { return isReadByEverybody(entry, others.known) }
+        return log.latestTime(of: entry.replica, at: entry.sequence) <= survey.settledForRoster
+    }
 
     /// Whether every known member has read an entry, as far as this node can tell.
     func isReadByEverybody(_ entry: VersionVector.Entry, _ known: [ReplicaID]) -> Bool {

@@ -1,0 +1,59 @@
+import CRDT
+import Engine
+import Gossip
+
+/// In a large cluster, the surveys come from a new node. It does not wait for a member that is cut off, but an older node
+/// still does. A client moves from the older node to that member.
+struct PartialSurvey: Scenario {
+    static let name = "partial-survey"
+    static let promise = "A cursor names a retired log until every member of the roster has read the retirement."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 4, &dice)
+        (options.meshLimit, options.keptEntries, options.disks) = (2, 60, 1)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        let log = cluster.nodes[0].replica
+        try cluster.overflowLog(at: 0)
+        try cluster.part([3])
+        // The first write after a start retires the node's earlier log.
+        try cluster.restartNow(0)
+        try cluster.writeKey("key", 1, at: 0)
+        // The member with the lowest id writes the surveys, and a node without a disk gets a new id at each start.
+        for _ in 0..<50 {
+            for node in 1...2 { try cluster.restartNow(node) }
+            if cluster.nodes[1...2].contains(where: { $0.replica < log }) { break }
+        }
+        try cluster.run(milliseconds: 90_000)
+        let client = cluster.openSubscriber(at: 3, cursor: try cluster.latestCursor(at: 0))
+        try cluster.run(milliseconds: 100)
+        try check(cluster, "a gap names only what was not seen") { _ in
+            !client.gaps.contains { $0["replica"]?.text == log.description }
+        }
+    }
+}
+
+extension Cluster {
+    fileprivate func openSubscriber(at node: Int, cursor: String) -> Worker {
+        openSocket(at: node, #"{"type":"subscribe","filter":{"topic":"tasks.>"},"cursor":"\#(cursor)"}"#)
+    }
+
+    /// The cursor of a client that has seen everything at a node.
+    fileprivate func latestCursor(at node: Int) throws(Violation) -> String {
+        let client = openSubscriber(at: node, cursor: "")
+        try run(milliseconds: 100)
+        guard let cursor = client.frames.last?["cursor"]?.text else {
+            throw Violation("a subscriber gets a cursor", "node \(node): \(client.frames)")
+        }
+        closeSocket(client)
+        return cursor
+    }
+}
+
+extension Worker {
+    /// The gaps in all `resumed` messages so far.
+    fileprivate var gaps: [JSON] { frames.flatMap { $0["gaps"]?.array ?? [] } }
+}
