@@ -2,6 +2,39 @@ import CRDT
 import Engine
 import Gossip
 
+/// A client resumes at a node whose peers' last reports are older than the cursor. Later a log is really lost.
+struct StaleReports: Scenario {
+    static let name = "stale-reports"
+    static let promise = "A client is told that a log is lost once the peers have confirmed it, and not before."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func cursorOfNewLog() throws(Violation) -> String {
+            try cluster.restartNow(1)
+            try cluster.writeKey("key", 1, at: 1)
+            return try cluster.latestCursor(at: 1)
+        }
+        try cluster.startTogether()
+        try cluster.run(milliseconds: 10_000)
+        cluster.strike(.partition([0]))
+        let early = cluster.openSubscriber(at: 0, cursor: try cursorOfNewLog())
+        try cluster.reunite()
+        try check(cluster, "a log that a peer has is not lost") { _ in early.gaps.isEmpty }
+
+        cluster.strike(.partition([1]))
+        let cursor = try cursorOfNewLog()
+        cluster.crash(1)
+        cluster.heal()
+        let waiting = cluster.openSubscriber(at: 0, cursor: cursor)
+        cluster.start(1)
+        try cluster.run(milliseconds: 20_000)
+        let late = cluster.openSubscriber(at: 0, cursor: cursor)
+        try cluster.run(milliseconds: 100)
+        try check(cluster, "a lost log is reported once") { _ in waiting.gaps.count == 1 && late.gaps.count == 1 }
+    }
+}
+
 /// In a large cluster, the surveys come from a new node. It does not wait for a member that is cut off, but an older node
 /// still does. A client moves from the older node to that member.
 struct PartialSurvey: Scenario {

@@ -94,6 +94,16 @@ extension Cluster {
         flushReplication(now: now, into: &effects, &out)
     }
 
+    /// Returns whether all linked peers have reported their vectors at `since` or later. Polls those that have not, so call
+    /// it again after later inputs.
+    public mutating func poll(since: Instant, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool
+    {
+        let isCurrent = replication.poll(
+            since: since, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
+        flushReplication(now: now, into: &effects, &out)
+        return isCurrent
+    }
+
     /// Ends all requests made with `ask`.
     public mutating func stopAsking() { replication.stopAsking() }
 

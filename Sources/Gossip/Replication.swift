@@ -105,6 +105,9 @@ public struct Replication: Sendable {
         var compared: UInt64 = 0
         /// Entries for which the peer wants a report at once.
         var asked = VersionVector()
+        /// When the unanswered poll was sent, and when the last answered one was (`poll`).
+        var openPoll: Instant?
+        var answeredPoll: Instant?
         /// This node has merged a state since the last comparison.
         var mustCompare = false
         /// When to ask the peer for its whole state; nil if entries are enough.
@@ -411,10 +414,10 @@ public struct Replication: Sendable {
             case .prune: try receivePruned(&cursor, bytes, of: i)
             case .answers: try receiveAnswers(&cursor, bytes)
             case .have:
-                let isWhole = try cursor.u8(bytes) & 1 == 1
+                let flags = ReportFlags(rawValue: try cursor.u8(bytes))
                 let time = try cursor.u64(bytes)
                 let news = try VersionVector(&cursor, bytes)
-                if isWhole {
+                if flags.contains(.whole) {
                     var hashes: [UInt64] = []
                     for _ in news.entries { hashes.append(try cursor.u64(bytes)) }
                     checkHashes(news, hashes, of: i, now: now, into: &effects)
@@ -422,7 +425,9 @@ public struct Replication: Sendable {
                 links[i].vector.merge(news)
                 reportCount &+= 1
                 claim(links[i].peer, links[i].vector, time: believable(time, clockMs: clockMs))
-                if isWhole { sendReport(i, whole: false, clock, into: &effects, &out) }
+                if flags.contains(.answer), let sent = links[i].openPoll.take() { links[i].answeredPoll = sent }
+                if flags.contains(.poll) { sendReport(i, whole: false, flags: .answer, clock, into: &effects, &out) }
+                if flags.contains(.whole) { sendReport(i, whole: false, clock, into: &effects, &out) }
             case .want:
                 let wantsState = try cursor.u8(bytes) & 1 == 1
                 let theirs = try VersionVector(&cursor, bytes)
@@ -548,13 +553,41 @@ public struct Replication: Sendable {
 
     // MARK: - Reporting
 
+    /// The first byte of a `have` frame.
+    struct ReportFlags: OptionSet {
+        let rawValue: UInt8
+
+        /// The report has the whole vector, with running hashes.
+        static let whole = ReportFlags(rawValue: 1)
+        /// The receiver must reply with a report that has the flag `answer`, even if nothing has changed.
+        static let poll = ReportFlags(rawValue: 2)
+        static let answer = ReportFlags(rawValue: 4)
+    }
+
+    /// Returns whether every linked peer's vector is known to date from `since` or later, and polls the peers for which
+    /// it is not. An ordinary report proves no such thing: it may have waited behind other frames, or its sender may have
+    /// restarted unnoticed. Each link has at most one open poll.
+    mutating func poll(
+        since: Instant, clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) -> Bool {
+        var isCurrent = true
+        for i in links.indices where links[i].answeredPoll.map({ $0 < since }) ?? true {
+            isCurrent = false
+            guard links[i].openPoll == nil else { continue }
+            links[i].openPoll = now
+            sendReport(i, whole: false, flags: .poll, clock, into: &effects, &out)
+        }
+        return isCurrent
+    }
+
     /// Whether an idle node reports, too. Probes carry the wall clock, which tells little about stamps with a lead.
     private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
 
     /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The
     /// peer answers a whole report with its own, and compares the running hashes.
     mutating func sendReport(
-        _ i: Int, whole: Bool, evenIfSame: Bool = false, _ clock: StampFloor, into effects: inout [Effect],
+        _ i: Int, whole: Bool, evenIfSame: Bool = false, flags: ReportFlags = [], _ clock: StampFloor,
+        into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
         var news = VersionVector()
@@ -562,10 +595,10 @@ public struct Replication: Sendable {
         for entry in vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {
             news.advance(entry.replica, to: entry.sequence)
         }
-        guard whole || !news.entries.isEmpty || evenIfSame else { return }
+        guard whole || !news.entries.isEmpty || evenIfSame || !flags.isEmpty else { return }
         links[i].reported = vector
         let start = Frame.begin(.have, into: &out)
-        out.append(whole ? 1 : 0)
+        out.append(flags.union(whole ? .whole : []).rawValue)
         out.append(littleEndian: clock.time)
         news.encode(into: &out)
         if whole { log.encodeHashes(of: news, into: &out) }

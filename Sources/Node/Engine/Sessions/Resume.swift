@@ -27,6 +27,8 @@ package struct Resume: Sendable {
     package var gaps: [Gap] = []
     /// Logs that it has read and that nobody knows any more. What followed there is lost.
     package var lost: [CompactVector.Entry] = []
+    /// Since when further logs have seemed lost. The peers are polled before the client is told.
+    var seemsLostSince: Instant?
 
     /// Entries of one log that are no longer kept.
     package struct Gap: Equatable, Sendable {
@@ -57,30 +59,49 @@ extension Engine {
     package mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
-        let lost = try lostLogs(seen ?? CompactVector(), now: now)
+        // Peers that know a log may not have found this node yet.
+        if now < settledAt, let seen, !unknownLogs(seen).isEmpty { throw .catchingUp }
         let log = cluster.log
         let covered = log.known(of: seen ?? CompactVector())
         let first = log.firstMissing(from: covered)
         var resume = Resume(seen: seen ?? CompactVector(), since: now, covered: covered, first: first, through: first)
         if seen != nil { resume.gaps = log.gaps(behind: covered).map { Resume.Gap(replica: $0, from: $1, to: $2) } }
-        resume.lost = lost
-        if !resume.gaps.isEmpty || !lost.isEmpty { counters.gaps += 1 }
+        // A node without other members has nobody to poll.
+        if cluster.membership.presentCount == 1 { resume.lost = seeminglyLost(resume, now: now) }
+        if !resume.gaps.isEmpty || !resume.lost.isEmpty { counters.gaps += 1 }
         return resume
     }
 
-    /// The logs that a client has read and that nobody knows any more: they died with the only nodes that had them. While a
-    /// member is away, or the cluster is not found yet, nothing is lost: it may be there.
-    private func lostLogs(_ seen: CompactVector, now: Instant) throws(NodeError) -> [CompactVector.Entry] {
+    /// The logs in a cursor that this node has neither read nor can attribute to a member.
+    private func unknownLogs(_ seen: CompactVector) -> [CompactVector.Entry] {
         let known = cluster.log.everKnown
         let unnamed = seen.missing(from: known).entries.filter { !$0.isNamed(in: known) }
         let logs = unnamed.isEmpty ? [] : cluster.replication.logs(of: cluster.membership.members)
-        let unknown = unnamed.filter { !logs.contains(where: $0.matches) }
-        guard !unknown.isEmpty else { return [] }
-        // Peers that know the log may not have found this node yet.
-        guard now >= settledAt else { throw .catchingUp }
-        guard hasJoined, cluster.membership.isWhole else { return [] }
+        return unnamed.filter { !logs.contains(where: $0.matches) }
+    }
+
+    /// The logs that a client has read and that no peer has reported, except those in `resume.lost`. They seem to have died
+    /// with the only nodes that had them. While a member is away, or the cluster is not found yet, nothing is lost: it may be
+    /// there.
+    private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
+        let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
+        guard !unknown.isEmpty, hasJoined, cluster.membership.isWhole else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.neverHeard(of: $0) }
+    }
+
+    /// Tells a client of lost logs, once every linked peer has confirmed that it does not have them. The peers' last
+    /// reports are not enough, because they may be older than the client's cursor.
+    private mutating func sendLost(_ session: SessionID, _ resume: inout Resume, _ reaction: inout Reaction) {
+        let (lost, now) = (seeminglyLost(resume, now: reaction.now), reaction.now)
+        resume.seemsLostSince = lost.isEmpty ? nil : resume.seemsLostSince ?? now
+        guard let since = resume.seemsLostSince,
+            cluster.poll(since: since, now: now, into: &clusterEffects, &reaction.bytes)
+        else { return }
+        resume.seemsLostSince = nil
+        resume.lost += lost
+        counters.gaps += 1
+        sendResumed(session, gaps: [], lost: lost, &reaction)
     }
 
     /// A node that has just started has found its cluster by then, and been found by it.
@@ -90,7 +111,12 @@ extension Engine {
     /// The first frame after a resume.
     package mutating func sendResumed(_ session: SessionID, _ reaction: inout Reaction) {
         guard let resume = sessions[session]?.resume else { return }
-        let (gaps, lost) = (resume.gaps, resume.lost)
+        sendResumed(session, gaps: resume.gaps, lost: resume.lost, &reaction)
+    }
+
+    private mutating func sendResumed(
+        _ session: SessionID, gaps: [Resume.Gap], lost: [CompactVector.Entry], _ reaction: inout Reaction
+    ) {
         send("resumed", to: session, ref: nil, &reaction) { out in
             out.append(constant: ",\"recovered\":")
             out.append(contentsOf: (gaps.isEmpty && lost.isEmpty ? "true" : "false").utf8)
@@ -151,6 +177,7 @@ extension Engine {
         // Logs may have become known since.
         resume.covered.merge(cluster.log.known(of: resume.seen))
         if resume.next < cluster.log.start { sendDropped(session, &resume, &reaction) }
+        sendLost(session, &resume, &reaction)
         if resume.lost.isEmpty, isAhead(resume, now: reaction.now), mayLackRetirement(resume, now: reaction.now) {
             return suspend(resume, of: session)
         }
@@ -186,7 +213,7 @@ extension Engine {
             resume.sentBytes += reaction.bytes.count - start
         }
         // What the client has seen elsewhere and this node has not read must not be shown when it comes.
-        guard fanOut.stoppedAt == nil, !isAhead(resume, now: reaction.now) else {
+        guard fanOut.stoppedAt == nil, resume.seemsLostSince == nil, !isAhead(resume, now: reaction.now) else {
             return suspend(resume, of: session)
         }
         sessions.setResume(session, nil)
@@ -302,7 +329,7 @@ extension Engine {
         resume.gaps = gaps
         counters.gaps += 1
         sessions.setResume(session, resume)
-        sendResumed(session, &reaction)
+        sendResumed(session, gaps: gaps, lost: [], &reaction)
     }
 
     /// Whether a client has seen what this node has not read, and still may: from a peer that has read it, or from a
