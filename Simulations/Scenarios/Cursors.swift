@@ -2,6 +2,32 @@ import CRDT
 import Engine
 import Gossip
 
+/// A client resumes at a node that is cut off and has forgotten all other members.
+struct ForgottenHolder: Scenario {
+    static let name = "forgotten-holder"
+    static let promise = "A node waits for a forgotten member before it tells a client that a log is lost."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        options.knowsAll = false
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.part([0])
+        try cluster.restartNow(1)
+        try cluster.writeKey("key", 1, at: 1)
+        let cursor = try cluster.latestCursor(at: 1)
+        try cluster.passAYear()
+        let client = cluster.openSubscriber(at: 0, cursor: cursor)
+        try cluster.run(milliseconds: 10_000)
+        try check(cluster, "a log that a forgotten member may have is not lost") { _ in client.gaps.isEmpty }
+        try cluster.run(milliseconds: 300_000)
+        try check(cluster, "a node that stops waiting for a log reports a gap") { _ in client.gaps.count == 1 }
+    }
+}
+
 /// A client resumes at a node whose peers' last reports are older than the cursor. Later a log is really lost.
 struct StaleReports: Scenario {
     static let name = "stale-reports"

@@ -51,7 +51,7 @@ enum Scenarios {
         MailboxHandover.self, BatchCatchUp.self, MergedDocuments.self, RelayedDeletion.self, MergedSignals.self,
         MergedCopies.self, MergedHistory.self, MergedDates.self, LostWrite.self, OldBackup.self, RosterChanges.self,
         DamagedHistory.self, FullCoordinator.self, BackloggedPeer.self,
-        FullCoordinator.self, BackloggedPeer.self, StaleReports.self, PartialSurvey.self,
+        FullCoordinator.self, BackloggedPeer.self, ForgottenHolder.self, StaleReports.self, PartialSurvey.self,
         Storm.self,
     ]
 

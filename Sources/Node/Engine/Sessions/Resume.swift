@@ -86,6 +86,8 @@ extension Engine {
     private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
         guard !unknown.isEmpty, hasJoined, cluster.membership.isWhole else { return [] }
+        // A member that is forgotten or has stopped may never return, so it delays the gap only as long as the client waits.
+        guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.neverHeard(of: $0) }
     }
@@ -339,10 +341,14 @@ extension Engine {
     private func isAhead(_ resume: Resume, now: Instant) -> Bool {
         let missing = resume.seen.missing(from: cluster.log.everKnown)
         guard !missing.isEmpty else { return false }
-        let waitMs = settings.limits.forgetVolatileAfterMs / (settings.profile == .lan ? 1 : 10)
-        if now.milliseconds(since: resume.since) < waitMs { return true }
+        if !hasWaited(resume, now: now) { return true }
         let (known, logs) = (peerKnowledge(now: now), cluster.replication.logs(of: cluster.membership.members))
         return missing.entries.contains { !known.haveLost($0) || logs.contains(where: $0.matches) }
+    }
+
+    private func hasWaited(_ resume: Resume, now: Instant) -> Bool {
+        let waitMs = settings.limits.forgetVolatileAfterMs / (settings.profile == .lan ? 1 : 10)
+        return now.milliseconds(since: resume.since) >= waitMs
     }
 }
 
