@@ -48,10 +48,11 @@ extension Cluster {
         let isLost =
             (isDestroyed || client.gaps.contains { $0.to == .max })
             && nodes.contains { $0.disk != nil && $0.harm.wasEver }
-        // A node with an old disk may lack that entry although a peer has it.
+        // A node with an old disk may lack that entry although a peer has it. So may a node whose clone has
+        // confirmed the entry in its name.
         let read = Dictionary(uniqueKeysWithValues: client.readAtConnect.map { (ReplicaID($0), $1) })
         let isSetBack =
-            client.session.map { nodes[$0.node].harm.wasEver } == true
+            client.session.map { nodes[$0.node].harm.wasEver || nodes[$0.node].wasCloned } == true
             && !client.resumedFrom.missing(from: VersionVector(read)).isEmpty
         if isLost || isSetBack, !client.resumedFrom.names(name) { return true }
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)

@@ -103,6 +103,7 @@ extension Cluster {
             else { return }
             if nodes[on].isRunning { crash(on) }
             tally.add(.clones)
+            nodes[of].wasCloned = true
             if let image = nodes[of].disk?.image() {
                 nodes[on].disk!.adopt(image)
                 harm(nodes[on])
