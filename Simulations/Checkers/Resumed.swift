@@ -50,11 +50,12 @@ extension Cluster {
             && nodes.contains { $0.disk != nil && $0.harm.wasEver }
         // A node with an old disk may lack that entry although a peer has it. So may a node whose clone has
         // confirmed the entry in its name.
+        // If the entry lies in a hole, a placeholder has its number, and the node cannot even tell that it is missing.
         let read = Dictionary(uniqueKeysWithValues: client.readAtConnect.map { (ReplicaID($0), $1) })
         let isSetBack =
             client.session.map { nodes[$0.node].harm.wasEver || nodes[$0.node].wasCloned } == true
             && !client.resumedFrom.missing(from: VersionVector(read)).isEmpty
-        if isLost || isSetBack, !client.resumedFrom.names(name) { return true }
+        if isLost || isSetBack || hadHoles, !client.resumedFrom.names(name) { return true }
         let rememberedUs = options.forgetMs * (options.profile == .lan ? 1_000 : 100)
         guard now - since >= rememberedUs || since < jumped.at else { return false }
         return client.readAtConnect[name.replica] ?? 0 < name.sequence || !client.resumedFrom.names(name)
