@@ -65,6 +65,37 @@ struct RetiredWhileAway: Scenario {
     }
 }
 
+/// A large cluster retires the log of a member that is only cut off. The member returns, and its snapshot is slow.
+struct DistantReturn: Scenario {
+    static let name = "distant-return"
+    static let promise = "A node in a large cluster calls no write lost that a returning member holds."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 7, &dice)
+        (options.forgetMs, options.bytesPerMs, options.keptEntries, options.meshLimit) = (20_000, 40, 60, 1)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.writeKey("first", 1, at: 6)
+        try cluster.run(milliseconds: 5_000)
+        try cluster.part([6])
+        try cluster.run(milliseconds: 60_000)
+        try cluster.overflowLog(at: 6)
+        try cluster.writeBacklog(at: 6)
+        let clock = CompactVector(cluster.nodes[6].read)
+        cluster.heal()
+        try cluster.eventually("everybody trusts everybody", withinMs: 60_000) { (cluster) throws(Violation) in
+            try cluster.distrust()
+        }
+        try cluster.run(milliseconds: 10_000)
+        for node in 0..<6 { try cluster.reward(at: node, after: clock) }
+        try cluster.run(milliseconds: 10_000)
+        try cluster.expectZero("hypha_clock_lost_total")
+    }
+}
+
 /// A disk in a large cluster loses a write. The only other copy is at a member that has just been cut off.
 struct DistantCopy: Scenario {
     static let name = "distant-copy"

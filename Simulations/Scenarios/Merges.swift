@@ -98,6 +98,36 @@ struct MergedDocuments: Scenario {
     }
 }
 
+/// One side of a long partition changes a document. Later, the other side removes it and creates it again.
+struct MergedRemoval: Scenario {
+    static let name = "merged-removal"
+    static let promise = "A removal hides the earlier writes of the other side as soon as a node has merged it."
+
+    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let id = EventKey(&cluster.faults).text
+        func write(_ request: GraphRequest, _ body: String, at node: Int) throws(Violation) {
+            try cluster.expect(200..<300, "a partition stops no write", .graph(request), Array(body.utf8), at: node)
+        }
+        let idea = #"{"id":"\#(id)","type":"idea","data":{}}"#
+        try cluster.startTogether()
+        try write(.postNode, idea, at: 0)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.part([1])
+        try write(.patchNode(id: id), #"{"data":{"note":1}}"#, at: 1)
+        try cluster.run(milliseconds: 5_000)
+        try write(.deleteNode(id: id), "", at: 0)
+        try write(.postNode, idea, at: 0)
+        try cluster.overflowLog(at: 0)
+        try cluster.reunite()
+        try cluster.everywhere(Self.promise, .graph(.node(id: id))) { $1["data"] == .object([:]) }
+        for node in cluster.nodes {
+            try Finally.allHonest(try cluster.testimony(of: node), excused: cluster.excusedCounters)
+        }
+    }
+}
+
 /// A node learns two keys only by a merge, deletes them, drops the tombstones and restarts. Then it meets an old backup of
 /// their writer.
 struct RelayedDeletion: Scenario {

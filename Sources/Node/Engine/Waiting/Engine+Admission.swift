@@ -164,7 +164,7 @@ extension Engine {
         var read = VersionVector()
         let present = cluster.membership.members.filter(\.isPresent)
         var logs = cluster.replication.logs(of: present)
-        var (others, linked) = (0, 0)
+        var (others, unheard) = (0, [ReplicaID]())
         // In a large cluster, neighbours know what all have read some time after the last member has come.
         var youngestMs = now.milliseconds(since: awakeSince)
         var isSettled = true
@@ -176,17 +176,15 @@ extension Engine {
             // An impaired member may lack entries, but those that it has read are not lost.
             let vector = cluster.replication.vector(of: member.replica)
             if let vector { read.merge(vector) }
-            guard !member.isImpaired, vector != nil else {
-                // A member that has returned may still write a log that was retired here. Its handshake will tell.
-                if cluster.mesh.isFull { logs += cluster.log.allLogs(of: member.replica) }
-                continue
-            }
-            linked += 1
+            if member.isImpaired || vector == nil { unheard.append(member.replica) }
         }
         // The neighbours may be as far behind as this node, so only a survey shows that it has heard of every log.
         let hasHeardOfAll =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
+        // A member that has returned may still write a log that was retired here. Its handshake or a survey will tell.
+        if cluster.mesh.isFull || !hasHeardOfAll { logs += unheard.flatMap(cluster.log.allLogs) }
+        let linked = others - unheard.count
         return PeerKnowledge(
             present: logs, read: read, known: cluster.log.everKnown,
             areHeard: others == 0 || linked > 0 && (cluster.mesh.isFull || isSettled),
