@@ -105,6 +105,37 @@ struct OldBackup: Scenario {
     }
 }
 
+/// A node starts with an accepted loss in a log that is retired. The lost entries include the retirement of an older log.
+struct HoleInRetiredLog: Scenario {
+    static let name = "hole-in-retired-log"
+    static let promise = "A node gets the state of a peer that has the lost entries of a retired log."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 2, hasDisks: true, &dice)
+        options.segmentBytes = 1 << 20
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        for key in ["first", "damaged-key", "third"] {
+            try cluster.writeKey(key, 1, at: 1)
+            try cluster.run(milliseconds: 1_000)
+            try cluster.writeKey(key == "damaged-key" ? "later" : key, 1, at: 1)
+            try cluster.run(milliseconds: 10_000)
+            try cluster.restartNow(1)
+            try cluster.reunite()
+        }
+        cluster.damage("damaged-key", at: 0)
+        cluster.nodes[0].harm.isAccepted = true
+        cluster.cut(Cut.between([0], [1]))
+        cluster.start(0)
+        try cluster.run(milliseconds: 10_000)
+        try cluster.reunite()
+        try cluster.expectKey("damaged-key", 1, at: [0, 1], Self.promise)
+    }
+}
+
 extension Cluster {
     /// Kills a node, and flips a bit wherever its disk holds this text.
     func damage(_ text: String, at index: Int) {

@@ -110,6 +110,7 @@ enum Scenarios {
         OldBackup.self,
         RosterChanges.self,
         DamagedHistory.self,
+        HoleInRetiredLog.self,
         FullCoordinator.self,
         BackloggedPeer.self,
         ForgottenHolder.self,

@@ -9,6 +9,11 @@ extension ReplicatedLog {
         }
     }
 
+    /// Whether the state may lack the effects of some entries.
+    var hasHoles: Bool {
+        logs.contains { $0.hash == RunningHash.unknown } || ended.values.contains { $0.hash == RunningHash.unknown }
+    }
+
     /// Marks a log as forked. Its stamps no longer tell which writes a node has applied, so joins keep all of them.
     mutating func markForked(_ slot: Int) {
         (logs[slot].hash, logs[slot].time) = (RunningHash.forked, 0)
@@ -38,6 +43,15 @@ extension Replication {
                 links[i].stateDue = links[i].stateDue ?? now
             }
         }
+    }
+
+    /// Asks for a peer's state once if a hole here may hide a retirement: the peer's whole vector omits a log that this
+    /// node names. No repair brings that entry, and the digests would differ for ever.
+    mutating func checkHoles(_ vector: VersionVector, of i: Int, now: Instant) {
+        guard !links[i].wasAskedForHoles, log.hasHoles, log.hasRead(vector),
+            log.vector.entries.contains(where: { $0.replica != log.me && vector[$0.replica] == 0 })
+        else { return }
+        (links[i].wasAskedForHoles, links[i].stateDue) = (true, links[i].stateDue ?? now)
     }
 
     mutating func fork(_ slot: Int, seenAt i: Int, into effects: inout [Effect]) {

@@ -112,6 +112,7 @@ public struct Replication: Sendable {
         var mustCompare = false
         /// When to ask the peer for its whole state; nil if entries are enough.
         var stateDue: Instant?
+        var wasAskedForHoles = false
         let hello: Hello
 
         init(id: LinkID, peer: ReplicaID, hello: Hello, sent: Hello, relayed: Int) {
@@ -421,6 +422,7 @@ public struct Replication: Sendable {
                     var hashes: [UInt64] = []
                     for _ in news.entries { hashes.append(try cursor.u64(bytes)) }
                     checkHashes(news, hashes, of: i, now: now, into: &effects)
+                    checkHoles(news, of: i, now: now)
                 }
                 links[i].vector.merge(news)
                 reportCount &+= 1

@@ -39,8 +39,6 @@ extension Engine {
         // Neighbours may lack entries that a more distant member has.
         guard hasAskedEnough(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
         recovering = nil
-        noteEntries()
-        journal?.note(.closingGaps) { _ in }
         cluster.beginMerge()
         merge = Merge(own: waiting.blocked, gaps: .close)
     }

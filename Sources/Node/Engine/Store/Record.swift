@@ -30,10 +30,8 @@ package enum Record {
         case part
         /// The parts since the last `begin` are merged: a varint of their number, and `Heads`. The history follows.
         case merged
-        /// Entries from here to `settled` are applied even if earlier ones are lost.
-        case closingGaps
         /// All history counts as read, and earlier damage is repaired or accepted.
-        case settled
+        case settled = 7
         /// A log is forked: 8 of its id.
         case forked
         /// The node goes on with all it has under another id: 8 of the new replica.

@@ -49,7 +49,6 @@ struct Recovery: ~Copyable {
     private var isBeforeSnapshot = false
     /// The parts of a snapshot since its beginning.
     private var parts: [SnapshotPart] = []
-    private var gaps = Cluster.Gaps.block
     /// Entries that lacked an earlier one when they were read. A later copy may have been applied.
     private var blocked: [(log: ReplicaID, sequence: UInt64, bytes: [UInt8])] = []
     private var remembered: [Member] = []
@@ -218,7 +217,7 @@ struct Recovery: ~Copyable {
                         guard try cursor.varint(bytes) == UInt64(records) else { return "records are missing" }
                         isBeforeSnapshot = true
                         return nil
-                    case .entry, .commit, .closingGaps, .settled, .forked, .renewed, .epoch, .sealed:
+                    case .entry, .commit, .settled, .forked, .renewed, .epoch, .sealed:
                         return "a \(kind) record does not belong there"
                     }
                 } catch {
@@ -397,7 +396,8 @@ struct Recovery: ~Copyable {
             let entry = bytes.extracting(cursor.offset..<cursor.end)
             guard !isBeforeSnapshot || engine.cluster.log.isHistory(replica, sequence) else { return }
             engine.cluster.makeRoom()
-            if try engine.cluster.restore(replica, sequence, entry, gaps: gaps, now: now) == .blocked {
+            // The placeholders of an earlier recovery are on the disk, so every gap is new damage.
+            if try engine.cluster.restore(replica, sequence, entry, gaps: .block, now: now) == .blocked {
                 blocked.append((replica, sequence, entry.array))
             }
             engine.replayNewEntries()
@@ -412,9 +412,7 @@ struct Recovery: ~Copyable {
             var merge = Merge(exchange(&parts, with: []), try Heads(&cursor, bytes), into: engine.cluster.log)
             // A malformed part was left out the first time, too.
             while (try? engine.step(&merge, now: now) { _ in }) != true {}
-        case .closingGaps: gaps = .close
         case .settled:
-            gaps = .block
             // All history was on the disk when this record was written, so missing history is damage. Placeholders made
             // here would be in no segment, and a start from a later snapshot would miss them.
             guard isBeforeSnapshot || !engine.cluster.log.lacksHistory else { return }
