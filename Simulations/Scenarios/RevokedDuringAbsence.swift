@@ -33,3 +33,33 @@ struct RevokedDuringAbsence: Scenario {
         try cluster.everywhere("a revoked token stays revoked", .access(.me), by: claim) { status, _ in status == 401 }
     }
 }
+
+/// A node starts after ten days, and its peer's snapshot takes longer than its search for peers.
+struct RevokedWhileOff: Scenario {
+    static let name = "revoked-while-off"
+    static let promise = "A node that returns to its peers never accepts a token that was revoked during its absence."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.longAbsence(size: 2, &dice)
+        options.bytesPerMs = 2
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let token = NewToken(id: "t1", text: "hyt_t1_secret", digest: [UInt8](repeating: 7, count: 32))
+        try cluster.startTogether()
+        cluster.send(.access(.createToken(token)), #"{"subject":"ada"}"#, to: cluster.nodes[0])
+        try cluster.run(milliseconds: 3_000)
+        cluster.crash(1)
+        cluster.send(.access(.revokeToken(token.id)), to: cluster.nodes[0])
+        for number in 0..<200 { try cluster.writeKey("key-\(number)", number, at: 0) }
+        cluster.jump(milliseconds: 10 * 86_400_000)
+        cluster.start(1)
+        try cluster.eventually("a revoked token stays revoked", withinMs: 60_000) { (cluster) throws(Violation) in
+            let status = try cluster.answer(.access(.me), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1)
+                .0
+            guard status != 200 else { throw Violation(Self.promise, "200 at node 1") }
+            return status == 401 ? nil : "\(status)"
+        }
+    }
+}

@@ -67,6 +67,7 @@ enum Scenarios {
         ClonedShare.self,
         LostSpending.self,
         RevokedDuringAbsence.self,
+        RevokedWhileOff.self,
         RestartedCoordinator.self,
         StuckCoordinator.self,
         CutOffCoordinator.self,

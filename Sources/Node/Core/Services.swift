@@ -234,7 +234,7 @@ package struct Services: Sendable {
     private mutating func identify(
         _ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        do throws(NodeError) { engine.caller = try access.identify(claim, engine, reaction) } catch {
+        do throws(NodeError) { engine.caller = try access.admit(claim, engine, reaction) } catch {
             access.refusals.note(failed: claim, error, reaction.now)
             due = nil
             throw error

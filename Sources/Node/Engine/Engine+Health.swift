@@ -111,6 +111,8 @@ extension Engine {
         if recovering != nil { return .recovering }
         if journal?.hasRoom == false { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
+        // In a cluster with a key, most clients have tokens.
+        if mayLackRevocations, cluster.hasKeys { return .catchingUp }
         return isCatchingUp && !postponesClients ? .catchingUp : lag.problem
     }
 

@@ -17,11 +17,16 @@ struct Staleness: Sendable {
     var heldUntil: Instant?
     var isStale = false
     var refusesReads = false
+    /// The node was off or suspended for more than `longAbsenceMs`, and has neither caught up nor given up its search.
+    var wasLongAway = false
 }
 
 extension Engine {
     /// Whether this node still lacks the entries written during its absence.
     package var isStale: Bool { staleness.isStale }
+
+    /// Whether this node returns from a long absence, and is still reading a peer's writes. Those may revoke any token.
+    package var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }
 
     /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its work.
     ///
@@ -32,6 +37,7 @@ extension Engine {
         guard let due = tickDue, now > due, now.milliseconds(since: due) > stallMs else { return }
         tickDue = nil
         guard cluster.roster.members.count > 1 else { return }
+        if now.milliseconds(since: due) > Staleness.longAbsenceMs { staleness.wasLongAway = true }
         staleness.until = now.advanced(milliseconds: settlingMs)
         (staleness.heldUntil, staleness.isStale) = (now.advanced(milliseconds: profile.probeTimeoutMs), true)
     }
@@ -47,6 +53,7 @@ extension Engine {
             staleness.isStale = isSearching && cluster.roster.members.count > 1
         }
         if !isSearching || !staleness.isStale { staleness.refusesReads = false }
+        if !isSearching, !staleness.isStale { staleness.wasLongAway = false }
         if wasStale, !staleness.isStale { occurrences.append(.membersChanged) }
     }
 }

@@ -56,9 +56,10 @@ extension Engine {
         self.journal = journal
         let hasPeers = remembered.contains { $0.replica != node }
         let awayMs = cluster.stampMs(now) - cluster.hybrid.last >> 16
+        let wasLongAway = hasPeers && awayMs > Staleness.longAbsenceMs
         staleness = Staleness(
-            until: now.advanced(milliseconds: settlingMs), isStale: hasPeers,
-            refusesReads: hasPeers && awayMs > Staleness.longAbsenceMs)
+            until: now.advanced(milliseconds: settlingMs), isStale: hasPeers, refusesReads: wasLongAway,
+            wasLongAway: wasLongAway)
         recordSeal = settings.secrets.map { RecordSeal($0) }
         documents.leads = cluster.log.leads
         noteEverything()

@@ -20,7 +20,7 @@ extension Access {
         documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }
 
-    private static func identities(_ documents: DocumentMap) -> [TenantIdentity] {
+    static func identities(_ documents: DocumentMap) -> [TenantIdentity] {
         names(tenantPrefix, documents).compactMap { name in
             let number = generation(name, documents)
             let createdMs = documents.fields(of: tenantDocument(name), prefix: "created.\(number).").map(\.wallMs).min()

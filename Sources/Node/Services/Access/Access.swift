@@ -42,6 +42,20 @@ package struct Access: Service {
 
     // MARK: - Identifying callers
 
+    /// Verifies the claim of a new request or connection.
+    ///
+    /// - Throws: the errors of `identify`; 503 if the node may not know yet that the credential was revoked.
+    package mutating func admit(
+        _ claim: Claim, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) throws(NodeError) -> Caller {
+        let caller = try identify(claim, engine, reaction)
+        switch claim.credential {
+        case .token, .statement: if engine.mayLackRevocations { throw .catchingUp }
+        case .loopback, .network, .key, .tenant: break
+        }
+        return caller
+    }
+
     /// Verifies a claim.
     ///
     /// - Throws: 401 if the credential is false or has ended; 403 if it does not allow acting as the claimed agent.
@@ -78,7 +92,14 @@ package struct Access: Service {
         switch credential {
         case .loopback: return try rights(of: claim.agent, role: engine.settings.anonymous, engine.documents)
         case .network: return try rights(of: claim.agent, role: engine.settings.networkAnonymous, engine.documents)
-        case .tenant(let name, _, _):
+        case .tenant(let name, _, let issuedMs):
+            // The shell starts a tenant's core only after this one has read its state.
+            let exists = Self.identities(engine.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
+            if exists || engine.isCatchingUp {
+                throw NodeError(
+                    status: 503,
+                    message: "this node has not started the tenant \(name.shown); retry, or ask another node")
+            }
             throw refusal(
                 "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
                     + "it is new, retry in a moment")
