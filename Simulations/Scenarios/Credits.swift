@@ -2,6 +2,7 @@ import Accounts
 import Engine
 import Gossip
 import NodeCore
+import Tasks
 
 /// Grants and transfers are repeated, a node leaves with a share, and two nodes race for the share of a removed one.
 struct CreditShares: Scenario {
@@ -92,6 +93,35 @@ struct ClonedShare: Scenario {
         cluster.heal()
         try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
         try cluster.expectBalances([Society.grant - 25, 15, 10], "both copies of a node keep their transfers")
+    }
+}
+
+/// A node and an image of its disk pay the same reward to different agents.
+struct ClonedReward: Scenario {
+    static let name = "cloned-reward"
+    static let promise = "A reward that is paid twice creates no credits."
+
+    func options(_ dice: inout Dice) -> Options { .credits(size: 2, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        let task = Society.paid + "0"
+        try cluster.found()
+        try cluster.act(.grant(0, id: EventKey(&cluster.faults).text), at: 0)
+        try cluster.act(.post(task: task), at: 0)
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        cluster.cut(Cut.between([0], [1]))
+        cluster.strike(.clone(of: 0, on: 1))
+        try cluster.run(milliseconds: 60_000)
+        for node in 0..<2 {
+            let agent = SocialAct.name(node + 1)
+            cluster.send(.tasks(.claim(task)), #"{"agent_id":"\#(agent)"}"#, to: cluster.nodes[node]) { response in
+                let body = #"{"agent_id":"\#(agent)","token":\#(Int(response.json["token"]?.number ?? 0)),"result":1}"#
+                cluster.send(.tasks(.complete(task)), body, to: cluster.nodes[node])
+            }
+        }
+        try cluster.run(milliseconds: 3_000)
+        try cluster.reunite()
+        try cluster.expectBalances([Society.grant - 2 * Society.reward, Society.reward, Society.reward], Self.promise)
     }
 }
 

@@ -65,6 +65,7 @@ enum Scenarios {
         ClonedResults.self,
         CreditShares.self,
         ClonedShare.self,
+        ClonedReward.self,
         LostSpending.self,
         RevokedDuringAbsence.self,
         RevokedWhileOff.self,

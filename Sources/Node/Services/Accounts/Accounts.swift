@@ -22,6 +22,8 @@ package struct Accounts: Service {
     private static let topic = "AccountEvents"
     /// The counter of what operators gave: all balances together, and what tasks put aside, are as much.
     private static let grantedName = "granted"
+    /// The counters of what an agent has put aside for its tasks, and of what was paid out or returned from that.
+    private static let reservedName = "reserved", releasedName = "released"
     /// The most credits that move at once.
     package static let amounts = 1...1_000_000_000
     /// What an account has earned since it began, at the most: JSON readers keep whole numbers below 2^53.
@@ -39,6 +41,8 @@ package struct Accounts: Service {
     }
 
     private var waiting = ShareWaits<Transfer>()
+    private var documents = DocumentsToCheck(.account)
+    private var overdrawn: Set<[UInt8]> = []
     private var counters = (moved: 0, refused: 0)
 
     package init() {}
@@ -69,13 +73,40 @@ package struct Accounts: Service {
         }
     }
 
+    /// The credits of an account, less its rewards that were paid twice.
+    ///
+    /// A disk image or a removed node can release a reward again. The debt stays in the account, which outlasts the task.
+    /// Rewards that are still put aside cover it until they are released, too.
+    private static func balance(_ credits: BoundedCounter, of account: String, _ engine: borrowing Engine) -> Int64 {
+        func sum(_ name: String) -> Int64 { engine.documents.counter(name, of: account)?.value ?? 0 }
+        return credits.value - max(0, sum(releasedName) - sum(reservedName))
+    }
+
+    /// The change that adds to a counter that only grows.
+    private static func count(_ amount: Int, in name: String, of account: String, _ engine: borrowing Engine)
+        -> DocumentMap.Change
+    {
+        var counter = engine.documents.counter(name, of: account) ?? BoundedCounter()
+        counter.add(UInt64(amount), by: engine.replica)
+        return counter.change(name, in: account, engine)
+    }
+
+    /// Notes that credits which an agent had put aside are paid out or returned.
+    package static func release(
+        _ amount: Int, of agent: String, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        let name = DocumentKind.account.name(agent)
+        try engine.putOrCreate(name, [count(amount, in: releasedName, of: name, engine)], &reaction)
+    }
+
     /// Without `isWhole`, all nodes that see the same members show the same.
     private static func view(of agent: String, isWhole: Bool = true, _ engine: borrowing Engine) -> JSONValue {
         let name = DocumentKind.account.name(agent)
         let counter = engine.counter("credits", of: name) ?? BoundedCounter()
         let granted = engine.documents.counter(grantedName, of: name)?.value ?? 0
         var members: [(key: String, value: JSONValue)] = [
-            ("agent_id", .string(agent)), ("balance", .number(Int(counter.value))), ("granted", .number(Int(granted))),
+            ("agent_id", .string(agent)), ("balance", .number(Int(balance(counter, of: name, engine)))),
+            ("granted", .number(Int(granted))),
         ]
         if isWhole { members.append(("spendable_here", .number(Int(clamping: counter.share(of: engine.replica))))) }
         let waiting = counter.holders.filter { $0 != engine.replica && !engine.isPresent($0) }.map {
@@ -134,8 +165,9 @@ package struct Accounts: Service {
         _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
         var counter = engine.counter("credits", of: DocumentKind.account.name(agent)) ?? BoundedCounter()
-        guard counter.value >= amount else {
-            throw .conflict("\(agent.shown) has \(counter.value) credits, and this takes \(amount)")
+        let balance = balance(counter, of: DocumentKind.account.name(agent), engine)
+        guard balance >= amount else {
+            throw .conflict("\(agent.shown) has \(balance) credits, and this takes \(amount)")
         }
         guard counter.spend(UInt64(amount), by: engine.replica) else { return false }
         try write(counter, of: agent, -amount, reason, id: id, &engine, &reaction)
@@ -167,14 +199,12 @@ package struct Accounts: Service {
     ) throws(NodeError) {
         let name = DocumentKind.account.name(agent)
         var changes = [counter.change("credits", in: name, engine)]
-        if reason.kind == .grant {
-            var granted = engine.documents.counter(grantedName, of: name) ?? BoundedCounter()
-            granted.add(UInt64(amount), by: engine.replica)
-            changes.append(granted.change(grantedName, in: name, engine))
-        }
+        if reason.kind == .grant { changes.append(count(amount, in: grantedName, of: name, engine)) }
+        if reason.kind == .reserved { changes.append(count(-amount, in: reservedName, of: name, engine)) }
         try engine.putOrCreate(name, changes, &reaction)
         var fields: [(key: String, value: JSONValue)] = [
-            ("agentId", .string(agent)), ("amount", .number(amount)), ("balance", .number(Int(counter.value))),
+            ("agentId", .string(agent)), ("amount", .number(amount)),
+            ("balance", .number(Int(balance(counter, of: name, engine)))),
             ("reason", .string(reason.kind.rawValue)),
         ]
         for (key, value) in [("other", reason.other), ("task", reason.task), ("note", reason.note)] {
@@ -308,7 +338,26 @@ package struct Accounts: Service {
         }
     }
 
+    package mutating func apply(_ change: Change, _ engine: borrowing Engine) { documents.note(change) }
+
+    /// Reports the accounts that have fallen below zero.
+    private mutating func checkBalances(_ engine: borrowing Engine, _ reaction: inout Reaction) {
+        while let (key, _) = documents.next(engine, reaction) {
+            let name = DocumentKind.account.name(key)
+            let balance = engine.documents.counter("credits", of: name).map { Self.balance($0, of: name, engine) } ?? 0
+            if balance >= 0 {
+                overdrawn.remove(key)
+            } else if overdrawn.insert(key).inserted {
+                reaction.log(
+                    .warning,
+                    "the account of \(String(decoding: key, as: UTF8.self).shown) is overdrawn by \(-balance) credits: a disk "
+                        + "image, or a node that was removed or replaced, has spent them a second time")
+            }
+        }
+    }
+
     package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+        checkBalances(engine, &reaction)
         for transfer in waiting.takeReady(engine, reaction.now) {
             do throws(NodeError) {
                 if try carryOut(transfer.content, &engine, &reaction) {
@@ -336,10 +385,11 @@ package struct Accounts: Service {
                 + "reachable: ask there, wait for it, or run `hypha members remove` if it is gone for good")
     }
 
-    package var wake: Instant? { waiting.wake }
+    package var wake: Instant? { .earliest(waiting.wake, documents.wake) }
 
     package func measure(into out: inout MetricsWriter) {
         out.gauge("account_waits", "Transfers that wait for credits that another node holds.", waiting.count)
+        out.gauge("accounts_overdrawn", "Accounts with a negative balance.", overdrawn.count)
         out.counter("account_moves_total", "Grants and transfers carried out by this node.", counters.moved)
         out.counter("account_refused_total", "Transfers refused as other nodes hold the credits.", counters.refused)
     }

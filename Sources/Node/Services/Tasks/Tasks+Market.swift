@@ -81,6 +81,7 @@ extension Tasks {
         defer { engine.endRequest(&reaction) }
         do throws(NodeError) {
             try engine.put(name, changes, &reaction)
+            try Accounts.release(Int(share), of: state.terms.createdBy, &engine, &reaction)
             if let worker, price > 0 {
                 let reason = Accounts.Reason(.reward, other: state.terms.createdBy, task: state.terms.id)
                 try Accounts.add(price, to: worker, reason, &engine, &reaction)
