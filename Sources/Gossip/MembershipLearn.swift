@@ -108,10 +108,9 @@ extension Membership {
                 forgetAt: now.advanced(milliseconds: lifetimeMs(of: member))))
     }
 
-    /// Appends the members of the roster as rumors, and this node if it is pending. A durable node stores them for its next
-    /// start.
+    /// Appends the members of the roster as rumors, this node among them. A durable node stores them for its next start.
     public func encodeRemembered(into out: inout [UInt8]) {
-        let all = records.map(\.member) + absentMembers + (me.isPending ? [me] : [])
+        let all = records.map(\.member) + absentMembers + [me]
         for var member in all where member.isOnRoster && (member.isDurable || !isReplaced(member)) {
             member.state = .dead
             Rumor(member: member, accuser: member.replica).encode(into: &out)

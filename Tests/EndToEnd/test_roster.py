@@ -226,6 +226,45 @@ def key(tmp_path) -> str:
     return str(file)
 
 
+def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_disk, world, key):
+    full, = world.launch("full", "--key-file", key)
+    operator = {"Authorization": f"Bearer {hypha('key', 'show', '--token', '--key-file', key).split()[0]}"}
+    acme = operator | {"Hypha-Tenant": "acme"}
+    assert full.request("PUT", "/api/access/tenants/acme", headers=operator).status_code == 201
+    poll(lambda: full.post("/api/events", bus("jobs"), headers=acme).ok, 20, "the tenant is served")
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler", "bs=4k"], capture_output=True)
+    poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20, headers=acme).status_code == 507, 60,
+         "the disk is full")
+    health = full.get("/health")
+    assert (health.status_code, health.json()["status"]) == (503, "read-only")
+
+    full.end()
+    subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler2", "bs=4k"], capture_output=True)
+    full.start()
+    assert full.get("/api/cluster").ok
+
+
+def test_a_backup_that_is_restored_beside_its_only_node_has_no_rights(world, tmp_path):
+    a, = world.launch("a")
+    for agent in "ada", "bob":
+        call(a, "PUT", f"/api/manifests/{agent}", {})
+    call(a, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    hypha("data", "backup", str(a.data), str(tmp_path / "backup"))
+    world.nodes.remove(a)
+    copy = world.machine("copy")
+    world.nodes.append(a)
+    hypha("data", "restore", str(tmp_path / "backup"), str(copy.data))
+    copy.start()
+
+    transfer = {"to": "bob", "amount": 100}
+    assert respond(copy, "POST", "/api/accounts/ada/transfers", transfer).status_code == 409
+    assert roles(copy) == {"a": "voter", "copy": "pending"}
+    assert "100 credits of 1 account wait at a" in hypha("members", "--node", copy.url)
+    a.end()
+    hypha("members", "remove", "a", "--node", copy.url)
+    poll(lambda: copy.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the share and the vote")
+
+
 @pytest.mark.parametrize("is_off", [False, True], ids=["running", "off"])
 def test_an_evicted_node_refuses_writes(world, key, is_off):
     a, b, out = world.launch("a b out", "--key-file", key)

@@ -88,10 +88,10 @@ extension Services {
     private func showHealth(
         _ id: RequestID, _ shell: ShellMetrics, _ engine: borrowing Engine, _ reaction: inout Reaction
     ) {
-        let now = reaction.now
-        reaction.reply(id, Reply(status: engine.problem == nil ? 200 : 503)) { bytes in
+        let (now, problem) = (reaction.now, engine.problem ?? shell.tenantProblem)
+        reaction.reply(id, Reply(status: problem == nil ? 200 : 503)) { bytes in
             var out = JSONObjectWriter(&bytes)
-            engine.describe(&out, now: now, into: &bytes)
+            engine.describe(problem, &out, now: now, into: &bytes)
             out.add("timestamp", time: engine.cluster.nowMs(now), into: &bytes)
             out.add("safe_mode", engine.settings.isSafeMode, into: &bytes)
             out.add("quarantined", json: JSONValue.texts(engine.quarantinedNames).encoded(), into: &bytes)

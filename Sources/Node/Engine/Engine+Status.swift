@@ -10,7 +10,9 @@ extension Engine {
     }
 
     /// Appends the members of `/health` that the engine knows.
-    package func describe(_ out: inout JSONObjectWriter, now: Instant, into bytes: inout [UInt8]) {
+    package func describe(
+        _ problem: HealthProblem?, _ out: inout JSONObjectWriter, now: Instant, into bytes: inout [UInt8]
+    ) {
         out.add("status", problem?.rawValue ?? "ok", into: &bytes)
         if let problem { out.add("reason", problem.reason, into: &bytes) }
         out.add("version", Self.version, into: &bytes)

@@ -536,7 +536,11 @@ final class Shell {
         var measurements: ShellMetrics { meters.read(clients.metrics, datagrams, disk: instance.store?.health) }
         var newToken: NewToken? { try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
         switch request {
-        case .status(.health): request = .status(.health(measurements))
+        case .status(.health):
+            var measurements = measurements
+            let problems = tenants.instances.values.compactMap(\.core.engine.problem)
+            measurements.tenantProblem = [.diskFull, .diskStuck].first(where: problems.contains)
+            request = .status(.health(measurements))
         case .status(.metrics): request = .status(.metrics(measurements))
         case .status(.rotateKey(_, let evicted)):
             request = .status(.rotateKey(random: SystemCipher.randomBytes(36), evict: evicted))

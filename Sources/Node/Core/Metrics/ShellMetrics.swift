@@ -12,6 +12,8 @@ package struct ShellMetrics: Sendable {
     package var datagrams = DatagramMetrics()
     /// What the disk does; nil for a node in memory.
     package var disk: DiskHealth?
+    /// A fault of the disk that the core of a tenant has found. The node's own core may not have written since.
+    package var tenantProblem: HealthProblem?
 
     /// Nothing measured yet.
     package init() {}

@@ -121,6 +121,8 @@ extension Engine {
             replication.vector(of: peer).map { log.hasRead($0) } ?? replication.isRelaying
         }
         guard let due = partitions.due, due <= reaction.now else { return }
+        // Services look for their conflicts only at a node that may decide.
+        if isRemoved { notePartialHeal() }
         for review in declarations.reviews { review(&self) }
         if let report = partitions.takeReport() { publish(report, &reaction) }
     }

@@ -188,7 +188,8 @@ extension Cluster.Settings {
             incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
         // A node that begins a cluster votes at once.
         let looksForPeers = settings.joins || settings.searchesNetwork || !remembered.isEmpty
-        me.isPending = settings.epoch == 1 && looksForPeers || remembered.contains { $0.replica == me.replica }
+        me.isPending =
+            settings.epoch == 1 && looksForPeers || remembered.contains { $0.replica == me.replica && $0.isPending }
         self.init(
             me: me, name: settings.cluster, seeds: settings.seeds, profile: settings.profile,
             replication: settings.replication, limits: settings.limits)

@@ -460,9 +460,12 @@ struct Recovery: ~Copyable {
                     + ". Start the node with --join and the address of a peer that has the data; or go on with what is "
                     + "left: \(opening.commandToAcceptLoss)")
         }
-        // A node that may have lost writes of its own must not spend its shares of credits again.
+        // A node that may have lost writes of its own must not spend its shares of credits again. Under another name or
+        // address it does not replace its old id, whose node may still be running.
         if opening.renewsReplica || isDamaged {
-            remembered.removeAll { [node] in $0.replica == node }
+            remembered.removeAll { [node, settings = engine.settings] in
+                $0.replica == node && $0.name == settings.name && $0.gossip == settings.advertise
+            }
             (node, epoch) = (opening.freshReplica, 0)
         }
         found.commits = lastCommit ?? 0

@@ -90,13 +90,15 @@ struct KeyStore {
 
     /// Keeps the keys for the next start, before it returns.
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
-        guard !directory.isEmpty else { return }
+        let text = Self.heading + Self.text(secrets)
+        // Unchanged keys need no space, so a node can start on a full disk.
+        guard !directory.isEmpty, (try? Surroundings.current.readFile(path).get()) != text else { return }
         let temporary = path + ".new"
         unlink(temporary)
         let file = Glibc.open(temporary, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
         guard file >= 0 else { throw DirectoryPath.refusal("make", temporary, errno) }
         defer { close(file) }
-        guard writeFile(Array((Self.heading + Self.text(secrets)).utf8), to: file), fsync(file) == 0,
+        guard writeFile(Array(text.utf8), to: file), fsync(file) == 0,
             rename(temporary, path) == 0
         else { throw DirectoryPath.refusal("write", path, errno) }
         let folder = try DirectoryPath.open(directory)
