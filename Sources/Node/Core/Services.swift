@@ -235,7 +235,7 @@ package struct Services: Sendable {
         _ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
         do throws(NodeError) { engine.caller = try access.admit(claim, engine, reaction) } catch {
-            access.refusals.note(failed: claim, error, reaction.now)
+            if error.status != 503 { access.refusals.note(failed: claim, error, reaction.now) }
             due = nil
             throw error
         }
