@@ -20,11 +20,18 @@ final class StrictWorkload: Workload {
     /// For each machine: the history in which it could reach a member of the original cluster.
     private var acquainted: [Int: Int] = [:]
     private var turnTokens: Set<Double> = []
+    /// Whether a turn was requested after the last grant that the agent has seen.
+    private var awaitsTurn = false
+    /// The nodes that may still deliver a turn which a majority had stored before this cut.
+    private var mayOweTurn: Set<Int> = []
 
     init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
 
     func step() {
-        if cut.cuts != cluster.network.cuts { cut = (cluster.network.cuts, cluster.now) }
+        if cut.cuts != cluster.network.cuts {
+            cut = (cluster.network.cuts, cluster.now)
+            mayOweTurn = awaitsTurn ? Set(cluster.nodes.indices) : []
+        }
         let isNew = acquainted.isEmpty || cut.cuts.isEmpty && !cluster.nodes.indices.contains(where: remembers)
         for node in cluster.running where isNew || side(of: node.index).contains(where: isAcquainted) {
             acquainted[node.index] = node.history
@@ -40,10 +47,13 @@ final class StrictWorkload: Workload {
         }
         // A turn that began before the cut may still be running.
         guard cluster.now > cut.since + 2_000 * UInt64(Self.slotMs) else { return }
+        awaitsTurn = true
         cluster.send(.turns(.ask(chat: Self.name)), body, to: node) { [self] (response) throws(Violation) in
             guard response.json["granted"] == .bool(true), response.json["strict"] == .bool(true),
                 let token = response.json["token"]?.number, turnTokens.insert(token).inserted
             else { return }
+            awaitsTurn = false
+            guard !mayOweTurn.contains(node.index) else { return mayOweTurn.subtract(side(of: node.index)) }
             try noteGrant(of: "turn", response)
         }
     }
