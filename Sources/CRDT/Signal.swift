@@ -287,6 +287,20 @@ public struct Signal: Mergeable, Sendable {
         }
     }
 
+    /// Drops the oldest part of the history if another replica has folded it and then deleted the faded signal.
+    /// `context` and `target` are those of the other replica.
+    ///
+    /// The deleted checkpoint would have won the join. It may have included penalties that this replica has missed, so
+    /// the history here need not fade by itself.
+    mutating func dropHistory(deletedFrom other: Signal, _ context: CausalContext, target: UInt64) {
+        func isDeleted(_ stamp: HybridTimestamp) -> Bool {
+            stamp.time <= target && context.covers(stamp) && other.operations.first.map { stamp < $0.stamp } ?? true
+        }
+        guard other.checkpoint == nil, let oldest = checkpoint?.stamp ?? operations.first?.stamp, isDeleted(oldest)
+        else { return }
+        self = Signal(lambda: lambda, checkpoint: nil, operations: Array(operations.drop { isDeleted($0.stamp) }))
+    }
+
     /// The number of operations that a checkpoint of the same history includes.
     func countInside(_ checkpoint: Checkpoint?) -> Int {
         guard let stamp = checkpoint?.stamp else { return 0 }

@@ -6,13 +6,16 @@
 /// is a touch, the amount (8 bytes). Integers are little-endian, lengths and counts are varints.
 ///
 /// Operations join like the fields of a `DocumentMap`: one that the other replica has applied, and has neither folded nor
-/// kept, was removed there. Pass every chunk of one frozen map to `merge(chunk:_:)`, then call `finish`.
+/// kept, was removed there. So was a checkpoint that it has deleted as faded. Pass every chunk of one frozen map to
+/// `merge(chunk:_:)`, then call `finish`.
 extension SignalMap {
     /// A join in progress.
     public struct Join: Sendable {
         let mine: CausalContext
         let theirs: CausalContext
         var hasContexts: Bool { mine != CausalContext() || theirs != CausalContext() }
+        /// The targets of both replicas before the join; nil until the first chunk.
+        var targets: (mine: UInt64, theirs: UInt64)?
         /// The keys of the signals that the other replica has sent.
         var received: Set<UInt64> = []
         /// The number of operations dropped because the other replica had removed them.
@@ -68,6 +71,7 @@ extension SignalMap {
     /// contexts reveal it, and it counts as an approximation. Throws and changes nothing if the chunk is malformed.
     public mutating func merge(chunk: RawSpan, _ join: inout Join) throws(DecodeError) {
         let (theirs, signals) = try decode(chunk)
+        join.targets = join.targets ?? (target, theirs)
         adopt(target: theirs)
         for (scope, pattern, signal) in signals {
             adopt(signal, scope: chunk.extracting(scope), pattern: chunk.extracting(pattern), &join)
@@ -93,9 +97,16 @@ extension SignalMap {
         return (target, signals)
     }
 
-    /// Ends a join: drops the removed operations of the signals that the other replica did not send at all.
+    /// Ends a join: drops the deleted history and removed operations of the signals that the other replica did not send.
     public mutating func finish(_ join: inout Join) {
         let absent = Signal(lambda: lambda)
+        var outdated: [Held] = []
+        for case let held? in slots where !join.received.contains(held.key) {
+            var rest = held.signal
+            rest.dropHistory(deletedFrom: absent, join.theirs, target: join.targets?.theirs ?? 0)
+            if rest != held.signal { outdated.append(held) }
+        }
+        for held in outdated { adopt(absent, scope: held.scope.span.bytes, pattern: held.pattern.span.bytes, &join) }
         var stamps: [(scope: [UInt8], pattern: [UInt8], stamp: HybridTimestamp)] = []
         for case let held? in slots where !join.received.contains(held.key) {
             stamps += held.signal.stamps(removedFrom: absent, join.theirs, after: target).map {

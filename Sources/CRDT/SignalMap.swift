@@ -274,6 +274,12 @@ public struct SignalMap: Sendable {
         {
             approximations += 1
         }
+        var signal = signal
+        if let targets = join.targets {
+            let own = joined
+            joined.dropHistory(deletedFrom: signal, join.theirs, target: targets.theirs)
+            signal.dropHistory(deletedFrom: own, join.mine, target: targets.mine)
+        }
         let dropped = joined.stamps(removedFrom: signal, join.theirs, after: target)
         let ignored = signal.stamps(removedFrom: joined, join.mine, after: target)
         join.received.insert(key)

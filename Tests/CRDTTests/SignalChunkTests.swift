@@ -153,6 +153,29 @@ struct SignalChunkTests {
         #expect(holder.count == 0)
     }
 
+    @Test("a join does not revive a signal that a penalty has ended", arguments: [false, true], [false, true])
+    func deletedElsewhere(isFolded: Bool, isCreatedAgain: Bool) throws {
+        let (reward, penalty, touch) = (stamp(start), stamp(start + 1), stamp(start + 2))
+        var stale = SignalMap(lambda: 0.95)
+        stale.insert(MapStep("s", "p", .reward(gain: 0.5), reward))
+        if isFolded { stale.collapseAll(through: reward.time) }
+        var current = stale
+        current.insert(MapStep("s", "p", .penalty(loss: 1), penalty))
+        current.collapseAll(through: penalty.time)
+        #expect(current.count == 0)
+        if isCreatedAgain { current.insert(MapStep("s", "p", .touch, touch)) }
+        let (behind, ahead) = (CausalContext([reward.replica: reward.time]), CausalContext([touch.replica: touch.time]))
+        var (here, there, stranger) = (stale, current, current)
+        try here.join(current, mine: behind, theirs: ahead)
+        try there.join(stale, mine: ahead, theirs: behind)
+        #expect(here.contents == current.contents && there.contents == current.contents)
+        #expect(here.inconsistency == nil && there.inconsistency == nil)
+        #expect(here.approximations == 0 && there.approximations == 0)
+
+        try stranger.join(stale, mine: CausalContext(), theirs: behind)
+        #expect(stranger.contents["s/p"]?.checkpoint?.stamp == reward, "an unseen reward stays")
+    }
+
     @Test("a map with another decay reads a chunk, so a restart can change --decay")
     func otherDecay() throws {
         var (old, new) = (SignalMap(lambda: 0.95), SignalMap(lambda: 0.5))
