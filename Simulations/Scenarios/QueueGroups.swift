@@ -211,3 +211,30 @@ struct SoormaCopies: Scenario {
         try expectRequest(at: cluster.openSoormaClient(at: 2), "an unanswered request goes to the next client")
     }
 }
+
+/// A node of a large cluster is set back to the disk from before its last start, so it starts in the same epoch again.
+struct ConsumerInSameEpoch: Scenario {
+    static let name = "consumer-in-same-epoch"
+    static let promise = "Peers know the consumers of a node that repeats an epoch."
+
+    func options(_ dice: inout Dice) -> Options { ConsumerInOldEpoch().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.createGroup()
+        let image = cluster.nodes[1].disk!.image()
+        try cluster.restartNow(1)
+        try cluster.startTogether()
+        for _ in 0..<3 {
+            let earlier = cluster.openConsumer(at: 1)
+            try cluster.run(milliseconds: 1_000)
+            cluster.closeSocket(earlier)
+            try cluster.run(milliseconds: 1_000)
+        }
+        try cluster.restart(1, from: image)
+        let consumer = cluster.openConsumer(at: 1)
+        try cluster.reunite()
+        let ids = [0, 2].map { cluster.publishJob(at: $0) }
+        try cluster.drainJobs(ids, by: consumer, "a consumer gets the events of other nodes")
+    }
+}

@@ -99,6 +99,7 @@ enum Scenarios {
         MailboxReceivers.self,
         GroupCatchUp.self,
         ConsumerInOldEpoch.self,
+        ConsumerInSameEpoch.self,
         MailboxHandover.self,
         BatchCatchUp.self,
         MergedDocuments.self,

@@ -217,16 +217,16 @@ extension Membership {
     private mutating func answerClaim(_ claim: Member, now: Instant, into effects: inout Effects) {
         guard phase == .present else { return }
         guard claim.isCredible(after: me) else { return counters.refused += 1 }
-        if claim.incarnation.epoch > me.incarnation.epoch
-            || (claim.incarnation.epoch == me.incarnation.epoch && claim.nonce != me.nonce)
-        {
-            reportClone(epoch: claim.incarnation.epoch, nonce: claim.nonce, at: claim.gossip, now: now, into: &effects)
-        }
-        if claim.incarnation.epoch > me.incarnation.epoch, claim.state >= .dead, claim.incarnation.epoch < .max {
-            // A copy of the data directory ran under this id and is gone. This node is alive, so it needs a later
-            // epoch.
-            counters.refutations += 1
-            return outlive(epoch: claim.incarnation.epoch, "a copy of this node ran in that epoch", into: &effects)
+        let epoch = claim.incarnation.epoch
+        if epoch > me.incarnation.epoch || epoch == me.incarnation.epoch && claim.nonce != me.nonce {
+            let isReported = reportClone(epoch: epoch, nonce: claim.nonce, at: claim.gossip, now: now, into: &effects)
+            // One address holds one process. Waiting for a report limits the pace if two advertise it all the same.
+            let isReplaced = isReported && claim.gossip == me.gossip && claim.nonce != me.nonce
+            if claim.state >= .dead || isReplaced, epoch < .max {
+                // The copy is gone. Peers keep its record and its notices until this node has a later epoch.
+                counters.refutations += 1
+                return outlive(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
+            }
         }
         if claim.incarnation.epoch < me.incarnation.epoch {
             // The claim is about an earlier start of this node. Spread the present one.
@@ -259,21 +259,25 @@ extension Membership {
     }
 
     /// Reports another process under this node's id, again and again until one of the two takes a new id, because a
-    /// visit may fail. Anybody can send such claims, so the caller visits few of the addresses.
-    mutating func reportClone(
+    /// visit may fail. Anybody can send such claims, so the caller visits few of the addresses. Returns false if the
+    /// last report is too recent.
+    @discardableResult mutating func reportClone(
         epoch: UInt64, nonce: UInt64, at address: Address, now: Instant, into effects: inout Effects
-    ) {
-        if let lastClone, now.milliseconds(since: lastClone) < profile.probeIntervalMs * Self.cloneVisits { return }
+    ) -> Bool {
+        if let lastClone, now.milliseconds(since: lastClone) < profile.probeIntervalMs * Self.cloneVisits {
+            return false
+        }
         lastClone = now
         effects.list.append(.cloned(epoch: epoch, nonce: nonce, at: address))
+        return true
     }
 
     /// Handles a successful handshake: the peer is alive, whatever rumors say.
     mutating func meet(_ peer: Member, now: Instant, into effects: inout Effects) {
         if peer.replica == me.replica {
             guard peer.nonce != me.nonce, peer.incarnation.epoch >= me.incarnation.epoch else { return }
-            return reportClone(
-                epoch: peer.incarnation.epoch, nonce: peer.nonce, at: peer.gossip, now: now, into: &effects)
+            reportClone(epoch: peer.incarnation.epoch, nonce: peer.nonce, at: peer.gossip, now: now, into: &effects)
+            return
         }
         var claim = peer
         claim.state = .alive
