@@ -114,12 +114,15 @@ extension Cluster {
             return Violation("a gap names only what was not seen", here())
         }
         let cursor = client.cursor.flatMap { CompactVector(cursor: $0) } ?? CompactVector()
+        // Of a node that joined a moment ago, the others have yet to hear. It may arrive before the client reads this frame.
+        func isNew(_ gap: Client.Gap) -> Bool {
+            gap.to == .max
+                && client.unheardAtConnect.contains { gap.covers(EntryName(replica: $0, sequence: gap.from)) }
+        }
         for gap in gaps {
             let seen = cursor.entries.contains { $0.matches(ReplicaID(gap.replica)) && $0.sequence >= gap.from }
             if gap.from > gap.to || seen { return Violation("a gap begins behind the cursor", "\(gap), \(here())") }
-            // Of a node that joined a moment ago, the others have yet to hear.
-            let isNew = client.unheardAtConnect.contains { gap.covers(EntryName(replica: $0, sequence: gap.from)) }
-            if gap.to == .max, !isNew, let node = knower(of: gap, seenBy: client.session?.node) {
+            if gap.to == .max, !isNew(gap), let node = knower(of: gap, seenBy: client.session?.node) {
                 return Violation(
                     "a log that is called lost is known to no node in sight", "node \(node): \(gap), \(here())")
             }
@@ -131,7 +134,7 @@ extension Cluster {
             })
         else { return nil }
         let held = (list.array ?? []).compactMap { Sighting($0) }.first { sighting in
-            gaps.contains { $0.covers(EntryName(replica: sighting.replica, sequence: sighting.sequence)) }
+            gaps.contains { !isNew($0) && $0.covers(EntryName(replica: sighting.replica, sequence: sighting.sequence)) }
         }
         return held.map { Violation("a gap names only what is held no longer", "\($0), \(here())") }
     }
