@@ -90,7 +90,9 @@ extension Cluster {
     /// An unhealthy node answers no reads, unless its status says that its state is complete.
     func silent(_ node: Node, health: [UInt8]) throws(Violation) {
         let status = (try? JSONReader.parse(health))?["status"]?.text
-        let complete: [HealthProblem] = [.diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut]
+        let complete: [HealthProblem] = [
+            .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
+        ]
         if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [AnyRequest] = [
             .events(.newest(.init(limit: 1))), .graph(.nodes(limit: 1)),

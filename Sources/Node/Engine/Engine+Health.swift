@@ -9,6 +9,7 @@ package enum HealthProblem: String, Sendable {
     case lockedOut = "locked out"
     case recovering = "waiting for a peer that has what is lost here"
     case catchingUp = "catching up"
+    case returning
     case diskFull = "read-only"
     case diskStuck = "disk stuck"
     case farBehind = "far behind"
@@ -28,6 +29,8 @@ package enum HealthProblem: String, Sendable {
             "the data directory is damaged, and an absent member may have the lost entries; start all members, or start "
                 + "this node with --accept-loss"
         case .catchingUp: "this node is reading a peer's state, and serves when it has all of it"
+        case .returning:
+            "this node is back from a long absence, and refuses tokens until it has read its peers' revocations"
         case .diskFull: "the disk of this node is full; free some space there"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node has not applied what a linked peer has long had; check its disk and its network"
@@ -36,7 +39,7 @@ package enum HealthProblem: String, Sendable {
     }
 
     /// Whether other nodes should take over what the node coordinates. A merge or a leave is over sooner than that.
-    fileprivate var impairs: Bool { self != .leaving && self != .catchingUp && self != .notReplicating }
+    fileprivate var impairs: Bool { ![.leaving, .catchingUp, .returning, .notReplicating].contains(self) }
 }
 
 /// Measures how long replication has been behind, in both directions.
@@ -111,9 +114,9 @@ extension Engine {
         if recovering != nil { return .recovering }
         if journal?.hasRoom == false { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
+        if isCatchingUp, !postponesClients { return .catchingUp }
         // In a cluster with a key, most clients have tokens.
-        if mayLackRevocations, cluster.hasKeys { return .catchingUp }
-        return isCatchingUp && !postponesClients ? .catchingUp : lag.problem
+        return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
     /// Whether an operator has removed this node from the roster.
