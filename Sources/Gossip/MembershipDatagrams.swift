@@ -318,7 +318,8 @@ extension Membership {
             // The datagram is from an earlier start of this process, or from the original of which this node is a copy.
             let isElsewhere = me.gossip.isSpecific && from != me.gossip
             guard datagram.epoch >= me.incarnation.epoch || isElsewhere else { return counters.stale += 1 }
-            return reportClone(epoch: datagram.epoch, nonce: datagram.start, at: from, now: now, into: &effects)
+            reportClone(epoch: datagram.epoch, nonce: datagram.start, at: from, now: now, into: &effects)
+            return
         }
         // One of the seeds is this node itself.
         guard datagram.cookie == echo, case .announce(let you, _, _) = datagram.message else { return }
