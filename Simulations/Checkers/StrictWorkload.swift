@@ -32,8 +32,9 @@ final class StrictWorkload: Workload {
             cut = (cluster.network.cuts, cluster.now)
             mayOweTurn = awaitsTurn ? Set(cluster.nodes.indices) : []
         }
+        let running = cluster.running.map(\.index)
         let isNew = acquainted.isEmpty || cut.cuts.isEmpty && !cluster.nodes.indices.contains(where: remembers)
-        for node in cluster.running where isNew || side(of: node.index).contains(where: isAcquainted) {
+        for node in cluster.running where isNew || side(of: node.index, among: running).contains(where: isAcquainted) {
             acquainted[node.index] = node.history
         }
         guard let node = cluster.anyNode(&random) else { return }
@@ -91,12 +92,12 @@ final class StrictWorkload: Workload {
     }
 
     /// The nodes that are connected to a node in any direction, directly or through others.
-    private func side(of node: Int) -> Set<Int> {
-        let network = cluster.network
+    private func side(of node: Int, among nodes: [Int]? = nil) -> Set<Int> {
+        let (network, nodes) = (cluster.network, nodes ?? Array(cluster.nodes.indices))
         var side: Set = [node]
         for _ in cluster.nodes {
             side = Set(
-                cluster.nodes.indices.filter { a in side.contains { !network.isCut(a, $0) || !network.isCut($0, a) } })
+                nodes.filter { a in side.contains { !network.isCut(a, $0) || !network.isCut($0, a) } })
         }
         return side
     }
