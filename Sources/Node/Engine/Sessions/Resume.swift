@@ -43,7 +43,15 @@ package struct Resume: Sendable {
     /// How far it has come.
     package func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
         var text: [UInt8] = []
-        var cursor = CompactVector(log.seen(through: next - 1))
+        var shown = log.seen(through: next - 1)
+        // The client's old cursor may name a log that is retired by now. That number must rise, too: a node without the
+        // retirement would repeat the rest of the log.
+        if seen.entries.contains(where: { !$0.isNamed(in: shown) }) {
+            for entry in log.expanded(shown).entries where seen.entries.contains(where: { $0.matches(entry.replica) }) {
+                shown.advance(entry.replica, to: entry.sequence)
+            }
+        }
+        var cursor = CompactVector(shown)
         cursor.merge(seen)
         cursor.encode(into: &text)
         return text
