@@ -220,7 +220,7 @@ extension Membership {
         let epoch = claim.incarnation.epoch
         if epoch > me.incarnation.epoch || epoch == me.incarnation.epoch && claim.nonce != me.nonce {
             let isReported = reportClone(epoch: epoch, nonce: claim.nonce, at: claim.gossip, now: now, into: &effects)
-            // One address holds one process. Waiting for a report limits the pace if two advertise it all the same.
+            // One address holds one process. If two advertise it anyway, the pause between reports limits the epochs.
             let isReplaced = isReported && claim.gossip == me.gossip && claim.nonce != me.nonce
             if claim.state >= .dead || isReplaced, epoch < .max {
                 // The copy is gone. Peers keep its record and its notices until this node has a later epoch.

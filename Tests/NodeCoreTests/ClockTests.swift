@@ -200,7 +200,7 @@ struct ClockTests {
         #expect(world.metric(0, "clock_lost_total") == 2)
     }
 
-    @Test("does not call lost what a linked peer has, nor anything while a peer is ahead or none is heard")
+    @Test("calls no entry lost while a linked peer has it, a peer is ahead, or none is linked")
     func notLost() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let link = world.link(0, 1)

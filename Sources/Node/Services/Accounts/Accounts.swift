@@ -22,7 +22,7 @@ package struct Accounts: Service {
     private static let topic = "AccountEvents"
     /// The counter of what operators gave: all balances together, and what tasks put aside, are as much.
     private static let grantedName = "granted"
-    /// The counters of what an agent has put aside for its tasks, and of what was paid out or returned from that.
+    /// The counters of the rewards that an agent has put aside, and of those that were paid out or returned.
     private static let reservedName = "reserved", releasedName = "released"
     /// The most credits that move at once.
     package static let amounts = 1...1_000_000_000

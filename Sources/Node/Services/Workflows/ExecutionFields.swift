@@ -25,8 +25,8 @@ extension HybridTimestamp {
 /// | `terms` | who accepted it | `ExecutionTerms` |
 /// | `claim/<node>/<part>` | a node that decided | `PartClaim`: who does a part, or until when it waits |
 /// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
-/// | `note/<log>/<part>` | the node at which the agent spoke | `{token, value}`: what the next attempt is given |
-/// | `usage/<log>/<part>` | the node that a gateway told | what models were asked: `[{model, promptTokens, …}]` |
+/// | `note/<log>/<part>` | the node at which the agent spoke | `{token, value}`: the checkpoint for the next attempt |
+/// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[{model, promptTokens, …}]` |
 /// | `wish/<log>` | the node that was asked | `{state, by, at}`: cancelled, paused or running |
 /// | `end/<log>` | a node that decided | `{status, output, error, at}` |
 ///
