@@ -538,7 +538,7 @@ final class Shell {
         switch request {
         case .status(.health):
             var measurements = measurements
-            let problems = tenants.instances.values.compactMap(\.core.engine.problem)
+            let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
             measurements.tenantProblem = [.diskFull, .diskStuck].first(where: problems.contains)
             request = .status(.health(measurements))
         case .status(.metrics): request = .status(.metrics(measurements))
