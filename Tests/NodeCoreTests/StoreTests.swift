@@ -27,7 +27,11 @@ import Testing
         silent.settings.seeds = [Address(ipv4: 0x7f00_0002, port: 7946)]
         try silent.restartSilently()
         #expect(!silent.kinds.contains("datagram"))
-        silent.work()
+        // The segment, and then the node's own member record.
+        for _ in 0..<2 {
+            silent.work()
+            silent.give(.turnEnded)
+        }
         #expect(silent.kinds.contains("datagram"))
     }
 

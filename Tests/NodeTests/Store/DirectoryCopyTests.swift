@@ -63,6 +63,7 @@ private final class NodeOnDisk {
 
     func events() -> String? {
         feed(.request(RequestID(1), coreRequest("GET", "/api/events?limit=10000"), by: .local))
+        feed(.turnEnded)
         return answers.last
     }
 
