@@ -241,10 +241,10 @@ def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_dis
     full.end()
     subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler2", "bs=4k"], capture_output=True)
     full.start()
-    assert full.get("/api/cluster").ok
+    assert call(full, "GET", "/api/cluster")["name"] == "full"
 
 
-def test_a_backup_that_is_restored_beside_its_only_node_has_no_rights(world, tmp_path):
+def test_a_backup_that_is_restored_under_another_name_waits_for_its_old_id(world, tmp_path):
     a, = world.launch("a")
     for agent in "ada", "bob":
         call(a, "PUT", f"/api/manifests/{agent}", {})
@@ -254,13 +254,13 @@ def test_a_backup_that_is_restored_beside_its_only_node_has_no_rights(world, tmp
     copy = world.machine("copy")
     world.nodes.append(a)
     hypha("data", "restore", str(tmp_path / "backup"), str(copy.data))
+    a.end()
     copy.start()
 
     transfer = {"to": "bob", "amount": 100}
     assert respond(copy, "POST", "/api/accounts/ada/transfers", transfer).status_code == 409
     assert roles(copy) == {"a": "voter", "copy": "pending"}
     assert "100 credits of 1 account wait at a" in hypha("members", "--node", copy.url)
-    a.end()
     hypha("members", "remove", "a", "--node", copy.url)
     poll(lambda: copy.post("/api/accounts/ada/transfers?ack=majority", transfer).ok, 20, "it has the share and the vote")
 
