@@ -450,6 +450,10 @@ struct Recovery: ~Copyable {
                     + "give the key with HYPHA_KEY or --key-file")
         }
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
+        let (name, address) = (engine.settings.name, engine.settings.advertise)
+        func isEarlierSelf(_ member: Member) -> Bool { member.name == name && member.gossip == address }
+        // A start may have ended after it stored a new id and before it stored its member record.
+        remembered.removeAll { [node] in $0.replica != node && isEarlierSelf($0) }
         let isAlone = !engine.settings.joins && remembered.allSatisfy { $0.replica == node }
         let isDamaged = !damage.isEmpty
         if isDamaged, isAlone, !opening.acceptsLoss {
@@ -463,9 +467,7 @@ struct Recovery: ~Copyable {
         // A node that may have lost writes of its own must not spend its shares of credits again. Under another name or
         // address it does not replace its old id, whose node may still be running.
         if opening.renewsReplica || isDamaged {
-            remembered.removeAll { [node, settings = engine.settings] in
-                $0.replica == node && $0.name == settings.name && $0.gossip == settings.advertise
-            }
+            remembered.removeAll(where: isEarlierSelf)
             (node, epoch) = (opening.freshReplica, 0)
         }
         found.commits = lastCommit ?? 0
