@@ -98,11 +98,10 @@ extension Cluster {
         let sent = done(survives) { if case .send = $0 { true } else { false } }
         for agent in Society.agents {
             let waiting = Set((shown["messages for \(agent)"]?.array ?? []).compactMap { $0["id"]?.text })
-            // A node may have written down what it takes, and died before it could answer.
-            let isDoubtful = society.unanswered.contains {
-                if case .take(agent, _) = society.acts[$0].what { true } else { false }
+            // A node may have recorded a receipt and died before its response. That costs at most the requested messages.
+            var unreported = society.unanswered.reduce(0) { sum, place in
+                if case .take(agent, let most) = society.acts[place].what { sum + most } else { sum }
             }
-            if isDoubtful { continue }
             // Whoever has a mailbox gets what is sent to all.
             let opened = sent.compactMap { if case .send(_, agent, let id, _) = $0.act { stamps[id] } else { nil } }
                 .min()
@@ -111,6 +110,8 @@ extension Cluster {
                 guard isMeant, !waiting.contains(id), society.mail.taken[.init(id: id, agent: agent)] == nil else {
                     continue
                 }
+                unreported -= 1
+                guard unreported < 0 else { continue }
                 throw Violation(
                     "a message waits until it is taken",
                     "\(id) for \(SocialAct.name(agent)), accepted by node \(done.holder.node)")
