@@ -191,6 +191,7 @@ struct ClockTests {
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa2))?.isPresent == true)
         #expect(world.ask(0, as: 8, after: all) == nil, "it is waited for before it is given up")
         #expect(world.ask(0, as: 9, .events(.post), after: all, event) == nil)
+        world.deliver()
         world.tick(0, afterMs: 2_000)
         let answer = try #require(world.answers(0, to: 8).first)
         #expect(answer.status == 200 && answer.behind.isEmpty && clock(answer.lost) == unheard)
@@ -200,12 +201,22 @@ struct ClockTests {
         #expect(world.metric(0, "clock_lost_total") == 2)
     }
 
+    @Test("calls no entry lost on the strength of a report that is older than the request")
+    func staleReport() {
+        var world = NodeWorld(clocksAheadMs: [0, 0])
+        world.link(0, 1)
+        #expect(world.ask(0, after: CompactVector(ReplicaID(0xdead), sequence: 3)) == nil)
+        world.tick(0, afterMs: 2_000)
+        #expect(world.answers(0).map(\.status) == [503])
+    }
+
     @Test("calls no entry lost while a linked peer has it, a peer is ahead, or none is linked")
     func notLost() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let link = world.link(0, 1)
         let gone = CompactVector(ReplicaID(0xdead), sequence: 3)
         #expect(world.ask(0, as: 8, after: gone) == nil)
+        world.deliver()
         world.tick(0, afterMs: 2_000)
         #expect(world.answers(0, to: 8).map(\.lost).compactMap(clock) == [gone])
 

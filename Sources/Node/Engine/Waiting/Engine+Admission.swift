@@ -87,13 +87,16 @@ extension Engine {
         }
         counters.clockWaits += 1
         guard settings.clockWaitMs > 0, !isLeaving else {
-            return release(id, traits, missing, peerKnowledge(now: reaction.now), &reaction).map { .answer($0) }
-                ?? .refused
+            return release(id, traits, missing, since: reaction.now, &reaction).map { .answer($0) } ?? .refused
         }
         let waiter = TokenWaits.Waiter(
             id: id, traits: traits, bodyBytes: bodyBytes, token: missing, since: reaction.now,
             deadline: reaction.now.advanced(milliseconds: settings.clockWaitMs))
-        guard !waits.add(waiter) else { return .wait }
+        guard !waits.add(waiter) else {
+            // Starts the poll, if one is needed, so that it is answered within the wait.
+            _ = splitLost(missing, since: reaction.now, &reaction)
+            return .wait
+        }
         counters.clockRefused += 1
         let error = NodeError(
             status: 503,
@@ -119,7 +122,7 @@ extension Engine {
             refreshReading()
             let missing = unread(of: waiter.token)
             if missing.isEmpty { return (waiter.id, UnmetToken()) }
-            if let unmet = release(waiter.id, waiter.traits, missing, peerKnowledge(now: reaction.now), &reaction) {
+            if let unmet = release(waiter.id, waiter.traits, missing, since: waiter.since, &reaction) {
                 return (waiter.id, unmet)
             }
         }
@@ -128,11 +131,12 @@ extension Engine {
 
     /// A request's time is up: what of its token was not read; nil if the request was refused for that.
     private mutating func release(
-        _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, _ peers: PeerKnowledge,
-        _ reaction: inout Reaction
+        _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
     ) -> UnmetToken? {
         counters.clockTimeouts += 1
-        var (lost, behind) = missing.split(peers.haveLost)
+        // If the wait is too short for a poll, a retry uses the poll of the previous attempt.
+        let recently = Instant(microseconds: reaction.now.microseconds - min(reaction.now.microseconds, 1_000_000))
+        var (lost, behind) = splitLost(missing, since: min(since, recently), &reaction)
         if !lost.isEmpty { counters.clockLost += 1 }
         let refusal = traits.kind == .read && !behind.isEmpty ? tooEarly(behind) : nil
         counters.clockShortened += lost.shorten { _ in true } + behind.shorten { _ in true }
@@ -143,6 +147,17 @@ extension Engine {
         refuse(id, refusal, &reaction)
         Self.update(id, &reaction) { unmet.finish(&$0, from: $1.count, &$1) }
         return nil
+    }
+
+    /// Separates the entries that no present node has from those that may still arrive. A peer's last report may be older
+    /// than the token, so nothing is lost until all linked peers have answered a poll from `since` or later.
+    private mutating func splitLost(
+        _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
+    ) -> (lost: CompactVector, behind: CompactVector) {
+        let (lost, behind) = missing.split(peerKnowledge(now: reaction.now).haveLost)
+        guard lost.isEmpty || cluster.poll(since: since, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        else { return (CompactVector(), missing) }
+        return (lost, behind)
     }
 
     private func tooEarly(_ behind: CompactVector) -> NodeError {
