@@ -86,9 +86,10 @@ func membersText(_ cluster: JSONValue) -> String {
             cell("replica"), cell("found"), cell("roster"),
         ])
     }
-    let reachable = cluster["reachable"]?.plain ?? "?"
+    let roster = members.filter { $0["roster"]?.plain != "none" }
+    let reachable = roster.count { $0["state"]?.plain == "alive" }
     let name = printable(cluster["name"]?.plain ?? "?")
-    return table.text + "\(printable(reachable)) of \(members.count) reachable from \(name) (*)\n"
+    return table.text + "\(reachable) of \(roster.count) reachable from \(name) (*)\n"
 }
 
 /// How many entries of all logs a member has read. In a quiet cluster, equal numbers mean equal logs.
