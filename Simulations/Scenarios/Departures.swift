@@ -89,9 +89,10 @@ struct DistantReturn: Scenario {
         try cluster.eventually("everybody trusts everybody", withinMs: 60_000) { (cluster) throws(Violation) in
             try cluster.distrust()
         }
-        try cluster.run(milliseconds: 10_000)
-        for node in 0..<6 { try cluster.reward(at: node, after: clock) }
-        try cluster.run(milliseconds: 10_000)
+        for _ in 0..<20 {
+            for node in 0..<6 { try cluster.reward(at: node, after: clock) }
+            try cluster.run(milliseconds: 1_000)
+        }
         try cluster.expectZero("hypha_clock_lost_total")
     }
 }
