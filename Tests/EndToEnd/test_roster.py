@@ -151,6 +151,23 @@ def test_a_removal_reaches_the_roster_of_a_tenant(cluster):
     poll(lambda: write() == 201, 20, "the remaining node is the tenant's majority")
 
 
+def test_a_removal_spares_the_tenants_of_a_new_node_at_the_same_address(cluster):
+    first, _, last = cluster
+    store(cluster, "before")
+    last.kill()
+    shutil.rmtree(last.data)
+    last.command[last.command.index("--name") + 1] = "successor"
+    last.start()
+
+    def write(node) -> int:
+        return node.post("/api/events?ack=3", bus("jobs"), headers=in_acme(node)).status_code
+
+    poll(lambda: write(last) == 201, 30, "the successor serves the tenant")
+    poll(lambda: first.request("DELETE", f"/api/cluster/members/{last.name}").status_code == 204, 30, "the old node is removed")
+    assert write(first) == 201
+    assert write(last) == 201
+
+
 @pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])
 def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, durable):
     a, b = nodes = world.launch("a b", durable=durable)

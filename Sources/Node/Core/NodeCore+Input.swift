@@ -58,8 +58,8 @@ extension NodeCore {
         case settings(clusterSize: Int, clockWaitMs: UInt64, ackTimeoutMs: UInt64, isKeyOptional: Bool)
         /// The keys have changed from which those of this core are derived: a tenant's.
         case keys(KeyRing)
-        /// An operator has removed the node at this address, and so its core of this tenant.
-        case removed(Address)
+        /// An operator has removed this node, and so its core of this tenant.
+        indirect case removed(RemovedNode)
         /// These are now the fingerprints of the trusted keys from one source. Connections are checked again.
         case signers(SignerSource, Set<String>)
         /// The shell has refused a false credential from this host, for this reason.

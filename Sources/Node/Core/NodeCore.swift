@@ -136,7 +136,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .linkDrained(let link): engine.receive(.linkDrained(link), bytes, &reaction)
         case .linkClosed(let link): engine.receive(.linkClosed(link), bytes, &reaction)
         case .leave: engine.askToLeave(&reaction)
-        case .removed(let address): engine.removeMembers(at: address, &reaction)
+        case .removed(let node): engine.removeMembers(of: node, &reaction)
         case .keys(let ring): engine.follow(ring, &reaction)
         case .seeds(let addresses):
             engine.settings.seeds = addresses

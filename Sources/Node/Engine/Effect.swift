@@ -72,8 +72,8 @@ package enum Effect: Sendable {
     indirect case keys(Cluster.Secrets)
     /// These are the cluster's tenants now. Each has a core of its own at every node.
     case tenants([TenantIdentity])
-    /// An operator has removed the node at this address. Its cores of the tenants must be removed, too.
-    case removed(Address)
+    /// An operator has removed this node. Its cores of the tenants must be removed, too.
+    indirect case removed(RemovedNode)
     /// One line for the log.
     case log(LogLevel, String)
     /// Do this to the data directory; durable nodes only.

@@ -101,6 +101,14 @@ struct DiskWatch: Sendable {
     }
 }
 
+/// A node that an operator has removed. It has another id in each tenant, so tenants find it by name and address.
+package struct RemovedNode: Equatable, Sendable {
+    package let name: String
+    package let address: Address
+    /// Whether it was still on the roster. If not, a member with this name and address is its successor, and stays.
+    package let wasOnRoster: Bool
+}
+
 /// The health of this node, and its place on the roster.
 extension Engine {
     /// Has a field for each node that an operator has removed, with the node's name as its value.
@@ -139,13 +147,17 @@ extension Engine {
         try checkWritable()
         let name = DocumentMap.Change.set(
             field: member.replica.description, value: JSONValue.string(member.name).encoded())
+        let node = RemovedNode(
+            name: member.name, address: member.gossip, wasOnRoster: cluster.roster.contains(member.replica))
         try putOrCreate(Self.removals, [name], &reaction)
-        reaction.effects.append(.removed(member.gossip))
+        reaction.effects.append(.removed(node))
     }
 
-    /// Removes the members at an address from a tenant's roster, because their node was removed.
-    package mutating func removeMembers(at address: Address, _ reaction: inout Reaction) {
-        for member in cluster.roster.members where member.gossip == address && member.replica != replica {
+    /// Removes the members that a removed node ran in this tenant.
+    package mutating func removeMembers(of node: RemovedNode, _ reaction: inout Reaction) {
+        let roster = cluster.roster
+        for member in others(named: node.name) where member.gossip == node.address {
+            if !node.wasOnRoster, roster.contains(member.replica) { continue }
             do throws(NodeError) { try removeFromRoster(member, &reaction) } catch {
                 reaction.log(.error, "\(member.name) stays on the roster of this tenant: \(error.message)")
             }

@@ -634,7 +634,7 @@ final class Shell {
                 own.wake = at.microseconds
                 setDeadline()
             case .tenants(let identities): use(tenants: identities)
-            case .removed(let address): for tenant in tenants.instances.values { feed(.removed(address), to: tenant) }
+            case .removed(let node): for tenant in tenants.instances.values { feed(.removed(node), to: tenant) }
             case .log(let level, let text): log(level, text)
             case .disk(let job): own.store?.add(job)
             case .left:
