@@ -11,6 +11,15 @@ struct Damage {
     let holders: [Acknowledgement]
 }
 
+/// A copy of a disk.
+struct DiskImage {
+    let disk: Disk
+    /// How far the node on the original had read.
+    var read = VersionVector()
+    /// Whether the original had damage that was not repaired yet.
+    var isDamaged = false
+}
+
 /// The conditions under which a checker allows more than usual. Each follows from the injected faults and the options,
 /// never from how a node reacted. docs/internals/simulator.md lists them with their reasons.
 extension Cluster {
@@ -22,9 +31,27 @@ extension Cluster {
 
     /// Records which machines can repair a disk that is damaged now.
     func noteDamage(_ node: Node) {
-        let others = nodes.filter { $0 !== node && $0.read.covers(node.read) }
+        let read = written(to: node)
+        let others = nodes.filter { $0 !== node && $0.read.covers(read) }
         let holders = others.map { Acknowledgement(node: $0.index, history: $0.history, at: now) }
-        damages.append(Damage(node: node.index, read: node.read, holders: holders))
+        damages.append(Damage(node: node.index, read: read, holders: holders))
+    }
+
+    /// The entries on a machine's disk, also if the disk is a copy from which no node has started yet.
+    private func written(to node: Node) -> VersionVector {
+        var read = node.read
+        read.merge(node.harm.copied)
+        return read
+    }
+
+    /// Copies a machine's disk, including any damage.
+    func takeImage(of node: Node) -> DiskImage {
+        var image = DiskImage(disk: node.disk!.image(), read: written(to: node))
+        for damage in damages where damage.node == node.index && !node.read.covers(damage.read) {
+            image.read.merge(damage.read)
+            image.isDamaged = true
+        }
+        return image
     }
 
     /// Forgets the damage that a holder has repaired. Call it before a machine loses anything.

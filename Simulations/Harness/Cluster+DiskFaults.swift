@@ -62,7 +62,7 @@ extension Cluster {
             node.disk!.wipe()
             harm(node)
         case .stale(let afterMs, let downMs, let isTold):
-            images.append(node.disk!.image())
+            images.append(takeImage(of: node))
             agenda.add(
                 .setBack(node: node.index, image: images.count - 1, downMs: downMs, isTold: isTold),
                 at: now + afterMs * 1_000)
@@ -73,9 +73,16 @@ extension Cluster {
     func setBack(_ node: Node, to image: Int, downMs: UInt64, isTold: Bool) {
         guard !isCalm, takeDown(node, downMs) else { return }
         tally.add(isTold ? .restoredDisks : .staleDisks)
-        node.disk!.adopt(images[image])
+        install(images[image], on: node)
         node.harm.isRestored = isTold
+    }
+
+    /// Replaces the content of a machine's disk.
+    func install(_ image: DiskImage, on node: Node) {
+        node.disk!.adopt(image.disk)
         harm(node)
+        node.harm.copied = image.read
+        if image.isDamaged { noteDamage(node) }
     }
 
     /// Kills a node, if it runs, and starts it again later; false for a machine that never had one.
@@ -93,7 +100,7 @@ extension Cluster {
     func harm(_ node: Node) {
         trace.line(at: now, "the disk of n\(node.index) is harmed")
         node.history += 1
-        node.readAtEnd = VersionVector()
+        (node.readAtEnd, node.harm.copied) = (VersionVector(), VersionVector())
         node.harm.isHarmed = true
         node.harm.wasEver = true
         losses.append(Loss(at: now, node: node.index))

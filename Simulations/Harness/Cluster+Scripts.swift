@@ -22,7 +22,7 @@ extension Cluster {
 
     /// Kills a node and starts it from an earlier image of its disk.
     func restart(_ node: Int, from image: Disk) throws(Violation) {
-        images.append(image)
+        images.append(DiskImage(disk: image))
         setBack(nodes[node], to: images.count - 1, downMs: 100, isTold: false)
         if !nodes[node].isRunning { start(node) }
         try run(milliseconds: 10_000)

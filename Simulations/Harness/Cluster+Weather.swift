@@ -104,10 +104,7 @@ extension Cluster {
             if nodes[on].isRunning { crash(on) }
             tally.add(.clones)
             nodes[of].wasCloned = true
-            if let image = nodes[of].disk?.image() {
-                nodes[on].disk!.adopt(image)
-                harm(nodes[on])
-            }
+            install(takeImage(of: nodes[of]), on: nodes[on])
             start(on)
         }
     }

@@ -69,7 +69,7 @@ final class Cluster {
     /// Hashes of the datagrams that each machine has read.
     var readDatagrams: [Set<UInt64>] = []
     /// Copies of disks.
-    var images: [Disk] = []
+    var images: [DiskImage] = []
     /// Entries that a durable node was given: by the place in the ledger.
     var dues: [Int: [Due]] = [:]
     private var spare = Effects()

@@ -94,6 +94,8 @@ final class Node {
         var isHarmed = false
         /// It is a copy, and whoever starts a node from it says so.
         var isRestored = false
+        /// If it is a copy: how far the node on the original had read.
+        var copied = VersionVector()
         /// The node is started with `--accept-loss`.
         var isAccepted = false
         /// It was harmed at any time.
