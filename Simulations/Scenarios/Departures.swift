@@ -33,6 +33,29 @@ struct ReplacedWriter: Scenario {
     }
 }
 
+/// All machines lose power. Two nodes without disks start first and meet, and the node with the disk follows.
+struct LateDisk: Scenario {
+    static let name = "late-disk"
+    static let promise = "New nodes do not compact while they still look for an existing cluster."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 3, &dice)
+        (options.disks, options.knowsAll, options.operationsMs, options.skewMs) = (1 << 2, true, 200, 0)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.reward(at: 2)
+        for node in 0..<3 { cluster.crash(node) }
+        for node in 0..<2 { cluster.start(node) }
+        for _ in 0..<28 { try cluster.reward(at: 0) }
+        cluster.start(2)
+        try cluster.reunite()
+        try cluster.expectZero(Finally.approximations)
+    }
+}
+
 /// A node returns from a partition over a slow link. Its peer has read more of a dead node's log, and has retired it.
 struct RetiredWhileAway: Scenario {
     static let name = "retired-while-away"

@@ -93,6 +93,7 @@ enum Scenarios {
         SoormaCopies.self,
         MailboxOrder.self,
         ReplacedWriter.self,
+        LateDisk.self,
         RetiredWhileAway.self,
         DistantReturn.self,
         DistantCopy.self,

@@ -139,7 +139,9 @@ extension Cluster {
     /// The other members, in the groups that replication needs.
     var others: Replication.Others {
         var others = membership.others
-        if membership.me.isPending, !membership.seeds.isEmpty, !membership.hasJoined {
+        // A pending node does not know the roster yet, and the peers that it has met may be just as new.
+        let isLooking = !membership.seeds.isEmpty && !membership.hasJoined
+        if membership.me.isPending, isLooking || membership.census.present > 0 {
             others.hasAbsent = true
         } else if !membership.absent.isEmpty || others.known.count < membership.records.count {
             let known = Set(others.known + [membership.me.replica])
