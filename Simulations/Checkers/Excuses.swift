@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import NodeCore
 
 /// A disk that has lost bytes from the middle of its history.
 struct Damage {
@@ -99,7 +100,29 @@ extension Cluster {
     var hadLateWrites: Bool {
         let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
         let copies = tally[.clones] + tally[.staleDisks] + tally[.restoredDisks]
-        return cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadWrongClocks || copies > 0 || hadHoles
+        let hadStrangers = cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadLateJoin
+        return hadStrangers || hadWrongClocks || copies > 0 || hadHoles
+    }
+
+    /// Notes whether a fault keeps a new node from joining: it stops before it has met a peer, or none of its seeds runs.
+    func noteLateJoins(stopping: Node? = nil) {
+        for node in running where node.isUnexpected && node.core?.engine.cluster.roster.members.count == 1 {
+            let seeds = nodes.filter { $0 !== node && (options.knowsAll || $0.index == 0) }
+            guard seeds.contains(where: { $0.life > 0 }) else { continue }
+            let hasSeed = seeds.contains { $0.isRunning && !$0.isPaused && $0 !== stopping }
+            if node === stopping || !hasSeed { hadLateJoin = true }
+        }
+    }
+
+    /// Notes whether a node with state returns to a second cluster. That takes two nodes that have started without state,
+    /// have never heard of it, and have used up most of the three seconds in which they look for an existing cluster.
+    func noteReturn(of node: Node) {
+        guard node.life > 0, node.disk != nil || node.isRunning else { return }
+        let new = nodes.filter { $0 !== node && $0.startedAt > 0 && (!$0.hasRecovered || $0.harm.wasEver) }
+        let isKnown = running.contains { $0 !== node && $0.core?.engine.cluster.roster.contains(node.replica) == true }
+        if !isKnown, new.count(where: { $0.startedAt + 2_000_000 <= now }) >= 2, new.contains(where: \.isRunning) {
+            wasFoundedAgain = true
+        }
     }
 
     /// Whether retention may have dropped one copy of an event before another copy with its id arrived.

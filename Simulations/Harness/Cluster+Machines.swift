@@ -26,15 +26,16 @@ extension Cluster {
         if node.life > 0 { tally.add(.restarts) }
         // What a node tells in its first moment never was, if that does not reach its disk.
         if node.disk == nil || node.commitsSynced > 1 { node.lastWitness = node.sessions.first }
-        // Peers wait for a member that has died, but not for a new one or one that has left without a disk.
-        let isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
+        node.isUnexpected = node.life == 0 || node.disk == nil && node.state == .left
         // A node without memory founds a second cluster if it reaches nobody, or is the only seed.
         let isAlone = index == 0 && !options.knowsAll || running.allSatisfy { network.isCut($0.index, index) }
         let isFounder = isAlone && (node.disk == nil || node.harm.isHarmed)
-        if isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
+        if node.isUnexpected || isFounder, !network.cuts.isEmpty { startedAmongStrangers = true }
         // The only seed has no address to ask, so it cannot know of a cluster that is left only on disks either.
         let isOnDisks = index == 0 && !options.knowsAll && nodes.dropFirst().contains { $0.disk != nil && $0.life > 0 }
         if isFounder, node.life > 0, !running.isEmpty || isOnDisks { wasFoundedAgain = true }
+        noteReturn(of: node)
+        node.startedAt = now
         let (previous, last) = (node.lastWitness, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }
@@ -50,6 +51,7 @@ extension Cluster {
             guard open(node, settings, dice) else { return }
         }
         trace.line(at: now, "n\(index) starts as \(node.replica)")
+        noteLateJoins()
         let harm = node.harm
         feed(node, .tick)
         guard node.isRunning else { return }
@@ -114,6 +116,7 @@ extension Cluster {
         guard node.isRunning, !node.isPaused else { return }
         tally.add(.pauses)
         trace.line(at: now, "n\(index) is stopped for \(milliseconds) ms")
+        noteLateJoins(stopping: node)
         node.isPaused = true
         node.isAsleep = isAsleep
         recorder?.note(.stopped(index, ms: milliseconds), at: now)
@@ -122,6 +125,7 @@ extension Cluster {
 
     func unpause(_ node: Node, _ life: Int) {
         guard node.life == life, node.isPaused else { return }
+        noteReturn(of: node)
         node.isPaused = false
         node.calmSince = now
         let backlog = node.backlog
@@ -144,6 +148,7 @@ extension Cluster {
     /// The process is gone.
     func end(_ node: Node, as state: Node.State) {
         forgetRepairedDamage()
+        noteLateJoins(stopping: node)
         node.readAtEnd = node.disk == nil ? VersionVector() : node.read
         pastApproximations += node.core?.engine.signals.approximations ?? 0
         node.core = nil

@@ -36,6 +36,8 @@ final class Cluster {
     var startedAmongStrangers = false
     /// A node without memory has started a second cluster beside the first, which runs or is left on disks.
     var wasFoundedAgain = false
+    /// A new node took writes while it could not join, so its peers could not know of them.
+    var hadLateJoin = false
     var trace = Trace()
     /// The first promise that was broken.
     var violation: Violation?

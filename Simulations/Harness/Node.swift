@@ -22,6 +22,10 @@ final class Node {
     var core: NodeCore?
     /// Counts the starts on this machine; what belongs to an earlier life is void.
     var life = 0
+    /// When this life began, in microseconds since the world began.
+    var startedAt: UInt64 = 0
+    /// No peer waited for it when this life began: it is new, or it had left without a disk.
+    var isUnexpected = false
     /// Its id as a member.
     var replica = ReplicaID(0)
     /// The logs that it has written in this life, the current one last.
