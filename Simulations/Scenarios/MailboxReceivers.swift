@@ -111,3 +111,28 @@ struct MailboxHandover: Scenario {
         try cluster.expectWaitingMail([], "a message that was taken does not come back")
     }
 }
+
+/// A node keeps more entries than its peer. A merge moves the floor of the peer's log past a message that the node still
+/// holds. That message is taken together with a later one of the same log.
+struct MailBelowFloor: Scenario {
+    static let name = "mail-below-floor"
+    static let promise = "A message from before a merge is taken once."
+
+    func options(_ dice: inout Dice) -> Options { .longAbsence(size: 2, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        cluster.nodes[0].keptEntries = 1_000
+        cluster.start(0)
+        let receiver = cluster.openReceiver(at: 0)
+        try cluster.startTogether()
+        let early = try cluster.sendMail(at: 1)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.part([0])
+        for _ in 0..<2 { try cluster.overflowLog(at: 1) }
+        try cluster.reunite()
+        let late = try cluster.sendMail(at: 1)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.expectMail([early, late], by: receiver, "a message waits until it is taken")
+        try cluster.expectMail([], by: receiver, Self.promise)
+    }
+}

@@ -102,6 +102,7 @@ enum Scenarios {
         ConsumerInOldEpoch.self,
         ConsumerInSameEpoch.self,
         MailboxHandover.self,
+        MailBelowFloor.self,
         BatchCatchUp.self,
         MergedDocuments.self,
         MergedRemoval.self,

@@ -409,26 +409,25 @@ extension Mailboxes {
         if !taken.isEmpty || !dropped.isEmpty {
             var gone = Set((taken + dropped).map(\.position))
             for entry in taken + dropped where entry.hasCopies { gone.formUnion(engine.copies(of: entry.position)) }
-            var ends: [ReplicaID: UInt64] = [:]
-            for position in gone {
-                let entry = engine.name(ofEntryAt: position)
-                ends[entry.log] = max(ends[entry.log] ?? 0, entry.sequence)
-            }
+            let finished = Dictionary(grouping: gone.map { engine.name(ofEntryAt: $0) }, by: \.log)
             let open = Dictionary(
                 grouping: waiting.filter { !gone.contains($0.position) }.map { engine.name(ofEntryAt: $0.position) },
                 by: \.log)
-            for (log, last) in ends.sorted(by: { $0.key < $1.key }) {
+            for (log, entries) in finished.sorted(by: { $0.key < $1.key }) {
+                let sequences = entries.map(\.sequence)
                 var settled = engine.receipt(for: log, in: name, prefix: Mailbox.settledPrefix)
                 // From the opening up to there, everything is settled but for the messages that still wait. Another node may
                 // have opened the mailbox earlier, and what came before this opening waits, too.
                 let opened = engine.cluster.log.first(of: log, from: index.mailbox(of: agent, engine)?.opened ?? 0)
                 let first = settled.through == 0 ? opened : min(opened, settled.through + 1)
                 var known = Settled()
-                let end = max(last, settled.through)
+                let end = sequences.reduce(settled.through, max)
                 for sequence in (open[log] ?? []).map(\.sequence).sorted() where sequence <= end {
                     known.tried(sequence, attempt: 0, from: first)
                 }
                 known.pass(end, from: first)
+                // A message can lie before `first`: a merge moves the floor of a log past entries that are still held.
+                for sequence in sequences { known.pass(sequence, from: sequence) }
                 settled.merge(known)
                 changes += engine.changes(storing: settled, for: log, in: name, prefix: Mailbox.settledPrefix)
             }
