@@ -95,6 +95,26 @@ struct PartialSurvey: Scenario {
     }
 }
 
+/// A lone node is restored from a backup, so it has a new id. A client resumes with a cursor from after the backup.
+struct CursorAfterRestore: Scenario {
+    static let name = "cursor-after-restore"
+    static let promise = "A client that is ahead of a restored node gets the new events of that node."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 1, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.writeKey("key", 1, at: 0)
+        cluster.images.append(cluster.nodes[0].disk!.image())
+        try cluster.writeKey("key", 2, at: 0)
+        let cursor = try cluster.latestCursor(at: 0)
+        cluster.setBack(cluster.nodes[0], to: cluster.images.count - 1, downMs: 100, isTold: true)
+        try cluster.run(milliseconds: 500)
+        let client = cluster.openSubscriber(at: 0, cursor: cursor)
+        try cluster.expectJobs([cluster.publishJob(at: 0)], at: [client], Self.promise)
+    }
+}
+
 extension Cluster {
     fileprivate func openSubscriber(at node: Int, cursor: String) -> Worker {
         openSocket(at: node, #"{"type":"subscribe","filter":{"topic":"tasks.>"},"cursor":"\#(cursor)"}"#)

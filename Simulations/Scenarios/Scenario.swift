@@ -121,6 +121,7 @@ enum Scenarios {
         ForgottenHolder.self,
         StaleReports.self,
         PartialSurvey.self,
+        CursorAfterRestore.self,
         Storm.self,
     ]
 

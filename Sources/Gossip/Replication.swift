@@ -263,11 +263,8 @@ public struct Replication: Sendable {
         links.isEmpty ? nil : links.indices.allSatisfy { log.hasRead(links[$0].hello.vector) }
     }
 
-    /// Whether this node has begun to replicate, but may still lack entries written before it joined.
-    public var isJoining: Bool {
-        if let firstPeer { return !log.hasRead(firstPeer.vector) }
-        return log.vector.entries.contains { log.node(of: $0.replica) != node }
-    }
+    /// Whether this node has met a peer, and has not yet read as far as that peer had then.
+    public var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
 
     /// The link over which this node gets a repair.
     public var repairLink: LinkID? { repairing?.link }
