@@ -158,7 +158,7 @@ extension Cluster {
             guard let sighting = written.flatMap({ Sighting($0) }), sighting.key == ledger[place].key else {
                 return fail("who waits in vain is told what is written", Cluster.text(Array(bytes[body])))
             }
-            if let broken = shownTooEarly(place, sighting) { return fail(broken.promise, broken.detail) }
+            if let broken = shownTooEarly(place, sighting, at: node) { return fail(broken.promise, broken.detail) }
             always.note(EntryName(replica: sighting.replica, sequence: sighting.sequence), of: place)
             isNew = always.counts(sighting, by: node.log(of: sighting))
         default: return

@@ -147,10 +147,11 @@ extension Cluster {
     }
 
     /// Whether an event is shown anywhere before the disk of the node that took it has it.
-    func shownTooEarly(_ place: Int, _ sighting: Sighting) -> Violation? {
+    func shownTooEarly(_ place: Int, _ sighting: Sighting, at viewer: Node) -> Violation? {
         for due in dues[place] ?? [] where due.replica == sighting.replica {
             let node = nodes[due.node]
             guard node.life == due.life, node.isRunning, node.commitsSynced < due.commit else { continue }
+            if viewer !== node, due.commit <= node.commitsCloned { continue }
             return Violation(
                 "nothing leaves a durable node before it is on its disk",
                 "\(sighting.key.text) of node \(due.node) is shown, needs commit \(due.commit), "

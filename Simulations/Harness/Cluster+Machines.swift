@@ -223,7 +223,7 @@ extension Node {
         scheduledAt = nil
         sessions = []
         logs = []
-        (commitsAsked, commitsSynced) = (0, 0)
+        (commitsAsked, commitsSynced, commitsCloned) = (0, 0, 0)
         (turnIsDue, owesDiskAnswer, hasRecovered) = (false, false, false)
     }
 }

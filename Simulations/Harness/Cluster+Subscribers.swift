@@ -107,7 +107,7 @@ extension Cluster {
         else {
             return fail("nobody is shown what nobody posted", "\(sighting.key.text) at node \(node.index)")
         }
-        if let broken = shownTooEarly(place, sighting) { return fail(broken.promise, broken.detail) }
+        if let broken = shownTooEarly(place, sighting, at: node) { return fail(broken.promise, broken.detail) }
         for session in sessions {
             tally.add(.deliveries)
             if let client = session.client {

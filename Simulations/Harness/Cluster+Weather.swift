@@ -104,6 +104,7 @@ extension Cluster {
             if nodes[on].isRunning { crash(on) }
             tally.add(.clones)
             nodes[of].wasCloned = true
+            nodes[of].commitsCloned = min(nodes[of].commitsAsked, nodes[of].commitsSynced + 1)
             install(takeImage(of: nodes[of]), on: nodes[on])
             start(on)
         }

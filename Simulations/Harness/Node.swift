@@ -73,6 +73,8 @@ final class Node {
     /// Commits and segments that the node asked for in this life, and the last one that it was told to be on the disk.
     var commitsAsked = 0
     var commitsSynced = 0
+    /// The last commit that a clone may have on its disk. An image can hold the commit that was being written.
+    var commitsCloned = 0
     /// Another machine was started from an image of its disk, under the same id.
     var wasCloned = false
     /// What this witness was shown, the next life must still have.
