@@ -26,11 +26,11 @@ extension Cluster {
             last = message
             ids.insert(id)
             let copy = Mail.Copy(id: id, agent: agent)
-            if society.mail.taken[copy]?.contains(where: { $0.node == call.node && $0.history == call.history }) == true
-            {
+            let takings = mayLookNew(message, copy) ? [] : society.mail.taken[copy] ?? []
+            if takings.contains(where: { $0.node == call.node && $0.history == call.history }) {
                 throw Violation("no node gives out a message twice", "\(name) took \(id) at node \(call.node)")
             }
-            if isPeaceful, let earlier = society.mail.taken[copy]?.first(where: { survives($0) }) {
+            if isPeaceful, let earlier = takings.first(where: { survives($0) }) {
                 throw Violation(
                     "nobody takes a message twice while the nodes see each other",
                     "\(name) took \(id) at node \(earlier.node), and then at node \(call.node)")
@@ -47,6 +47,12 @@ extension Cluster {
             throw Violation(
                 "whoever takes at the node that accepted a message gets it", "\(name) missed \(kept.copy.id)")
         }
+    }
+
+    /// Whether a message is a second copy of one that was taken, and nodes may have forgotten the id of the first copy.
+    private func mayLookNew(_ message: JSON, _ copy: Mail.Copy) -> Bool {
+        forgetsIDs && society.mail.letters[copy.id] ?? .max < society.mail.actsBeforeJump
+            && society.mail.takenFrom[copy]?.contains(message["replica"]?.text ?? "") == false
     }
 
     /// A node has accepted a message for one agent.
@@ -73,8 +79,7 @@ extension Cluster {
                     let id = message["id"]?.text ?? ""
                     let copy = Mail.Copy(id: id, agent: agent)
                     guard society.mail.taken[copy]?.contains(where: { survives($0) }) ?? false else { continue }
-                    let isSecondCopy = society.mail.takenFrom[copy]?.contains(message["replica"]?.text ?? "") == false
-                    if isSecondCopy, forgetsIDs { continue }
+                    if mayLookNew(message, copy) { continue }
                     throw Violation(
                         "a message that was taken does not come back",
                         "\(id) for \(SocialAct.name(agent)) at node \(node.index)")

@@ -121,6 +121,7 @@ extension Cluster {
             crew.soormaExpiredAt = now
         }
         if options.keptEntries > 0 { always.expiredIDs = ledger.postings.count }
+        society.mail.actsBeforeJump = society.acts.count
         for node in nodes { node.jump(milliseconds: milliseconds) }
         for node in running { feed(node, .tick) }
     }

@@ -19,6 +19,8 @@ struct Mail: Sendable {
 
     /// The act that sent each message, by the message's id.
     var letters: [String: Int] = [:]
+    /// The number of acts before the last jump of time.
+    var actsBeforeJump = 0
     /// Messages to one agent that nodes said to have.
     var kept: [Kept] = []
     /// Who said that a message was taken.
