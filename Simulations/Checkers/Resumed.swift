@@ -114,18 +114,27 @@ extension Cluster {
             return Violation("a gap names only what was not seen", here())
         }
         let cursor = client.cursor.flatMap { CompactVector(cursor: $0) } ?? CompactVector()
-        // Of a node that joined a moment ago, the others have yet to hear. It may arrive before the client reads this frame.
+        for gap in gaps {
+            let seen = cursor.entries.contains { $0.matches(ReplicaID(gap.replica)) && $0.sequence >= gap.from }
+            if gap.from > gap.to || seen { return Violation("a gap begins behind the cursor", "\(gap), \(here())") }
+        }
+        return nil
+    }
+
+    /// Compares gaps with the state of the cluster at the moment when a node sends them. A slow client may read them
+    /// seconds later, when a partition has healed and the entries have arrived.
+    func sentGaps(_ gaps: [Client.Gap], to client: Client) -> Violation? {
+        guard !gaps.isEmpty else { return nil }
+        func here() -> String { "client \(client.number) at node \(client.session?.node ?? -1): \(gaps)" }
+        // A node cannot wait for a member that it has not heard of yet.
         func isNew(_ gap: Client.Gap) -> Bool {
             gap.to == .max
                 && client.unheardAtConnect.contains { gap.covers(EntryName(replica: $0, sequence: gap.from)) }
         }
-        for gap in gaps {
-            let seen = cursor.entries.contains { $0.matches(ReplicaID(gap.replica)) && $0.sequence >= gap.from }
-            if gap.from > gap.to || seen { return Violation("a gap begins behind the cursor", "\(gap), \(here())") }
-            if gap.to == .max, !isNew(gap), let node = knower(of: gap, seenBy: client.session?.node) {
-                return Violation(
-                    "a log that is called lost is known to no node in sight", "node \(node): \(gap), \(here())")
-            }
+        for gap in gaps where gap.to == .max && !isNew(gap) {
+            guard let node = knower(of: gap, seenBy: client.session?.node) else { continue }
+            return Violation(
+                "a log that is called lost is known to no node in sight", "node \(node): \(gap), \(here())")
         }
         // Who has read a peer's state may hold single events of a log that it has not.
         guard let session = client.session, session.isOpen, !nodes[session.node].witness.missesHistory,

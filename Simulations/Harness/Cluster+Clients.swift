@@ -118,6 +118,9 @@ extension Cluster {
         let frame = Client.Frame(message: message, bytes: bytes, mark: mark)
         // Its node is about to hear that it was cut off.
         if client.hasOverrun, !client.isOverrunTold { return }
+        if case .resumed(_, let gaps) = message, let broken = sentGaps(gaps, to: client) {
+            return fail(broken.promise, broken.detail)
+        }
         if mark == nil {
             client.own.append(frame)
         } else {
