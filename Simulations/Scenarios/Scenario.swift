@@ -81,6 +81,7 @@ enum Scenarios {
         TaskOnBothSides.self,
         RetiredAndChatting.self,
         ThrownOut.self,
+        WithheldDatagrams.self,
         RevokedOnOneSide.self,
         ExecutionsInWeather.self,
         NeighboursInWeather.self,

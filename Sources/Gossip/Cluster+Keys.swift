@@ -87,12 +87,14 @@ extension Cluster {
         holders.linkKeys[link] != nil && secrets?.ring.evicted.contains(peer) == false
     }
 
-    mutating func tellKeys(to peer: ReplicaID, on link: LinkID, into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func tellKeys(
+        to peer: ReplicaID, on link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
         guard let secrets, let seal, mayHaveKeys(peer, on: link) else { return }
         let start = Frame.begin(.keys, into: &out)
         out.append(littleEndian: seal.salt.first)
         out.append(littleEndian: seal.salt.last)
-        out.append(varint: seal.counter)
+        out.append(varint: seal.counter(at: now))
         (secrets.isDerived ? secrets.ring.namesOnly : secrets.ring).encode(into: &out)
         effects.append(.write(link, Frame.end(start, into: &out)))
     }
@@ -112,10 +114,10 @@ extension Cluster {
     }
 
     /// Draws a new salt for datagrams, and tells it the linked peers.
-    mutating func renewSalt(into effects: inout [Effect], _ out: inout [UInt8]) {
+    mutating func renewSalt(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         seal?.renew()
         for link in mesh.linkIDs {
-            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, into: &effects, &out) }
+            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, now: now, into: &effects, &out) }
         }
     }
 
@@ -135,7 +137,7 @@ extension Cluster {
         let names = secrets.ring.live.map { "\($0.id)" }.joined(separator: ", ")
         effects.append(.log(.info, "the cluster's keys are now \(names)"))
         for link in mesh.linkIDs {
-            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, into: &effects, &out) }
+            if let peer = mesh.peer(on: link) { tellKeys(to: peer, on: link, now: now, into: &effects, &out) }
             // What was written to the link is still sent, but nothing more is read: an evicted member could add a key of its own.
             if isDropped(holders.linkKeys[link]) { mesh.close(link, now: now, into: &meshEffects) }
         }
@@ -220,10 +222,10 @@ extension Cluster {
     }
 
     /// Appends a datagram as it is sent: sealed, unless the receiver has no key yet.
-    mutating func append(datagram: RawSpan, to address: Address, into out: inout [UInt8]) {
+    mutating func append(datagram: RawSpan, to address: Address, now: Instant, into out: inout [UInt8]) {
         let isOpen = secrets?.isOptional == true && !hasKeys(at: address)
         guard seal != nil, !isOpen else { return out.append(copying: datagram) }
-        seal!.seal(datagram, to: address, isAway: !membership.isPresent(at: address), into: &out)
+        seal!.seal(datagram, to: address, isAway: !membership.isPresent(at: address), now: now, into: &out)
     }
 
     /// Whether the member at an address has told its keys.

@@ -208,7 +208,10 @@ public struct Cluster: Sendable {
             settings: settings.replication, profile: settings.profile, now: now)
         secrets = settings.secrets
         hasKeys = settings.secrets != nil
-        if let secrets { seal = DatagramSeal(secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing) }
+        if let secrets {
+            seal = DatagramSeal(
+                secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing, profile: settings.profile)
+        }
         maxSkewMs = settings.replication.maxSkewMs
         meshLimit = settings.meshLimit
         clock = DisciplinedClock(wallMs: wallMs, monotonicMs: now.milliseconds, maxSkewMs: maxSkewMs)
@@ -296,7 +299,9 @@ public struct Cluster: Sendable {
         switch input {
         case .tick:
             // This process stood still. It may be a copy of one that goes on, too.
-            if let lastWake, now.milliseconds(since: lastWake) > Self.stallMs { renewSalt(into: &effects, &out) }
+            if let lastWake, now.milliseconds(since: lastWake) > Self.stallMs {
+                renewSalt(now: now, into: &effects, &out)
+            }
             lastWake = nil
             tellMembership(.tick, bytes, now: now, into: &effects, &out)
             keepNeighbours(now: now, into: &effects, &out)
@@ -431,7 +436,7 @@ public struct Cluster: Sendable {
             switch effect {
             case .datagram(let to, let range):
                 let (datagram, start) = (Array(memberEffects.bytes[range]), out.count)
-                append(datagram: datagram.span.bytes, to: to, into: &out)
+                append(datagram: datagram.span.bytes, to: to, now: now, into: &out)
                 effects.append(.datagram(to: to, start..<out.count))
             case .askLink(let peer):
                 guard let link = mesh.link(to: peer) else { break }
@@ -542,7 +547,7 @@ public struct Cluster: Sendable {
                 {
                     sendTable(link, now: now, into: &effects, &out)
                 }
-                tellKeys(to: hello.member.replica, on: link, into: &effects, &out)
+                tellKeys(to: hello.member.replica, on: link, now: now, into: &effects, &out)
                 linkUp(link, to: hello.member, into: &effects, &out)
                 effects.append(.log(.info, "linked to \(hello.member.name) (\(hello.member.replica))"))
             case .clone(let other): resolveClone(other, now: now, into: &effects, &out)

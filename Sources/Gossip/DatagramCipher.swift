@@ -32,33 +32,47 @@ public struct DatagramSalt: Hashable, Comparable, Sendable {
     public static func < (a: Self, b: Self) -> Bool { (a.first, a.last) < (b.first, b.last) }
 }
 
-/// Remembers which of the latest 2,048 counters of a sender were seen, as IPsec does without shifting bits (RFC 6479).
+/// Tells a sender's datagrams from recordings. A counter is the sender's monotonic time in microseconds, so it shows both
+/// whether a datagram was read before and how long it was on its way.
+///
+/// The two clocks have different origins. The smallest difference so far between an arrival and its counter stands for
+/// no delay. If the sender's clock falls behind, its datagrams seem late until it has answered a challenge.
 struct ReplayWindow: Sendable {
-    static let size: UInt64 = 2_048
-    private static let words = size / 64 + 1
+    /// The highest counters that were seen. A datagram that all of them have overtaken is refused.
+    private var highest: InlineArray<16, UInt64>
+    private var leastLag: Int64
 
-    private var newest: UInt64
-    private var seen = [UInt64](repeating: .max, count: Int(words))
-
-    /// Takes datagrams with higher counters than this one.
-    init(after counter: UInt64) {
-        newest = counter
-        seen[word(counter)] = 2 << (counter % 64) &- 1
+    /// Accepts counters above this one, which the sender has reached now.
+    init(after counter: UInt64, now: Instant) {
+        (highest, leastLag) = (InlineArray(repeating: counter), Self.lag(counter, now))
     }
 
-    /// Whether a datagram with this counter may still come.
+    /// Refuses all counters up to this one, and measures delays from it.
+    mutating func restart(after counter: UInt64, now: Instant) {
+        for at in highest.indices { highest[at] = max(highest[at], counter) }
+        leastLag = Self.lag(counter, now)
+    }
+
+    /// Whether a datagram with this counter is certain not to have been seen.
     func isNew(_ counter: UInt64) -> Bool {
-        counter > newest || newest - counter < Self.size && seen[word(counter)] >> (counter % 64) & 1 == 0
+        counter > highest[lowest] && !highest.indices.contains { highest[$0] == counter }
     }
 
-    mutating func note(_ counter: UInt64) {
-        if counter > newest {
-            let steps = min(counter / 64 - newest / 64, Self.words)
-            for step in 0..<steps { seen[word((counter / 64 - step) * 64)] = 0 }
-            newest = counter
-        }
-        seen[word(counter)] |= 1 << (counter % 64)
+    /// How much longer than the fastest one a datagram has taken, in milliseconds.
+    func delayMs(of counter: UInt64, now: Instant) -> UInt64 {
+        UInt64(max(0, Self.lag(counter, now) &- leastLag)) / 1_000
     }
 
-    private func word(_ counter: UInt64) -> Int { Int(counter / 64 % Self.words) }
+    /// Records a counter that `isNew`.
+    mutating func note(_ counter: UInt64, now: Instant) {
+        let at = lowest
+        highest[at] = counter
+        leastLag = min(leastLag, Self.lag(counter, now))
+    }
+
+    private var lowest: Int { highest.indices.min { highest[$0] < highest[$1] } ?? 0 }
+
+    private static func lag(_ counter: UInt64, _ now: Instant) -> Int64 {
+        Int64(truncatingIfNeeded: now.microseconds &- counter)
+    }
 }

@@ -8,13 +8,16 @@ import CRDT
 /// | 1 | 0x68 for a datagram, 0x69 for a challenge, 0x6a for a proof |
 /// | 1 | the lowest byte of the key's id |
 /// | 12 | the sender's salt |
-/// | 8 | counts the sender's datagrams from 1 on |
+/// | 8 | the counter: the sender's monotonic time in microseconds, and higher in each datagram |
 /// | … | the text, encrypted with AES-256-GCM; the bytes before it are authenticated, too |
 /// | 16 | the tag |
 ///
 /// Under each salt, each counter is accepted once (`ReplayWindow`). An unknown salt may belong to a recording. So its sender
 /// is asked to prove that it is there: it has to send back what a `challenge` to its address contained. The challenge is
 /// not stored here, but computed again. Peers that are linked tell each other their salts over the link.
+///
+/// A datagram that was recorded and withheld has an unused counter, and could bring back a member that is long gone. So one
+/// that is more than three probe intervals late is not read either, and its sender is challenged like an unknown one.
 ///
 /// A node that was away during an eviction has only dropped keys, so no link can tell it. Its datagrams are answered with
 /// a *refusal*: 0x6b, the bytes 1 to 21 of the datagram, and 16 bytes of a MAC over these under `ClusterKey.content`,
@@ -26,7 +29,7 @@ public struct DatagramSeal: Sendable {
         public var refused = 0
         /// Datagrams that came a second time, or too late.
         public var replayed = 0
-        /// Senders with an unknown salt that were asked to prove themselves.
+        /// Senders with an unknown salt or a late datagram that were asked to prove themselves.
         public var challenged = 0
         /// Datagrams with unknown salts that were not looked at, because too many came.
         public var skipped = 0
@@ -80,7 +83,11 @@ public struct DatagramSeal: Sendable {
     private var sealing: ClusterKey.ID
     private var own: [(id: ClusterKey.ID, key: any SenderKey)] = []
     /// The counter of the last datagram.
-    private(set) var counter: UInt64 = 0
+    private var lastCounter: UInt64 = 0
+    /// The number of datagrams under this salt.
+    private var sealed: UInt64 = 0
+    /// The longest that a datagram may be on its way, in milliseconds.
+    private let maxDelayMs: UInt64
     private var senders: [DatagramSalt: Sender] = [:]
     private var strangers: (second: UInt64, count: Int) = (0, 0)
     /// Only this node can compute its challenges.
@@ -88,8 +95,8 @@ public struct DatagramSeal: Sendable {
     /// While a datagram is handled: its sender gets the answers under the key that it used, as it may have no other.
     private var answering: (to: Address, under: ClusterKey.ID)?
 
-    init(_ cipher: any DatagramCipher, _ keys: [ClusterKey], sealing: ClusterKey.ID) {
-        (self.cipher, self.sealing) = (cipher, sealing)
+    init(_ cipher: any DatagramCipher, _ keys: [ClusterKey], sealing: ClusterKey.ID, profile: Profile) {
+        (self.cipher, self.sealing, maxDelayMs) = (cipher, sealing, profile.probeIntervalMs * 3)
         challengeSecret = cipher.random(32)
         salt = Self.newSalt(cipher)
         use(keys, sealing: sealing)
@@ -126,10 +133,13 @@ public struct DatagramSeal: Sendable {
     /// Draws a new salt. After a long pause this process may be a copy of another one that goes on, too: a machine that was
     /// resumed from a snapshot.
     mutating func renew() {
-        (salt, counter, own) = (Self.newSalt(cipher), 0, [])
+        (salt, sealed, own) = (Self.newSalt(cipher), 0, [])
     }
 
-    /// A linked peer has told its salt, and the counter of its last datagram.
+    /// The current counter. All later datagrams have higher ones.
+    func counter(at now: Instant) -> UInt64 { max(lastCounter, now.microseconds) }
+
+    /// A linked peer has told its salt and its current counter.
     mutating func introduce(_ salt: DatagramSalt, after counter: UInt64, now: Instant) {
         if senders[salt] == nil, salt != self.salt { add(salt, after: counter, now: now) }
     }
@@ -140,7 +150,7 @@ public struct DatagramSeal: Sendable {
         {
             senders[silent.key] = nil
         }
-        senders[salt] = Sender(window: ReplayWindow(after: counter), heardAt: now)
+        senders[salt] = Sender(window: ReplayWindow(after: counter, now: now), heardAt: now)
     }
 
     /// Where the answers to the datagram at hand go; nil when it is handled.
@@ -149,30 +159,31 @@ public struct DatagramSeal: Sendable {
     // MARK: - Sealing
 
     /// Appends a sealed datagram. Who is away may have only an old key: for such a receiver, any of the keys is used.
-    mutating func seal(_ text: RawSpan, to address: Address, isAway: Bool, into out: inout [UInt8]) {
+    mutating func seal(_ text: RawSpan, to address: Address, isAway: Bool, now: Instant, into out: inout [UInt8]) {
         var key = sealing
         if let answering, answering.to == address {
             key = answering.under
         } else if isAway {
-            key = keys[Int(XXH64.avalanche(salt.first &+ counter) % UInt64(keys.count))].id
+            key = keys[Int(XXH64.avalanche(salt.first &+ sealed) % UInt64(keys.count))].id
         }
-        seal(.datagram, text, under: key, into: &out)
+        seal(.datagram, text, under: key, now: now, into: &out)
     }
 
     private mutating func seal(
-        _ kind: Kind, _ text: RawSpan, under id: ClusterKey.ID, into out: inout [UInt8]
+        _ kind: Kind, _ text: RawSpan, under id: ClusterKey.ID, now: Instant, into out: inout [UInt8]
     ) {
         // AES-GCM is safe for 2³² messages under one key.
-        if counter >= 1 << 32 { renew() }
-        counter += 1
+        if sealed >= 1 << 32 { renew() }
+        sealed += 1
+        lastCounter = counter(at: now) + 1
         let start = out.count
         out.append(kind.rawValue)
         out.append(UInt8(truncatingIfNeeded: id.rawValue))
         out.append(littleEndian: salt.first)
         out.append(littleEndian: salt.last)
-        out.append(littleEndian: counter)
+        out.append(littleEndian: lastCounter)
         out.append(copying: text)
-        ownKey(id).seal(&out, from: start, counter: counter)
+        ownKey(id).seal(&out, from: start, counter: lastCounter)
     }
 
     private mutating func ownKey(_ id: ClusterKey.ID) -> any SenderKey {
@@ -217,27 +228,27 @@ public struct DatagramSeal: Sendable {
             guard !dropped.isEmpty, !isKnown || mayLook(now) else { return .nothing }
             return .answer(refusal(of: bytes, under: dropped[Int(counter % UInt64(dropped.count))]), isProof: false)
         }
+        if isKnown { accept(salt, counter, id, key, now: now) }
+        let isRecent = senders[salt].map { $0.window.delayMs(of: counter, now: now) <= maxDelayMs } ?? false
+        let period = now.milliseconds / maxDelayMs
         switch kind {
         case .refusal: return .nothing
-        case .datagram where isKnown:
-            accept(salt, counter, id, key, now: now)
+        case .datagram where isRecent:
             answering = (from, id)
             return .datagram(text)
         case .datagram:
             counters.challenged += 1
-            let text = challenge(salt, from, minute: now.milliseconds / 60_000)
-            return .answer(answer(.challenge, text, under: id), isProof: false)
+            let text = challenge(salt, from, period: period)
+            return .answer(answer(.challenge, text, under: id, now: now), isProof: false)
         case .challenge:
-            if isKnown { accept(salt, counter, id, key, now: now) }
-            return .answer(answer(.proof, text, under: id), isProof: true)
+            return .answer(answer(.proof, text, under: id, now: now), isProof: true)
         case .proof:
-            let minute = now.milliseconds / 60_000
-            guard [minute, max(minute, 1) - 1].contains(where: { challenge(salt, from, minute: $0) == text }) else {
+            guard [period, max(period, 1) - 1].contains(where: { challenge(salt, from, period: $0) == text }) else {
                 counters.replayed += 1
                 return .nothing
             }
+            senders[salt]?.window.restart(after: counter, now: now)
             if !isKnown { add(salt, after: counter, now: now) }
-            accept(salt, counter, id, key, now: now)
             return .nothing
         }
     }
@@ -279,24 +290,24 @@ public struct DatagramSeal: Sendable {
     private mutating func accept(
         _ salt: DatagramSalt, _ counter: UInt64, _ id: ClusterKey.ID, _ key: any SenderKey, now: Instant
     ) {
-        senders[salt]?.window.note(counter)
+        senders[salt]?.window.note(counter, now: now)
         senders[salt]?.heardAt = now
         if senders[salt]?.keys.contains(where: { $0.id == id }) == false { senders[salt]?.keys.append((id, key)) }
     }
 
-    private mutating func answer(_ kind: Kind, _ text: [UInt8], under id: ClusterKey.ID) -> [UInt8] {
+    private mutating func answer(_ kind: Kind, _ text: [UInt8], under id: ClusterKey.ID, now: Instant) -> [UInt8] {
         var out: [UInt8] = []
-        seal(kind, text.span.bytes, under: id, into: &out)
+        seal(kind, text.span.bytes, under: id, now: now, into: &out)
         return out
     }
 
-    /// What a sender at this address has to send back. The same during one minute.
-    private func challenge(_ salt: DatagramSalt, _ address: Address, minute: UInt64) -> [UInt8] {
+    /// What a sender at this address has to send back. It changes with each period of `maxDelayMs`.
+    private func challenge(_ salt: DatagramSalt, _ address: Address, period: UInt64) -> [UInt8] {
         var message: [UInt8] = []
         message.append(littleEndian: salt.first)
         message.append(littleEndian: salt.last)
         address.encode(into: &message)
-        message.append(littleEndian: minute)
+        message.append(littleEndian: period)
         return cipher.mac(challengeSecret, message)
     }
 }

@@ -14,14 +14,16 @@ private struct Ends {
 
     init() throws { cipher = SystemCipher(library: try OpenSSL.shared.get()) }
 
-    func seal(_ keys: [ClusterKey] = [key]) -> DatagramSeal { DatagramSeal(cipher, keys, sealing: keys[0].id) }
+    func seal(_ keys: [ClusterKey] = [key]) -> DatagramSeal {
+        DatagramSeal(cipher, keys, sealing: keys[0].id, profile: .lan)
+    }
 
     static func address(_ host: UInt32) -> Address { Address(ipv4: 0x0a00_0000 + host, port: 7946) }
 
     /// What `receiver` reads of a datagram from host 1; `sender` answers a challenge.
     func pass(_ text: [UInt8], from sender: inout DatagramSeal, to receiver: inout DatagramSeal) -> [UInt8]? {
         var bytes: [UInt8] = []
-        sender.seal(text.span.bytes, to: Self.address(2), isAway: false, into: &bytes)
+        sender.seal(text.span.bytes, to: Self.address(2), isAway: false, now: now, into: &bytes)
         return read(bytes, &receiver, answeredBy: &sender)
     }
 
@@ -53,7 +55,7 @@ struct DatagramSealTests {
         #expect(ends.pass([1, 2, 3], from: &a, to: &b) == [1, 2, 3])
         #expect(b.counters.challenged == 1)
         var c = ends.seal()
-        c.introduce(a.salt, after: a.counter, now: ends.now)
+        c.introduce(a.salt, after: a.counter(at: ends.now), now: ends.now)
         #expect(ends.pass([4], from: &a, to: &c) == [4], "its salt came over a link")
     }
 
@@ -63,7 +65,7 @@ struct DatagramSealTests {
         var (a, b) = (ends.seal(), ends.seal())
         b.introduce(a.salt, after: 0, now: ends.now)
         var bytes: [UInt8] = []
-        a.seal(([1, 2, 3] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, into: &bytes)
+        a.seal(([1, 2, 3] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &bytes)
         for bit in 0..<bytes.count * 8 {
             var changed = bytes
             changed[bit / 8] ^= 1 << UInt8(bit % 8)
@@ -80,7 +82,8 @@ struct DatagramSealTests {
         var recorded: [[UInt8]] = []
         for number in 0..<100 {
             recorded.append([])
-            a.seal([UInt8(number)].span.bytes, to: Ends.address(2), isAway: false, into: &recorded[number])
+            a.seal(
+                [UInt8(number)].span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &recorded[number])
             #expect(ends.read(recorded[number], &b, answeredBy: &a) == [UInt8(number)])
         }
         var nobody = ends.seal([Ends.other])
@@ -98,11 +101,32 @@ struct DatagramSealTests {
         for datagram in recorded { #expect(ends.read(datagram, &b, answeredBy: &nobody) == nil) }
     }
 
+    @Test("A sender whose clock has fallen behind proves that it is there, and is read again")
+    func slowClock() throws {
+        var ends = try Ends()
+        var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
+        let stopped = ends.now
+        b.introduce(a.salt, after: a.counter(at: stopped), now: ends.now)
+        ends.now = ends.now.advanced(milliseconds: 4_000)
+        a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: stopped, into: &bytes)
+        guard
+            case .answer(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
+            case .answer(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: stopped)
+        else {
+            Issue.record("no challenge, or no proof")
+            return
+        }
+        _ = b.open(proof.span.bytes, from: Ends.address(1), now: ends.now)
+        bytes = []
+        a.seal(([2] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: stopped, into: &bytes)
+        #expect(ends.read(bytes, &b, answeredBy: &a) == [2])
+    }
+
     @Test("A recorded proof serves nobody else, and nobody later")
     func recordedProofs() throws {
         var ends = try Ends()
         var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
-        a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, into: &bytes)
+        a.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &bytes)
         guard
             case .answer(let challenge, isProof: false) = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now),
             case .answer(let proof, isProof: true) = a.open(challenge.span.bytes, from: Ends.address(2), now: ends.now)
@@ -132,7 +156,7 @@ struct DatagramSealTests {
         ring.drop(Ends.key.id)
         ring.add(Ends.other)
         var (peer, bytes) = (ends.seal(ring.ordered), [UInt8]())
-        evicted.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: true, into: &bytes)
+        evicted.seal(([1] as [UInt8]).span.bytes, to: Ends.address(2), isAway: true, now: ends.now, into: &bytes)
         guard case .answer(let refusal, _) = peer.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
             Issue.record("no refusal")
             return
@@ -157,16 +181,16 @@ struct DatagramSealTests {
         #expect(b.counters.refused == 1)
         b.use([Ends.key, Ends.other], sealing: Ends.key.id)
         var (bytes, answer) = ([UInt8](), [UInt8]())
-        a.seal(([2] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, into: &bytes)
+        a.seal(([2] as [UInt8]).span.bytes, to: Ends.address(2), isAway: false, now: ends.now, into: &bytes)
         guard case .datagram = b.open(bytes.span.bytes, from: Ends.address(1), now: ends.now) else {
             Issue.record("the second key was refused")
             return
         }
-        b.seal(([3] as [UInt8]).span.bytes, to: Ends.address(1), isAway: false, into: &answer)
+        b.seal(([3] as [UInt8]).span.bytes, to: Ends.address(1), isAway: false, now: ends.now, into: &answer)
         #expect(answer[1] == UInt8(truncatingIfNeeded: Ends.other.id.rawValue))
         b.endAnswer()
         answer = []
-        b.seal(([3] as [UInt8]).span.bytes, to: Ends.address(1), isAway: false, into: &answer)
+        b.seal(([3] as [UInt8]).span.bytes, to: Ends.address(1), isAway: false, now: ends.now, into: &answer)
         #expect(answer[1] == UInt8(truncatingIfNeeded: Ends.key.id.rawValue))
     }
 
@@ -194,7 +218,7 @@ struct DatagramSealTests {
             for number in 0..<500_000 {
                 if number == 250_000 { seal.renew() }
                 bytes.removeAll(keepingCapacity: true)
-                seal.seal(text.span.bytes, to: address, isAway: false, into: &bytes)
+                seal.seal(text.span.bytes, to: address, isAway: false, now: ends.now, into: &bytes)
                 let (salt, counter) = bytes.withUnsafeBytes {
                     (
                         Salt(
@@ -220,15 +244,15 @@ struct ReplayWindowTests {
     @Test("accepts each counter once, and none that is too old", arguments: 0..<20 as Range<UInt64>)
     func model(seed: UInt64) {
         var dice = Dice(seed: seed)
-        let start = dice.below(200)
-        var (window, newest) = (ReplayWindow(after: start), start)
+        let (start, now) = (dice.below(200), Instant(microseconds: 0))
+        var (window, newest) = (ReplayWindow(after: start, now: now), start)
         var seen = Set(0...start)
-        for _ in 0..<5_000 {
-            let counter = dice.below(20) == 0 ? newest + dice.below(5_000) : newest + 3 - min(newest, dice.below(2_200))
-            let expected = !seen.contains(counter) && (counter > newest || newest - counter < ReplayWindow.size)
+        for _ in 0..<1_000 {
+            let counter = dice.below(20) == 0 ? newest + dice.below(50) : newest + 3 - min(newest, dice.below(40))
+            let expected = !seen.contains(counter) && seen.count { $0 > counter } < 16
             #expect(window.isNew(counter) == expected, "\(counter) after \(newest)")
             guard expected else { continue }
-            window.note(counter)
+            window.note(counter, now: now)
             seen.insert(counter)
             newest = max(newest, counter)
         }
