@@ -92,6 +92,16 @@ extension Cluster {
         node.skewMs < -Plan.mostWrongMs && node.read.entries.allSatisfy { node.logs.contains($0.replica.rawValue) }
     }
 
+    /// Whether a task may have been completed before a week was skipped. The week runs from the first completion, even if the
+    /// other side of a partition completes the task again.
+    func mayHaveEndedAWeekAgo(_ task: String) -> Bool {
+        hasSkippedAWeek
+            && society.firstAskedAt.contains { place, at in
+                guard at < jumped.at, case .complete(task, _, _) = society.acts[place].what else { return false }
+                return society.done.contains { $0.place == place } || society.unanswered.contains(place)
+            }
+    }
+
     /// Whether a backdated write seems to be older than the week for which finished votes are kept.
     var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farWrongMs) >= 7 * 86_400_000 }
 

@@ -287,11 +287,7 @@ extension Cluster {
         }
         let completed = done(survives) { if case .complete = $0 { true } else { false } }
         for case (.complete(let id, _, _), let done) in completed {
-            // Finished tasks are kept for a week.
-            if jumped.ms >= 7 * 86_400_000, done.holder.at < jumped.at, !tasks.contains(where: { $0["id"]?.text == id })
-            {
-                continue
-            }
+            if !tasks.contains(where: { $0["id"]?.text == id }), mayHaveEndedAWeekAgo(id) { continue }
             guard let task = tasks.first(where: { $0["id"]?.text == id }), task["status"]?.text == "completed" else {
                 throw Violation(
                     "a task that a survivor took as completed stays completed", "\(id), by node \(done.holder.node)")

@@ -122,7 +122,7 @@ extension Cluster {
             let write = ledger.graph.writes[place]
             feed(node, .request(id, AnyRequest(write), by: .local, after: clock, ack: level), write.body(place))
         case .social(let place):
-            let act = society.ask(place)
+            let act = society.ask(place, at: now)
             if trace.isWritten { trace.line(at: now, "request \(call + 1) is to \(act.what)") }
             if case .take(let agent, _) = act.what { society.mail.begin(call, agent, at: now) }
             watched(act.what, call, at: node) {

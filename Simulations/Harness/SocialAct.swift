@@ -188,8 +188,9 @@ struct Society: Sendable {
     private(set) var done: [SocialDone] = []
     /// How many nodes that were given an act have not answered; they may have died.
     private var open: [Int: Int] = [:]
-    /// Acts that a node was given, and those that more were.
-    private var given: Set<Int> = []
+    /// When each act was first given to a node, in microseconds since the world began.
+    private(set) var firstAskedAt: [Int: UInt64] = [:]
+    /// Acts that several nodes were given.
     private(set) var twins: Set<Int> = []
     /// Acts of which a node said that it could not tell in time.
     private var doubtful: Set<Int> = []
@@ -266,9 +267,9 @@ struct Society: Sendable {
     }
 
     /// A node is given an act.
-    mutating func ask(_ place: Int) -> SocialAct {
+    mutating func ask(_ place: Int, at now: UInt64) -> SocialAct {
         open[place, default: 0] += 1
-        if !given.insert(place).inserted { twins.insert(place) }
+        if firstAskedAt[place] == nil { firstAskedAt[place] = now } else { twins.insert(place) }
         return acts[place]
     }
 
