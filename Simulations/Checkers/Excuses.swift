@@ -108,10 +108,20 @@ extension Cluster {
     /// Whether a write may have arrived after its peers had compacted past it. They wait for every member of the roster,
     /// so its writer was unknown to them, its stamp came from a wrong clock, or it was kept only in a copy of a disk.
     var hadLateWrites: Bool {
-        let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
         let copies = tally[.clones] + tally[.staleDisks] + tally[.restoredDisks]
-        let hadStrangers = cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadLateJoin
         return hadStrangers || hadWrongClocks || copies > 0 || hadHoles
+    }
+
+    /// Whether faults have kept some nodes from learning of each other.
+    private var hadStrangers: Bool {
+        let cuts = tally[.partitions] + tally[.bridges] + tally[.oneWayCuts]
+        return cuts > 0 && startedAmongStrangers || wasFoundedAgain || hadLateJoin
+    }
+
+    /// Whether such a fault affects this node now, so that it cannot keep its tombstones for every other node.
+    func isAmongStrangers(_ node: Node) -> Bool {
+        guard hadStrangers, let roster = node.core?.engine.cluster.roster else { return false }
+        return nodes.contains { $0.life > 0 && !roster.contains($0.replica) }
     }
 
     /// Notes whether a fault keeps a new node from joining: it stops before it has met a peer, or none of its seeds runs.

@@ -188,7 +188,8 @@ extension Cluster {
                 crowd.calls[call].taken = .graph(id: id, stamp)
                 let read = write.removes ? node.core?.engine.cluster.log.heads.context : nil
                 ledger.graph.take(
-                    place, of: id, at: stamp, now: now, by: crowd.calls[call].acknowledgement(nodes.count)
+                    place, of: id, at: stamp, now: now, by: crowd.calls[call].acknowledgement(nodes.count),
+                    isAmongStrangers: write.removes && isAmongStrangers(node)
                 ) { read?.covers($0) ?? true }
             } else if !write.mayChangeNothing {
                 fail("a write to the graph is answered with its stamp", "\(answer.status) at node \(node.index)")

@@ -117,6 +117,8 @@ struct GraphTaken: Sendable {
     var holders: Set<Acknowledgement>
     /// For a removal: the earlier writes that had not reached its node.
     var concurrent: Set<HybridTimestamp> = []
+    /// For a removal: whether its node could not know of some other node (`Cluster.isAmongStrangers`).
+    var isAmongStrangers = false
 }
 
 /// All that was asked for and done in the graph.
@@ -137,12 +139,13 @@ struct GraphLedger: Sendable {
     /// A node says that the write at this place is there under this stamp: it took it just now, or found it done.
     mutating func take(
         _ place: Int, of id: String, at stamp: HybridTimestamp, now: UInt64, by life: Acknowledgement,
-        hasRead: (HybridTimestamp) -> Bool = { _ in true }
+        isAmongStrangers: Bool = false, hasRead: (HybridTimestamp) -> Bool = { _ in true }
     ) {
         if let known = taken[id]?.firstIndex(where: { $0.stamp == stamp }) {
             taken[id]![known].holders.insert(life)
         } else {
-            var new = GraphTaken(place: place, stamp: stamp, at: now, holders: [life])
+            var new = GraphTaken(
+                place: place, stamp: stamp, at: now, holders: [life], isAmongStrangers: isAmongStrangers)
             if writes[place].removes { new.concurrent = Set((taken[id] ?? []).map(\.stamp).filter { !hasRead($0) }) }
             taken[id, default: []].append(new)
         }
@@ -177,7 +180,7 @@ struct GraphLedger: Sendable {
     func taken(_ stamp: HybridTimestamp, of id: String) -> GraphTaken? { taken[id]?.first { $0.stamp == stamp } }
 
     /// What a field may show to somebody who has at least the writes for which `isKnown`: the last of these, or any later
-    /// one. With `hadCopies`, a write may outlive a removal that it was concurrent with.
+    /// one. With `hadCopies` or among strangers, a write may outlive a removal that it was concurrent with.
     func allowed(
         _ field: GraphField, of id: String, number: GraphValue? = nil, hadCopies: Bool = false,
         isKnown: (GraphTaken) -> Bool
@@ -189,7 +192,8 @@ struct GraphLedger: Sendable {
         for (taken, value) in writes where isKnown(taken) && (known.map { $0.stamp < taken.stamp } ?? true) {
             known = (taken.stamp, value)
         }
-        let concurrent = hadCopies ? known.flatMap { taken($0.stamp, of: id) }?.concurrent ?? [] : []
+        let last = known.flatMap { taken($0.stamp, of: id) }
+        let concurrent = last.map { hadCopies || $0.isAmongStrangers ? $0.concurrent : [] } ?? []
         let others = writes.filter { taken, _ in
             known.map { $0.stamp < taken.stamp } ?? true || concurrent.contains(taken.stamp)
         }
