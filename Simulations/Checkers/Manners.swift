@@ -131,8 +131,9 @@ extension Cluster {
         else { return }
         // A node on the other side of a partition may have granted it under the same token. What the decider repeats of
         // that, it has not granted itself.
-        let grant = asked.core?.engine.documents.value(of: "grant/\(node.replica)", in: "turn/\(chat)")
-        let own = grant.flatMap { try? JSONReader.parse($0) }
+        let grants = asked.core?.engine.documents.fields(of: "turn/\(chat)", prefix: "grant/\(node.replica)") ?? []
+        let grant = grants.filter { node.logs.contains($0.stamp.replica.rawValue) }.max { $0.stamp < $1.stamp }
+        let own = grant.flatMap { try? JSONReader.parse($0.value) }
         guard own?["agent"] == .string(speaker), own?["token"] == answer["token"] else { return }
         let turn = Society.Turn(chat: chat, node: node.index, life: node.life, token: token)
         if let other = society.turns.updateValue(speaker, forKey: turn), other != speaker {

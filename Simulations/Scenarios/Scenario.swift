@@ -63,6 +63,7 @@ enum Scenarios {
         SetBack.self,
         ShareOfALeaver.self,
         ClonedResults.self,
+        ClonedGrants.self,
         CreditShares.self,
         ClonedShare.self,
         ClonedReward.self,

@@ -57,3 +57,35 @@ struct TurnOnBothSides: Scenario {
         try cluster.isTold("double_grant", of: "lab")
     }
 }
+
+/// A node grants turns and claims. An image of its disk, which knows none of them, then grants one of each under a later stamp.
+struct ClonedGrants: Scenario {
+    static let name = "cloned-grants"
+    static let promise = "A disk image does not set back the fencing tokens that its original has issued."
+
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func grant(at node: Int) throws(Violation) -> (turn: Double, claim: Double) {
+            let turn = try cluster.act(.ask(chat: "lab", 1), at: node)["token"]?.number ?? 0
+            let claim = try cluster.act(.claim(task: "one", 1), at: node)["token"]?.number ?? 0
+            // Both expire meanwhile.
+            try cluster.run(milliseconds: 10_000)
+            return (turn, claim)
+        }
+        try cluster.found()
+        try cluster.act(.post(task: "one"), at: 0)
+        _ = try grant(at: 0)
+        cluster.cut(Cut.between([0, 1], [2]))
+        cluster.strike(.clone(of: 0, on: 2))
+        _ = try grant(at: 0)
+        let before = try grant(at: 0)
+        _ = try grant(at: 2)
+        cluster.heal()
+        try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
+        let after = try grant(at: 0)
+        guard after.turn > before.turn, after.claim > before.claim else {
+            throw Violation("a node issues no fencing token twice", "\(after) after \(before)")
+        }
+    }
+}

@@ -50,7 +50,7 @@ private struct Table {
             }
         }
         for (field, value) in fields where field.hasPrefix(TurnState.grantPrefix) {
-            let node = ReplicaID(text: field.dropping(bytes: 6))!
+            let node = ReplicaID(text: String(field.dropping(bytes: 6).prefix(16)))!
             #expect(decider.state.grants.first { $0.node == node }?.json == value)
         }
         state = decider.state

@@ -63,9 +63,14 @@ extension Engine {
         var value: [UInt8] = []
         settled?.encode(into: &value)
         return [settled == nil ? .unset(field: own) : .set(field: own, value: value)]
-            + documents.fields(of: document, prefix: shared).filter { $0.name != own }.prefix(Self.mostReplaced).map {
-                .expire(field: $0.name, written: $0.stamp)
-            }
+            + expiries(in: document, prefix: shared, but: own)
+    }
+
+    /// The changes that remove the fields which `own` replaces. Writes to them that this node has not read stay.
+    package func expiries(in document: String, prefix: String, but own: String) -> [DocumentMap.Change] {
+        documents.fields(of: document, prefix: prefix).filter { $0.name != own }.prefix(Self.mostReplaced).map {
+            .expire(field: $0.name, written: $0.stamp)
+        }
     }
 
     /// The changes that remove some fields of nodes which are gone for good, and of whose logs nothing is held. The name

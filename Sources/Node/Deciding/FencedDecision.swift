@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 
 /// What one node last decided about something that one agent holds at a time. Each node writes its decisions into a field of
@@ -20,6 +21,54 @@ package protocol FencedDecision: Sendable {
     var isProposal: Bool { get }
     /// Whether somebody holds something by this decision.
     func holds(at nowMs: UInt64) -> Bool
+}
+
+extension ClusterView {
+    /// The field in which this node writes a decision of `node`: `<prefix><node>`, followed by `/<log>` unless the log has
+    /// the node's id. Each log has its own field, so a disk image cannot overwrite a higher token of its original.
+    package func decisionField(_ prefix: String, of node: ReplicaID) -> String {
+        prefix + node.description + (log == node ? "" : "/\(log)")
+    }
+}
+
+/// A node's last decision, as a document has it.
+package struct StoredDecision: Sendable {
+    package let node: ReplicaID
+    package let field: DocumentMap.Field
+    package let value: JSONValue
+    fileprivate let token: FencingToken
+}
+
+extension [DocumentMap.Field] {
+    /// The last decision of each node in the fields that `decisionField` names. It has the highest token, and among those
+    /// the latest stamp.
+    package func decisions(_ prefix: String) -> [StoredDecision] {
+        var found: [StoredDecision] = []
+        for field in self where field.name.utf8.starts(with: prefix.utf8) {
+            let id = field.name.utf8.dropFirst(prefix.utf8.count).prefix { $0 != UInt8(ascii: "/") }
+            guard let node = ReplicaID(text: String(decoding: id, as: UTF8.self)),
+                let value = try? JSONValue(field.value), let token = FencingToken(value["token"])
+            else { continue }
+            let decision = StoredDecision(node: node, field: field, value: value, token: token)
+            if let at = found.firstIndex(where: { $0.node == node }) {
+                if (found[at].token, found[at].field.stamp) < (token, field.stamp) { found[at] = decision }
+            } else {
+                found.append(decision)
+            }
+        }
+        return found
+    }
+}
+
+extension Engine {
+    /// Whether a majority has stored the last decision of a node.
+    package mutating func isStoredByMajority(
+        decisionOf node: ReplicaID, _ prefix: String, of kind: DocumentKind, _ key: String, _ reaction: inout Reaction
+    ) -> Bool {
+        let fields = documents.fields(of: kind.name(key), prefix: prefix + node.description)
+        guard let decision = fields.decisions(prefix).first else { return false }
+        return isStoredByMajority(decision.field.name, of: kind, key, &reaction)
+    }
 }
 
 /// For each node, the token of its last decision that another decision took into account.

@@ -418,7 +418,7 @@ struct TaskDecider: Sendable {
 
     private mutating func write(_ claim: TaskClaim, into effects: inout [Effect]) {
         state.set(claim)
-        effects.append(.set(field: TaskState.claimPrefix + claim.node.description, claim.json))
+        effects.append(.set(field: cluster.decisionField(TaskState.claimPrefix, of: claim.node), claim.json))
     }
 
     private mutating func write(_ result: TaskResult, into effects: inout [Effect]) {

@@ -290,7 +290,7 @@ package struct Bid: Equatable, Sendable {
 /// | field | value |
 /// |---|---|
 /// | `terms` | JSON, see `TaskTerms` |
-/// | `claim/<node>` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal}`: that node's last decision |
+/// | `claim/<node>[/<log>]` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal}`: that node's last decision |
 /// | `done/<node>` | JSON `{agent, token, attempt, result, at, superseded}`: the result that node accepted |
 /// | `rating` | JSON `{rating, by, at, note}`, of the work; in `poster_rating` of whoever posted it |
 /// | `bid/<agent>` | JSON `{price, note, at}`: for how much that agent would do it |
@@ -365,7 +365,9 @@ package struct TaskState: Equatable, Sendable {
                 guard field.name.utf8.starts(with: prefix.utf8) else { return nil }
                 return ReplicaID(text: field.name.dropping(bytes: prefix.utf8.count))
             }
-            guard field.name != Self.termsField, let value = try? JSONValue(field.value) else { continue }
+            guard field.name != Self.termsField, !field.name.utf8.starts(with: Self.claimPrefix.utf8),
+                let value = try? JSONValue(field.value)
+            else { continue }
             if field.name == Self.ratingField { rating = value }
             if field.name == Self.posterRatingField { posterRating = value }
             if field.name.hasPrefix(Self.bidPrefix) {
@@ -376,14 +378,15 @@ package struct TaskState: Equatable, Sendable {
             if field.name == Self.noteField { note = value }
             if field.name == Self.questionField { asked = value }
             if node(Self.backPrefix) != nil, let token = FencingToken(value) { returned.append(token) }
-            if var claim = node(Self.claimPrefix).flatMap({ TaskClaim(node: $0, value) }) {
-                claim.writtenMs = field.wallMs
-                claims.append(claim)
-            }
             if var result = node(Self.donePrefix).flatMap({ TaskResult(node: $0, value) }) {
                 result.writtenMs = field.wallMs
                 results.append(result)
             }
+        }
+        for stored in fields.decisions(Self.claimPrefix) {
+            guard var claim = TaskClaim(node: stored.node, stored.value) else { continue }
+            claim.writtenMs = stored.field.wallMs
+            claims.append(claim)
         }
         bids.sort { ($0.price, $0.atMs, $0.agent) < ($1.price, $1.atMs, $1.agent) }
     }

@@ -482,8 +482,7 @@ package struct Tasks: DecidingService {
             do throws(NodeError) {
                 var effects: [TaskDecider.Effect] = []
                 if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
-                    engine.isStoredByMajority(
-                        TaskState.claimPrefix + claim.node.description, of: .task, task, &reaction)
+                    engine.isStoredByMajority(decisionOf: claim.node, TaskState.claimPrefix, of: .task, task, &reaction)
                 {
                     try decider.handle(.confirm, into: &effects)
                 }

@@ -271,7 +271,7 @@ struct TurnDecider: Sendable {
 
     private mutating func write(_ grant: TurnGrant, into effects: inout [Effect]) {
         state.set(grant)
-        effects.append(.set(field: TurnState.grantPrefix + grant.node.description, grant.json))
+        effects.append(.set(field: cluster.decisionField(TurnState.grantPrefix, of: grant.node), grant.json))
     }
 
     private func publish(

@@ -138,7 +138,7 @@ struct TurnGrant: Equatable, FencedDecision {
 /// |---|---|
 /// | `rules` | JSON, see `TurnRules` |
 /// | `queue/<agent>` | JSON `{stamp, priority}`: since when the agent waits, in milliseconds |
-/// | `grant/<node>` | JSON `{agent, token, until, state, seen, proposal}`: that node's last decision |
+/// | `grant/<node>[/<log>]` | JSON `{agent, token, until, state, seen, proposal}`: that node's last decision |
 /// | `owner` | 16 hexadecimal digits: the coordinator while that node is present |
 struct TurnState: Equatable, Sendable {
     /// An agent that waits for the turn.
@@ -179,7 +179,8 @@ struct TurnState: Equatable, Sendable {
                 coordinator = ReplicaID(text: String(decoding: field.value, as: UTF8.self))
                 continue
             }
-            guard let value = try? JSONValue(field.value) else { continue }
+            guard !field.name.utf8.starts(with: Self.grantPrefix.utf8), let value = try? JSONValue(field.value)
+            else { continue }
             if field.name == Self.rulesField {
                 rules = TurnRules(value)
             } else if field.name.utf8.starts(with: Self.queuePrefix.utf8) {
@@ -187,13 +188,12 @@ struct TurnState: Equatable, Sendable {
                 guard let since = value["stamp"]?.whole else { continue }
                 let priority = value["priority"]?.double.flatMap { Int(exactly: $0) } ?? Self.defaultPriority
                 queue.append(Waiting(agent: agent, sinceMs: since, priority: priority))
-            } else if field.name.utf8.starts(with: Self.grantPrefix.utf8),
-                let node = ReplicaID(text: field.name.dropping(bytes: Self.grantPrefix.utf8.count)),
-                var grant = TurnGrant(node: node, value)
-            {
-                grant.writtenMs = field.wallMs
-                grants.append(grant)
             }
+        }
+        for stored in fields.decisions(Self.grantPrefix) {
+            guard var grant = TurnGrant(node: stored.node, stored.value) else { continue }
+            grant.writtenMs = stored.field.wallMs
+            grants.append(grant)
         }
         sortQueue()
     }

@@ -185,6 +185,10 @@ package struct Turns: DecidingService {
         }
         var changes: [DocumentMap.Change] = engine.documents.exists(name) ? [] : [.create]
         changes += fields.changes(of: name, in: engine.documents)
+        let own = decider.cluster.decisionField(TurnState.grantPrefix, of: engine.replica)
+        if effects.contains(where: { if case .set(own, _) = $0 { true } else { false } }) {
+            changes += engine.expiries(in: name, prefix: TurnState.grantPrefix + engine.replica.description, but: own)
+        }
         if decider.cluster.decides {
             if decider.state.coordinator != engine.replica {
                 changes.append(
@@ -272,7 +276,7 @@ package struct Turns: DecidingService {
                     !state.rules.strict
                         || decider.cluster.majority.isHere
                             && engine.isStoredByMajority(
-                                TurnState.grantPrefix + proposal.node.description, of: .turn, chat, &reaction)
+                                decisionOf: proposal.node, TurnState.grantPrefix, of: .turn, chat, &reaction)
                 {
                     try decider.handle(.confirm, into: &effects)
                 }
