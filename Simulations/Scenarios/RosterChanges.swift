@@ -85,3 +85,30 @@ struct FullCoordinator: Scenario {
             [], at: [cluster.openConsumer(at: 2)], afterMs: 40_000, "finished work is not delivered again")
     }
 }
+
+/// In a large cluster, the only seed restarts without its data and admits two other nodes. Then they meet a node that
+/// remembers a member which is down.
+struct RosterOfStrangers: Scenario {
+    static let name = "roster-of-strangers"
+    static let promise = "When two large clusters meet, all nodes learn of the members that are away."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 5, &dice)
+        (options.disks, options.meshLimit, options.knowsAll) = (0b11000, 2, false)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try cluster.run(milliseconds: 10_000)
+        let away = cluster.nodes[4].replica
+        for node in 0..<5 { cluster.crash(node) }
+        for node in 0..<4 {
+            cluster.start(node)
+            try cluster.run(milliseconds: 10_000)
+        }
+        for node in cluster.running where node.core?.engine.cluster.roster.contains(away) != true {
+            throw Violation("a member that is away is on every roster", "not at node \(node.index)")
+        }
+    }
+}

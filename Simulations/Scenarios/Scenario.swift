@@ -116,6 +116,7 @@ enum Scenarios {
         LostWrite.self,
         OldBackup.self,
         RosterChanges.self,
+        RosterOfStrangers.self,
         DamagedHistory.self,
         HoleInRetiredLog.self,
         FullCoordinator.self,

@@ -388,8 +388,15 @@ public struct Cluster: Sendable {
             switch type {
             case .hello: throw .badValue(field: "second hello")
             case .table:
+                let away = membership.awayCount
                 tellMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
+                // No rumor names a member that has been away for a while, so news of one spreads over the links.
+                if !mesh.isFull, membership.awayCount > away {
+                    for other in mesh.linkIDs where other != link && mesh.peer(on: other) != nil {
+                        sendTable(other, onlyAway: true, now: now, into: &effects, &out)
+                    }
+                }
                 if membership.me.isPending {
                     noteTable(from: peer)
                     memberChanges += 1
@@ -545,7 +552,9 @@ public struct Cluster: Sendable {
                 if mesh.isFull || isMistaken || hello.member.isPending
                     || hello.members < membership.presentCount * 15 / 16
                 {
-                    sendTable(link, now: now, into: &effects, &out)
+                    sendTable(link, onlyAway: false, now: now, into: &effects, &out)
+                } else if membership.awayCount > 0 {
+                    sendTable(link, onlyAway: true, now: now, into: &effects, &out)
                 }
                 tellKeys(to: hello.member.replica, on: link, now: now, into: &effects, &out)
                 linkUp(link, to: hello.member, into: &effects, &out)
@@ -582,11 +591,13 @@ public struct Cluster: Sendable {
         effects.append(.cloned(other.member.gossip))
     }
 
-    private func sendTable(_ link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+    private func sendTable(
+        _ link: LinkID, onlyAway: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
         var after: ReplicaID?
         repeat {
             let start = Frame.begin(.table, into: &out)
-            after = membership.encodeTable(after: after, now: now, into: &out)
+            after = membership.encodeTable(after: after, onlyAway: onlyAway, now: now, into: &out)
             effects.append(.write(link, Frame.end(start, into: &out)))
         } while after != nil
     }

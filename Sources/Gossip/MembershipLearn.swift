@@ -359,14 +359,17 @@ extension Membership {
     /// Appends rumors about all members for the handshake of a link: this node first, then the others by replica.
     ///
     /// Appends at most `maxBytes`, and the absent members at the very end. If there is more, returns the last replica written, which is `after` for the next
-    /// call. The receiver passes the bytes with `Input.table`.
+    /// call. The receiver passes the bytes with `Input.table`. With `onlyAway`, it leaves out the other members that are
+    /// present or not on the roster.
     public func encodeTable(
-        after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, now: Instant, into out: inout [UInt8]
+        after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, onlyAway: Bool = false, now: Instant,
+        into out: inout [UInt8]
     ) -> ReplicaID? {
         let start = out.count
         if after == nil { for rumor in myRumor { rumor.encode(into: &out) } }
         var last = after
         for record in records[(after.map { index(of: $0).map { $0 + 1 } ?? records.position(of: $0) } ?? 0)...] {
+            if onlyAway, !record.member.isAway { continue }
             let before = out.count
             rumor(record, now: now).encode(into: &out)
             if out.count - start > maxBytes, last != after {

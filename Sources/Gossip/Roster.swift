@@ -65,6 +65,9 @@ extension Member {
     /// Whether the state of this member keeps it on the roster.
     var isOnRoster: Bool { state <= .dead || state == .left && isDurable }
 
+    /// Whether this member is on the roster, but not present.
+    var isAway: Bool { isOnRoster && !isPresent }
+
     /// Whether this running member takes the place of another on the roster. A member without a disk is replaced by one
     /// with its address, or with its name unless several nodes use that. A member with a disk can come back elsewhere, so both have to match.
     func replaces(_ other: Member, isNameShared: Bool) -> Bool {
@@ -100,6 +103,11 @@ extension Membership {
 
     /// The members that have been gone for too long to be in the table, ordered by replica.
     public var absentMembers: [Member] { absent.values.sorted { $0.replica < $1.replica } }
+
+    /// The number of members that are away, whether known or forgotten.
+    var awayCount: Int {
+        absent.count + (census.present < records.count ? records.count { $0.member.isAway } : 0)
+    }
 
     /// Changes what this node says of itself, under a new incarnation.
     mutating func declare(isPending: Bool, isImpaired: Bool, into effects: inout Effects) {
