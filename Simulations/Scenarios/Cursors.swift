@@ -105,7 +105,7 @@ struct CursorAfterRestore: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         try cluster.writeKey("key", 1, at: 0)
-        cluster.images.append(cluster.nodes[0].disk!.image())
+        cluster.images.append(cluster.takeImage(of: cluster.nodes[0]))
         try cluster.writeKey("key", 2, at: 0)
         let cursor = try cluster.latestCursor(at: 0)
         cluster.setBack(cluster.nodes[0], to: cluster.images.count - 1, downMs: 100, isTold: true)
