@@ -9,7 +9,7 @@ import JSON
 /// (`Occurrence`), and the core lets the services follow.
 package struct Engine: ~Copyable, Sendable {
     /// The version that `/health` and `hypha --version` show.
-    package static let version = "0.1.0"
+    package static let version = "0.2.0-dev"
 
     package var settings: NodeSettings
     /// What the services declare: which topics are theirs, and which conflicts are worth a report.
