@@ -22,6 +22,9 @@ private struct Held: FencedDecision {
     var seen = SeenTokens()
     var untilMs: UInt64 = 100
     var isProposal = false
+    var agent = "x"
+    var revision = 0
+    var ending: Ending?
     func holds(at nowMs: UInt64) -> Bool { nowMs < untilMs }
 }
 
@@ -106,6 +109,22 @@ struct FencingTests {
         #expect([Held(node: cyd, token: token(2, 1), isProposal: true), grant].highest?.node == cyd)
         #expect([grant].proposalToken(token(1, 2), by: cyd) == token(2, 1))
         #expect([grant].proposalToken(token(1, 2), by: ada) == token(1, 2))
+    }
+
+    @Test("An ending outranks only the revision that it has read, and voids no proposal without a majority")
+    func endings() {
+        let grant = Held(node: ada, token: token(1, 1))
+        let ended = Held(node: cyd, token: token(2, 1), untilMs: 0, ending: Ending(after: grant, lacksMajority: true))
+        #expect([grant, ended].highest?.node == cyd)
+        let later = [
+            Held(node: ada, token: token(1, 1), revision: 1), Held(node: ada, token: token(1, 2)),
+            Held(node: ada, token: token(1, 1), isProposal: true, revision: 1),
+        ]
+        for one in later {
+            #expect([one, ended].highest?.node == ada && [one, ended].superseded(at: 0).isEmpty)
+            #expect([one, ended].lastToken?.token == token(2, 1))
+        }
+        #expect(Ending(ended.ending?.json) == ended.ending)
     }
 
     @Test("Of a thousand timers that move all the time each is due once")

@@ -15,6 +15,8 @@ package struct ClusterView: Sendable {
     package let majority: Majority
     /// In milliseconds since the Unix epoch.
     package let nowMs: UInt64
+    /// See `Engine.mayBePartitioned`.
+    package var mayBePartitioned = false
 
     package init(me: ReplicaID, decides: Bool, present: Set<ReplicaID>, majority: Majority, nowMs: UInt64) {
         (self.me, self.decides, self.present) = (me, decides, present)
@@ -29,6 +31,15 @@ package struct ClusterView: Sendable {
             me: engine.replica, decides: decides, present: engine.presentNodes,
             majority: decides && isStrict ? engine.leasedMajority(at: reaction.now) : Majority(reachable: 0, needed: 1),
             nowMs: max(dueMs ?? 0, engine.nowMs(reaction)))
-        log = engine.cluster.log.me
+        (log, mayBePartitioned) = (engine.cluster.log.me, decides && engine.mayBePartitioned)
+    }
+}
+
+extension Engine {
+    /// Whether a member may be serving clients without this node knowing of it: it was lost, and has been neither
+    /// removed nor read since.
+    package var mayBePartitioned: Bool {
+        partitions.isWatching
+            || cluster.membership.absentMembers.contains { $0.state == .dead && cluster.roster.contains($0.replica) }
     }
 }

@@ -3,7 +3,7 @@ import Engine
 import JSON
 
 /// What one node last decided about something that one agent holds at a time. Each node writes its decisions into a field of
-/// its own, so the sides of a partition overwrite nothing. The decision with the highest token counts.
+/// its own, so the sides of a partition overwrite nothing. The grant with the highest token counts, or its `Ending`.
 ///
 /// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2).
 /// The coordinator first writes the grant as a *proposal*, which blocks other agents and is not delivered yet. Once a
@@ -14,6 +14,12 @@ package protocol FencedDecision: Sendable {
     /// Who decided.
     var node: ReplicaID { get }
     var token: FencingToken { get }
+    /// Who holds the grant, or held it last.
+    var agent: String { get }
+    /// Rises with each renewal under the same token.
+    var revision: Int { get }
+    /// Nil for a decision that ranks by its own token.
+    var ending: Ending? { get }
     /// For each other node, the token of its last decision that this one took into account. A node that granted a higher token
     /// did so on the other side of a partition.
     var seen: SeenTokens { get }
@@ -21,6 +27,23 @@ package protocol FencedDecision: Sendable {
     var isProposal: Bool { get }
     /// Whether somebody holds something by this decision.
     func holds(at nowMs: UInt64) -> Bool
+}
+
+extension FencedDecision {
+    package var revision: Int { 0 }
+    package var ending: Ending? { nil }
+
+    /// The grant that this decision makes or ends; nil for an ending that no grant precedes.
+    package var grant: GrantVersion? {
+        guard let ending else { return GrantVersion(token: token, node: node, revision: revision) }
+        return ending.grant
+    }
+
+    fileprivate func ranks(before other: Self) -> Bool {
+        guard grant != other.grant else { return (token, node) < (other.token, other.node) }
+        guard let theirs = other.grant else { return false }
+        return grant.map { $0 < theirs } ?? true
+    }
 }
 
 extension ClusterView {
@@ -37,11 +60,13 @@ package struct StoredDecision: Sendable {
     package let field: DocumentMap.Field
     package let value: JSONValue
     fileprivate let token: FencingToken
+
+    fileprivate var order: (FencingToken, Int, HybridTimestamp) { (token, value.revision, field.stamp) }
 }
 
 extension [DocumentMap.Field] {
     /// The last decision of each node in the fields that `decisionField` names. It has the highest token, and among those
-    /// the latest stamp.
+    /// the highest revision and the latest stamp.
     package func decisions(_ prefix: String) -> [StoredDecision] {
         var found: [StoredDecision] = []
         for field in self where field.name.utf8.starts(with: prefix.utf8) {
@@ -51,7 +76,7 @@ extension [DocumentMap.Field] {
             else { continue }
             let decision = StoredDecision(node: node, field: field, value: value, token: token)
             if let at = found.firstIndex(where: { $0.node == node }) {
-                if (found[at].token, found[at].field.stamp) < (token, field.stamp) { found[at] = decision }
+                if found[at].order < decision.order { found[at] = decision }
             } else {
                 found.append(decision)
             }
@@ -71,17 +96,21 @@ extension Engine {
     }
 }
 
-/// For each node, the token of its last decision that another decision took into account.
+/// For each node, the token and revision of its last decision that another decision took into account.
 package struct SeenTokens: Equatable, Sendable {
     private var tokens: [ReplicaID: FencingToken] = [:]
+    /// Only those above 0.
+    fileprivate var revisions: [ReplicaID: Int] = [:]
 
     package init() {}
 
-    /// What a document says: an object of tokens by node.
+    /// Reads an object that has, for each node, a token or `{token, revision}`.
     package init(_ value: JSONValue?) {
         guard case .object(let members)? = value else { return }
         for (key, value) in members {
-            if let node = ReplicaID(text: key), let token = FencingToken(value) { tokens[node] = token }
+            guard let node = ReplicaID(text: key), let token = FencingToken(value["token"] ?? value) else { continue }
+            tokens[node] = token
+            if value.revision > 0 { revisions[node] = value.revision }
         }
     }
 
@@ -91,27 +120,38 @@ package struct SeenTokens: Equatable, Sendable {
     }
 
     package var json: JSONValue {
-        .object(tokens.sorted { $0.key < $1.key }.map { ($0.key.description, .number($0.value.rawValue)) })
+        func value(_ token: FencingToken, _ revision: Int?) -> JSONValue {
+            guard let revision else { return .number(token.rawValue) }
+            return .object([("token", .number(token.rawValue)), ("revision", .number(revision))])
+        }
+        return .object(
+            tokens.sorted { $0.key < $1.key }.map { ($0.key.description, value($0.value, revisions[$0.key])) })
     }
 }
 
 extension Array where Element: FencedDecision {
-    /// The decision that counts: the one with the highest token; of two that are equal, the higher node's.
-    ///
+    /// The decision that counts: the last revision of the grant with the highest token, or an ending of that revision.
+    /// Of two equal tokens, the higher node's counts.
+    package var highest: Element? { lazy.filter { !isVoid($0) }.max { $0.ranks(before: $1) } }
+
+    /// The highest token in use, which a new one must exceed. It may belong to an ending that does not count.
+    package var lastToken: (token: FencingToken, node: ReplicaID)? {
+        filter { !isVoid($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
+    }
+
     /// A proposal does not count if another node has decided in its term or a later one. That node has taken over without
     /// knowing it, so no majority had stored it, and it was never confirmed.
-    package var highest: Element? {
-        lazy.filter { !$0.isProposal || !hasRival(of: $0.node, term: $0.token.term) }
-            .max { ($0.token, $0.node) < ($1.token, $1.node) }
+    private func isVoid(_ decision: Element) -> Bool {
+        decision.isProposal && hasRival(of: decision.node, term: decision.token.term)
     }
 
     private func hasRival(of node: ReplicaID, term: Int) -> Bool {
-        contains { $0.node != node && !$0.isProposal && $0.token.term >= term }
+        contains { $0.node != node && !$0.isProposal && $0.ending?.lacksMajority != true && $0.token.term >= term }
     }
 
-    /// The token for a proposal of `me`: the given one, or the first of the next term if another node has used its term.
+    /// The token for a proposal of `me`: the given one, or the first of a new term if another node has used its term.
     package func proposalToken(_ token: FencingToken, by me: ReplicaID) -> FencingToken {
-        hasRival(of: me, term: token.term) ? token.firstOfNextTerm : token
+        hasRival(of: me, term: token.term) ? Swift.max(token, lastToken?.token ?? token).firstOfNextTerm : token
     }
 
     /// Decisions by which an agent holds something although another decision counts, which was made without knowing of
@@ -120,7 +160,10 @@ extension Array where Element: FencedDecision {
         guard let highest else { return [] }
         return filter { decision in
             guard decision.node != highest.node, !decision.isProposal, decision.holds(at: nowMs) else { return false }
-            return highest.seen[decision.node].map { $0 < decision.token } ?? true
+            guard let seen = highest.seen[decision.node], seen >= decision.token else { return true }
+            // An agent that has renewed its grant at two nodes has lost nothing.
+            if highest.ending == nil, highest.agent.isSame(as: decision.agent) { return false }
+            return seen == decision.token && highest.seen.revisions[decision.node] ?? 0 < decision.revision
         }
     }
 
@@ -131,7 +174,9 @@ extension Array where Element: FencedDecision {
         let before = highest?.seen
         var seen = SeenTokens()
         for decision in self where decision.node != me {
-            seen[decision.node] = open.contains(decision.node) ? before?[decision.node] : decision.token
+            let (node, isOpen) = (decision.node, open.contains(decision.node))
+            seen[node] = isOpen ? before?[node] : decision.token
+            seen.revisions[node] = isOpen ? before?.revisions[node] : decision.revision > 0 ? decision.revision : nil
         }
         return seen
     }

@@ -6,8 +6,8 @@ import JSON
 /// Decides who does one task, as a value: in goes what the document says and what happens, out comes what is to be
 /// written and published.
 ///
-/// A node writes only its own field, and the decision with the highest token counts. But a result stands, whatever was
-/// decided without knowing of it. The coordinator also revokes what a node decided that is gone.
+/// A node writes only its own field, and the claim with the highest token counts, or its `Ending`. But a result stands,
+/// whatever was decided without knowing of it. The coordinator also revokes what a node decided that is gone.
 struct TaskDecider: Sendable {
     /// What happens.
     enum Input: Sendable {
@@ -60,6 +60,10 @@ struct TaskDecider: Sendable {
     init(_ state: TaskState, _ cluster: ClusterView) { (self.state, self.cluster) = (state, cluster) }
 
     var id: String { state.terms.id }
+
+    /// Whether the task is strict and this node has no majority. The majority may have renewed the claim, so no timer
+    /// ends anything here.
+    var lacksMajority: Bool { state.terms.strict && !cluster.majority.isHere }
 
     /// The only way in.
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
@@ -129,7 +133,7 @@ struct TaskDecider: Sendable {
             return returnTask("no majority had stored the claim of \(proposed.agent.shown) in time", into: &effects)
         }
         var claim = decision(.claimed)
-        claim.seat = proposed.seat
+        (claim.seat, claim.revision) = (proposed.seat, proposed.revision)
         claim.lease = Lease(
             untilMs: cluster.nowMs + proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs))
         write(claim, into: &effects)
@@ -237,7 +241,11 @@ struct TaskDecider: Sendable {
 
     /// The claim under which an agent does the task. The refusal says what has become of that claim.
     private func checkHolds(_ agent: String, _ token: FencingToken) throws(NodeError) -> TaskClaim {
-        if let claimed = state.claimed, claimed.agent.isSame(as: agent), claimed.token == token { return claimed }
+        if let claimed = state.claimed, claimed.agent.isSame(as: agent), claimed.token == token {
+            // Without a majority the claim is not ended here, but the other side may have given the task away.
+            if min(claimed.lease.untilMs, state.terms.deadlineMs ?? .max) <= cluster.nowMs { try checkMajority() }
+            return claimed
+        }
         if let highest = state.highest, token < highest.token {
             throw .staleToken(token, highest.token, "task \(id.shown)", whose: whose)
         }
@@ -269,12 +277,13 @@ struct TaskDecider: Sendable {
     private mutating func due(_ moment: UInt64, into effects: inout [Effect]) {
         guard cluster.decides, state.dueMs == moment else { return }
         guard !state.status.isFinal else { return effects.append(.forget) }
+        guard !lacksMajority else { return }
         let claimed = state.claimed
         if let deadline = state.terms.deadlineMs, deadline <= moment {
             var claim = decision(.expired)
             claim.reason = "its deadline has passed"
             write(claim, into: &effects)
-            if let claimed { effects.append(.count(.failed, claimed.agent)) }
+            if let claimed, isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
             effects.append(
                 .publish(
                     Announcement(
@@ -286,6 +295,9 @@ struct TaskDecider: Sendable {
             reopen(state.highest == nil ? "the time for bids is over" : "its pause is over", into: &effects)
         }
     }
+
+    /// Whether the agent cannot have acted in time elsewhere. A mark in its reputation cannot be taken back.
+    private var isLapseCertain: Bool { state.terms.strict || !cluster.mayBePartitioned }
 
     /// The agent has not failed: the attempt does not count.
     private mutating func returnTask(_ reason: String, into effects: inout [Effect]) {
@@ -309,7 +321,7 @@ struct TaskDecider: Sendable {
         claim.reason = reason
         claim.lease = Lease(untilMs: cluster.nowMs + (isLast ? 0 : state.terms.pauseMs(after: claimed.attempt)))
         write(claim, into: &effects)
-        effects.append(.count(.failed, claimed.agent))
+        if by != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
         publish(
             "TaskFailed", claimed, by: by, untilMs: isLast ? nil : claim.lease.untilMs, reason: reason, isFinal: isLast,
             into: &effects)
@@ -354,7 +366,7 @@ struct TaskDecider: Sendable {
     /// What counts: the result, or else the decision with the highest token.
     private var kept: (how: String, agent: String, token: FencingToken)? {
         if let result = state.result { return ("completed", result.agent, result.token) }
-        return state.highest.map { ("claimed", $0.agent, $0.token) }
+        return state.highest.map { ("claimed", $0.agent, $0.grant?.token ?? $0.token) }
     }
 
     /// Claims that agents hold although another decision counts, which was made without knowing of them. A claim that
@@ -396,7 +408,7 @@ struct TaskDecider: Sendable {
     // MARK: - Writing
 
     private var nextToken: FencingToken {
-        if let highest = state.highest { return .next(after: (highest.token, highest.node), by: cluster.me) }
+        if let last = state.claims.lastToken { return .next(after: last, by: cluster.me) }
         // Only the node in whose log the task stands begins with the first term: whoever follows it is higher.
         let creator = state.created.replica == cluster.log ? cluster.me : state.created.replica
         let first = FencingToken.next(after: nil, by: creator)
@@ -409,11 +421,18 @@ struct TaskDecider: Sendable {
     /// higher one.
     private func decision(_ new: TaskClaim.State) -> TaskClaim {
         let highest = state.highest
-        return TaskClaim(
+        var claim = TaskClaim(
             node: cluster.me, agent: highest?.agent ?? "",
             token: highest.flatMap { $0.node == cluster.me ? $0.token : nil } ?? nextToken,
             lease: highest?.lease ?? Lease(untilMs: cluster.nowMs), state: new, attempt: highest?.attempt ?? 0,
             atMs: cluster.nowMs, seen: seen)
+        claim.revision = highest?.revision ?? 0
+        if new == .claimed || new == .cancelled {
+            claim.revision += 1
+        } else {
+            claim.ending = Ending(after: highest, lacksMajority: lacksMajority)
+        }
+        return claim
     }
 
     private mutating func write(_ claim: TaskClaim, into effects: inout [Effect]) {

@@ -179,6 +179,9 @@ package struct TaskClaim: Equatable, FencedDecision {
     package var seat: ConsumerID?
     /// Nil unless this claim of a strict task waits for its confirmation.
     var proposal: Proposal?
+    package var revision = 0
+    /// Nil for a claim and for a cancellation.
+    package var ending: Ending?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
@@ -206,6 +209,7 @@ package struct TaskClaim: Equatable, FencedDecision {
             atMs: Self.moment(value["at"]) ?? 0, seen: SeenTokens(value["seen"]))
         seat = ConsumerID(value)
         proposal = value["proposal"]?.string.flatMap { Proposal(rawValue: $0) }
+        (revision, ending) = (value.revision, Ending(value["ends"]))
     }
 
     static func moment(_ value: JSONValue?) -> UInt64? {
@@ -213,12 +217,16 @@ package struct TaskClaim: Equatable, FencedDecision {
     }
 
     var json: JSONValue {
-        .object(
-            [
-                ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
-                ("state", .string(state.rawValue)), ("attempt", .number(attempt)), ("reason", .optional(reason)),
-                ("at", .number(Int(atMs))), ("seen", seen.json),
-            ] + (seat?.members ?? []) + (proposal.map { [("proposal", .string($0.rawValue))] } ?? []))
+        var fields: [(key: String, value: JSONValue)] = [
+            ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
+            ("state", .string(state.rawValue)), ("attempt", .number(attempt)), ("reason", .optional(reason)),
+            ("at", .number(Int(atMs))), ("seen", seen.json),
+        ]
+        if let seat { fields += seat.members }
+        if let proposal { fields.append(("proposal", .string(proposal.rawValue))) }
+        if revision > 0 { fields.append(("revision", .number(revision))) }
+        if let ending { fields.append(("ends", ending.json)) }
+        return .object(fields)
     }
 }
 
@@ -290,7 +298,7 @@ package struct Bid: Equatable, Sendable {
 /// | field | value |
 /// |---|---|
 /// | `terms` | JSON, see `TaskTerms` |
-/// | `claim/<node>[/<log>]` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal}`: that node's last decision |
+/// | `claim/<node>[/<log>]` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal, revision, ends}`: that node's last decision |
 /// | `done/<node>` | JSON `{agent, token, attempt, result, at, superseded}`: the result that node accepted |
 /// | `rating` | JSON `{rating, by, at, note}`, of the work; in `poster_rating` of whoever posted it |
 /// | `bid/<agent>` | JSON `{price, note, at}`: for how much that agent would do it |

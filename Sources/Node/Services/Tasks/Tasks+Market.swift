@@ -68,8 +68,8 @@ extension Tasks {
         let payer = reward.slots.filter { $0.value.added > 0 }.keys.min() ?? me
         let pays = payer == me || reward[me].inherited[payer] != nil
         let worker = pays && state.paid == .null ? state.result?.agent : nil
-        // Whoever is away may have a result.
-        guard worker != nil || !engine.partitions.isWatching else { return nowMs + Self.paysLaterMs }
+        // Whoever is away may have a result, or may have renewed a claim that has failed here.
+        guard worker != nil || !engine.mayBePartitioned else { return nowMs + Self.paysLaterMs }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
         var changes = [reward.change(TaskState.rewardName, in: DocumentKind.task.name(state.terms.id), engine)]

@@ -495,7 +495,9 @@ package struct Tasks: DecidingService {
                 return documents.forget(key, reaction)
             }
         }
-        let (status, due) = (decider.state.status, decider.state.dueMs)
+        let status = decider.state.status
+        // The timer is set again when the majority is back.
+        let due = dueMs != nil && decider.lacksMajority && !status.isFinal ? nil : decider.state.dueMs
         if decider.state.needsAttention { waits.hurry(all: .answer(task), reaction.now) }
         let owedMs = status.isFinal ? settle(decider.state, &engine, &reaction) : nil
         index.note(key, TaskIndex.Entry(decider.state))

@@ -6,9 +6,9 @@ import JSON
 /// Decides who has the turn in one chat, as a value: in goes what the document says and what happens, out comes what is
 /// to be written and published.
 ///
-/// A node writes only its own field, and the decision with the highest token counts. So the decisions of both sides of a
-/// partition can be merged. A turn that is still held under a lower token then is revoked by the node that granted it,
-/// or by the coordinator if that node is gone.
+/// A node writes only its own field, and the grant with the highest token counts, or its `Ending`. So the decisions of
+/// both sides of a partition can be merged. A turn that is still held under a lower token then is revoked by the node
+/// that granted it, or by the coordinator if that node is gone.
 struct TurnDecider: Sendable {
     /// What happens.
     enum Input: Sendable {
@@ -58,12 +58,15 @@ struct TurnDecider: Sendable {
         (self.chat, self.state, self.cluster) = (chat, state, cluster)
     }
 
+    /// Whether the chat is strict and this node has no majority. Then no turn expires here.
+    var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
+
     /// The only way in.
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
         switch input {
         case .look(let gone): look(gone, into: &effects)
         case .due(let moment):
-            guard cluster.decides, state.dueMs == moment else { return }
+            guard cluster.decides, !lacksMajority, state.dueMs == moment else { return }
             end(.expired, by: nil, into: &effects)
             advance(into: &effects)
         case .spoke(let count):
@@ -217,7 +220,7 @@ struct TurnDecider: Sendable {
         }.map { grant in
             Conflict(
                 kind: .doubleGrant, subject: chat, detail: Conflict.both(grant.agent, highest.agent),
-                kept: "token \(highest.token.rawValue) of \(highest.agent)",
+                kept: "token \((highest.grant?.token ?? highest.token).rawValue) of \(highest.agent)",
                 lost: "token \(grant.token.rawValue) of \(grant.agent)")
         }
     }
@@ -257,15 +260,14 @@ struct TurnDecider: Sendable {
         guard let granted = state.granted else { return }
         // A turn that another node granted ends with a higher token.
         let token = granted.node == cluster.me ? granted.token : nextToken
-        let ended = TurnGrant(
+        var ended = TurnGrant(
             node: cluster.me, agent: granted.agent, token: token, lease: granted.lease, state: how, seen: seen)
+        ended.ending = Ending(after: granted, lacksMajority: lacksMajority)
         write(ended, into: &effects)
         publish("speaker_\(how.rawValue)", granted.agent, by: by, grant: granted, reason: reason, into: &effects)
     }
 
-    private var nextToken: FencingToken {
-        FencingToken.next(after: state.highest.map { ($0.token, $0.node) }, by: cluster.me)
-    }
+    private var nextToken: FencingToken { FencingToken.next(after: state.grants.lastToken, by: cluster.me) }
 
     private var seen: SeenTokens { state.grants.seen(by: cluster.me, at: cluster.nowMs) }
 

@@ -99,6 +99,7 @@ struct TurnGrant: Equatable, FencedDecision {
     var isProposal = false
     /// For a proposal: the moderator or operator who has made it.
     var proposer: String?
+    var ending: Ending?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
@@ -119,14 +120,17 @@ struct TurnGrant: Equatable, FencedDecision {
             node: node, agent: agent, token: token, lease: Lease(untilMs: until), state: state,
             seen: SeenTokens(value["seen"]))
         (isProposal, proposer) = (value["proposal"] != nil, value["proposal"]?.string)
+        ending = Ending(value["ends"])
     }
 
     var json: JSONValue {
-        .object(
-            [
-                ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
-                ("state", .string(state.rawValue)), ("seen", seen.json),
-            ] + (isProposal ? [("proposal", proposer.map { .string($0) } ?? .bool(true))] : []))
+        var fields: [(key: String, value: JSONValue)] = [
+            ("agent", .string(agent)), ("token", .number(token.rawValue)), ("until", .number(Int(lease.untilMs))),
+            ("state", .string(state.rawValue)), ("seen", seen.json),
+        ]
+        if isProposal { fields.append(("proposal", proposer.map { .string($0) } ?? .bool(true))) }
+        if let ending { fields.append(("ends", ending.json)) }
+        return .object(fields)
     }
 
     func holds(at nowMs: UInt64) -> Bool { state == .granted && lease.runs(at: nowMs) }
@@ -138,7 +142,7 @@ struct TurnGrant: Equatable, FencedDecision {
 /// |---|---|
 /// | `rules` | JSON, see `TurnRules` |
 /// | `queue/<agent>` | JSON `{stamp, priority}`: since when the agent waits, in milliseconds |
-/// | `grant/<node>[/<log>]` | JSON `{agent, token, until, state, seen, proposal}`: that node's last decision |
+/// | `grant/<node>[/<log>]` | JSON `{agent, token, until, state, seen, proposal, ends}`: that node's last decision |
 /// | `owner` | 16 hexadecimal digits: the coordinator while that node is present |
 struct TurnState: Equatable, Sendable {
     /// An agent that waits for the turn.

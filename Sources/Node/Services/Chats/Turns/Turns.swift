@@ -207,9 +207,11 @@ package struct Turns: DecidingService {
                 of: decider.chat, event.change, event.agent, by: event.by ?? engine.settings.name, more, &engine,
                 &reaction)
             published[event.change, default: 0] += 1
+            // The agent may have released the turn in time on another side, and a mark cannot be taken back.
+            let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
             let merit: Merit? =
                 event.change == "speaker_released" && event.grant != nil
-                ? .yielded : event.change == "speaker_expired" ? .overran : nil
+                ? .yielded : event.change == "speaker_expired" && isCertain ? .overran : nil
             if let merit, let agent = event.agent { try engine.count(merit, of: agent, about: decider.chat, &reaction) }
         }
         return stamp
@@ -303,8 +305,10 @@ package struct Turns: DecidingService {
             counted.remove(key)
             tallies[key] = nil
         }
+        // A timer that has ended without a majority is set again when that is back.
+        let isTimed = decides && (dueMs == nil || !decider.lacksMajority)
         documents.follow(
-            key, isLive: !present.isEmpty || decider.awaitsRevocation, dueMs: decides ? decider.state.dueMs : nil,
+            key, isLive: !present.isEmpty || decider.awaitsRevocation, dueMs: isTimed ? decider.state.dueMs : nil,
             engine, reaction)
     }
 
