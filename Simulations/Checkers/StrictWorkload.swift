@@ -13,6 +13,7 @@ final class StrictWorkload: Workload {
 
     private unowned let cluster: Cluster
     private var random: Dice
+    private let rivals: RivalClaims
     private var setup: Acknowledgement?
     private var cut: (cuts: [Cut], since: UInt64) = ([], 0)
     /// The grants for the task and for the turn, with the times of their requests.
@@ -25,9 +26,16 @@ final class StrictWorkload: Workload {
     /// The nodes that may still deliver a turn which a majority had stored before this cut.
     private var mayOweTurn: Set<Int> = []
 
-    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+    init(_ cluster: Cluster, _ random: Dice) {
+        (self.cluster, self.random) = (cluster, random)
+        var own = random
+        rivals = RivalClaims(cluster, Dice(seed: own.next()))
+    }
+
+    func settle() throws(Violation) { try rivals.settle() }
 
     func step() {
+        rivals.step()
         if cut.cuts != cluster.network.cuts {
             cut = (cluster.network.cuts, cluster.now)
             mayOweTurn = awaitsTurn ? Set(cluster.nodes.indices) : []

@@ -1,0 +1,68 @@
+import Engine
+import Gossip
+import JSON
+import NodeCore
+import Tasks
+
+/// Two agents keep claiming and renewing one strict task at random nodes. Neither gives it up, so their leases must not
+/// overlap. This is a part of `StrictWorkload`.
+final class RivalClaims {
+    private static let task = "contested"
+    private static let agents = ["rival-0", "rival-1"]
+    private static let leaseMs: UInt64 = 6_000
+
+    private unowned let cluster: Cluster
+    private var random: Dice
+    private var isPosted = false
+    /// The end of each acknowledged lease, in milliseconds since the Unix epoch.
+    private var leases: [(agent: String, untilMs: UInt64)] = []
+
+    init(_ cluster: Cluster, _ random: Dice) { (self.cluster, self.random) = (cluster, random) }
+
+    /// Whether a fault may have destroyed a stored claim, split the voters, or moved a clock.
+    private var isExcused: Bool {
+        let (tally, nodes) = (cluster.tally, cluster.nodes)
+        let hasLostState =
+            tally[.crashes] + tally[.powerLosses] > 0 || cluster.startedImages || nodes.contains { $0.harm.wasEver }
+            || tally[.leaves] > 0 && nodes.contains { $0.disk == nil }
+        return hasLostState || cluster.hadWrongClocks || tally[.jumps] + tally[.farClocks] > 0
+            || !cluster.options.statesSize && cluster.hadLateWrites
+    }
+
+    func step() {
+        guard !isExcused, let node = cluster.anyNode(&random) else { return }
+        guard isPosted else { return post(at: node) }
+        guard let agent = random.pick(Self.agents) else { return }
+        cluster.send(.tasks(.claim(Self.task)), #"{"agent_id":"\#(agent)"}"#, to: node) {
+            [self] (response) throws(Violation) in
+            guard response.isSuccess, !isExcused,
+                let untilMs = response.json["lease_until"]?.text.flatMap(ISOTime.milliseconds)
+            else { return }
+            let slackMs = cluster.clockSpreadMs + 500
+            for other in leases where other.agent != agent {
+                guard max(untilMs, other.untilMs) - min(untilMs, other.untilMs) + slackMs < Self.leaseMs else {
+                    continue
+                }
+                throw Violation(
+                    "the leases of a strict task do not overlap",
+                    "\(agent) has it until \(untilMs), and \(other.agent) until \(other.untilMs)")
+            }
+            leases.append((agent, untilMs))
+        }
+    }
+
+    private func post(at node: Node) {
+        for agent in Self.agents { cluster.introduce(agent, at: node) }
+        let body =
+            #"{"id":"\#(Self.task)","created_by":"\#(Self.agents[0])","description":"d","strict":true,"#
+            + #""lease_ms":\#(Self.leaseMs),"retry_ms":0,"max_attempts":100}"#
+        cluster.send(.tasks(.post), body, to: node) { [self] in isPosted = isPosted || $0.isSuccess }
+    }
+
+    /// Cancels the task, so that no lease ends during the final checks.
+    func settle() throws(Violation) {
+        guard let node = cluster.anyNode(&random) else { return }
+        cluster.send(.tasks(.cancel(Self.task)), "{}", to: node)
+        try cluster.run(milliseconds: 1_000)
+    }
+}
