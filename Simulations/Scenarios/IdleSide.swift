@@ -71,6 +71,33 @@ struct RenewedLeases: Scenario {
     }
 }
 
+/// A strict lease runs out at a coordinator that has not needed its majority for a while, and then at one that is alone.
+struct LapsedStrictLease: Scenario {
+    static let name = "lapsed-strict-lease"
+    static let promise = "A strict lease that has run out ends as soon as its coordinator has a majority."
+
+    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func expect(_ status: String, _ guarantee: String) throws(Violation) {
+            try cluster.everywhere(guarantee, .tasks(.task("one"))) { _, task in task["status"]?.text == status }
+        }
+        try cluster.found()
+        try cluster.postLeasedTask("one", #""strict":true,"retry_ms":0"#)
+        try cluster.renew(["one"], at: 0)
+        try cluster.run(milliseconds: 93_000)
+        try expect("open", "a strict lease ends with its time")
+
+        try cluster.renew(["one"], at: 0)
+        try cluster.run(milliseconds: 2_000)
+        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
+        try cluster.run(milliseconds: 95_000)
+        try expect("claimed", "no strict lease ends without a majority")
+        try cluster.becomeOne()
+        try expect("open", "an overdue strict lease ends after the heal")
+    }
+}
+
 /// One side renews a claim. The other sees it run out and gives the task to another agent.
 struct RenewedAndClaimed: Scenario {
     static let name = "renewed-and-claimed"

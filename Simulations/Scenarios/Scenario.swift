@@ -65,6 +65,7 @@ enum Scenarios {
         ClonedResults.self,
         ClonedGrants.self,
         RenewedLeases.self,
+        LapsedStrictLease.self,
         RenewedAndClaimed.self,
         PassedTurn.self,
         CreditShares.self,

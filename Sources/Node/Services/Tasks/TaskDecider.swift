@@ -291,6 +291,8 @@ struct TaskDecider: Sendable {
                         isFinal: true)))
         } else if let claimed {
             end(claimed, by: nil, "the lease of \(claimed.agent.shown) has ended", into: &effects)
+            // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
+            if state.status == .waiting, state.dueMs == moment { reopen("its pause is over", into: &effects) }
         } else {
             reopen(state.highest == nil ? "the time for bids is over" : "its pause is over", into: &effects)
         }
