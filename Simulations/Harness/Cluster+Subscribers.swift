@@ -127,7 +127,7 @@ extension Cluster {
     /// like any other, but that nobody was ever promised it.
     func announced(_ sighting: Sighting, _ event: JSON?) -> Int? {
         guard let event, let topic = event["topic"]?.text,
-            Crowd.announcements.contains(topic)
+            Crowd.announcements.contains(topic) || topic.hasPrefix("Executions.\(Crowd.idleWorkflow)")
         else { return nil }
         let source = event["source"]?.text ?? ""
         let agent = source.hasPrefix("agent-") ? Int(source.dropFirst("agent-".count)) : nil

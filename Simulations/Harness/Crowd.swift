@@ -123,6 +123,8 @@ struct Crowd {
     static let allTopics = topics + soorma + announcements
     /// All scopes, and then all topics.
     static let addresses = scopes + allTopics
+    /// The start of the names of the workflows in `IdleSide` scenarios, whose children get their ids from the nodes.
+    static let idleWorkflow = "idle"
     /// Of SEMP events, and then of bus events; what nodes announce counts as one more.
     static let types = ["proposal", "ready", "test", "reward", "penalty", "started", "done", "announced"]
     /// What subscribers want besides, in filters of every shape.

@@ -1,149 +1,247 @@
-import Chats
 import Engine
+import Events
 import Gossip
 import NodeCore
-import Tasks
+import Votes
+import Workflows
+
+/// Node 2 has no clients and is cut off, so its timers end although everything is done in time at the other nodes.
+protocol IdleSide: Scenario {
+    func play(_ cluster: Cluster) throws(Violation)
+}
+
+extension IdleSide {
+    func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        try play(cluster)
+    }
+}
+
+private let nextStep = #"{"id":"t","agent":"later","dependsOn":["s"]}"#
+
+private func payment(withinMs: Int = 90_000) -> String {
+    #"{"id":"s","wait":{"topic":"\#(Crowd.topics[0])","correlation_id":"o1","within_ms":\#(withinMs)}}"#
+}
+
+private func approval(else otherwise: String) -> String {
+    #"{"id":"s","approve":{"question":"?","within_ms":90000,"else":"\#(otherwise)"}}"#
+}
+
+private func singleAttempt(by agent: String, _ more: String = "") -> String {
+    #"{"id":"s","agent":"\#(agent)","timeout_ms":90000,"retry":{"attempts":1}\#(more)}"#
+}
 
 extension Cluster {
-    /// Posts a task with a lease of 90 seconds at node 0.
-    fileprivate func postLeasedTask(_ id: String, _ terms: String) throws(Violation) {
-        let body = #"{"id":"\#(id)","created_by":"agent-0","description":"d","lease_ms":90000,\#(terms)}"#
-        try expect(201..<202, "a task is posted", .tasks(.post), Array(body.utf8), at: 0)
+    fileprivate func perform(_ request: AnyRequest, _ body: String, at node: Int = 0) throws(Violation) {
+        try expect(200..<300, "a request succeeds", request, Array(body.utf8), at: node)
     }
 
-    /// Claims or renews tasks for agent 1, and returns the tokens.
+    fileprivate func define(_ name: String, _ steps: String...) throws(Violation) {
+        try perform(.workflows(.define(name)), #"{"steps":[\#(steps.joined(separator: ","))]}"#)
+    }
+
+    fileprivate func execute(_ id: String, _ steps: String...) throws(Violation) {
+        let body = #"{"id":"\#(id)","name":"\#(Crowd.idleWorkflow)","steps":[\#(steps.joined(separator: ","))]}"#
+        try perform(.workflows(.run(waitMs: 0)), body)
+    }
+
+    fileprivate func postPayment(at node: Int) throws(Violation) {
+        let (key, topic) = (EventKey(&faults), Crowd.topics[0])
+        let body =
+            #"{"id":"\#(key.text)","topic":"\#(topic)","type":"done","source":"agent-0","correlation_id":"o1","data":{}}"#
+        _ = ledger.add(
+            Posting(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: Traits(topic, "done", 0)))
+        try perform(.events(.post), body, at: node)
+    }
+
+    /// Claims steps at node 0, and fails unless the agent gets so many.
     @discardableResult
-    fileprivate func renew(_ tasks: [String], at node: Int) throws(Violation) -> [Int] {
-        var tokens: [Int] = []
-        for task in tasks { tokens.append(Int(try act(.claim(task: task, 1), at: node)["token"]?.number ?? 0)) }
-        return tokens
+    fileprivate func claim(_ count: Int, as agent: String) throws(Violation) -> [JSON] {
+        var tasks: [JSON] = []
+        send(.workflows(.claim), #"{"agent_id":"\#(agent)","max":10,"wait_ms":1000}"#, to: nodes[0]) {
+            tasks = $0.json.array ?? []
+        }
+        try run(milliseconds: 3_000)
+        guard tasks.count == count else { throw Violation("\(agent) gets \(count) steps", "\(tasks)") }
+        return tasks
+    }
+
+    fileprivate func report(
+        _ tasks: [JSON], as agent: String, _ verb: WorkflowRequest.Verb = .complete, _ rest: String = #""result":1"#
+    ) throws(Violation) {
+        for task in tasks {
+            let body = #"{"agent_id":"\#(agent)","token":\#(Int(task["token"]?.number ?? 0)),\#(rest)}"#
+            try perform(.workflows(.report(task["id"]?.text ?? "", verb)), body)
+        }
+    }
+
+    /// Lets the timers of both sides end, and heals the partition.
+    fileprivate func outlastTimers() throws(Violation) {
+        try run(milliseconds: 45_000)
+        try healAndWait()
+    }
+
+    fileprivate func healAndWait() throws(Violation) {
+        heal()
+        try becomesWhole(trustMs: 20_000, eventsMs: 10_000)
+        try run(milliseconds: 10_000)
+    }
+
+    fileprivate func expectStatus(_ status: String, of ids: String...) throws(Violation) {
+        for id in ids {
+            try everywhere("execution \(id) is \(status)", .workflows(.execution(id))) { $1["status"]?.text == status }
+        }
     }
 }
 
-/// An agent renews its claims on one side of a partition. The other side has no clients and sees the leases run out.
-struct RenewedLeases: Scenario {
-    static let name = "renewed-leases"
-    static let promise = "A side that has missed a renewal, a claim or a cancellation does not undo it by its timers."
+struct IdleSideEnding: IdleSide {
+    static let name = "idle-side-ending"
+    static let promise = "A completed execution stays completed although a cut-off node has timed out its step."
 
-    func options(_ dice: inout Dice) -> Options {
-        var options = Options.twoSides(&dice)
-        options.size = 3
-        return options
-    }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
-        let terms = [
-            ("strict-once", #""strict":true,"max_attempts":1"#), ("strict", #""strict":true"#),
-            ("once", #""max_attempts":1"#), ("plain", #""strict":false"#),
-        ]
-        for (id, terms) in terms { try cluster.postLeasedTask(id, terms) }
-        try cluster.postLeasedTask("cancelled", #""strict":false"#)
-        try cluster.postLeasedTask("auction", #""choose":"bids","bid_ms":70000"#)
-        let held = terms.map(\.0)
-        try cluster.renew(held + ["cancelled"], at: 0)
-        try cluster.run(milliseconds: 2_000)
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.execute("e", singleAttempt(by: "x"), nextStep)
+        let tasks = try cluster.claim(1, as: "x")
         try cluster.part([2])
-        try cluster.expect(200..<300, "a task is cancelled", .tasks(.cancel("cancelled")), Array("{}".utf8), at: 0)
-        var tokens = try cluster.renew(held, at: 0)
-        for _ in 0..<2 {
-            try cluster.run(milliseconds: 30_000)
-            tokens = try cluster.renew(held + ["auction"], at: 0)
-        }
-        let late = SocialAct(what: .complete(task: "strict", 1, token: tokens[1]))
-        try cluster.expect(
-            409..<504, "a minority accepts no result after a strict lease", late.request, late.body(0), at: 2)
-
-        try cluster.becomeOne()
-        for (task, token) in zip(held + ["auction"], tokens) {
-            try cluster.everywhere("a renewed claim survives the heal", .tasks(.task(task))) { _, task in
-                task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
-            }
-            try cluster.act(.complete(task: task, 1, token: token), at: 2)
-        }
-        try cluster.everywhere("a cancelled task stays cancelled", .tasks(.task("cancelled"))) { _, task in
-            task["status"]?.text == "cancelled"
-        }
-        try cluster.everywhere("a renewed lease is no failure", .tasks(.reputation(agent: SocialAct.name(1)))) {
-            _, counts in
-            counts["failed"] == .number(0)
-        }
+        try cluster.report(tasks, as: "x")
+        try cluster.run(milliseconds: 45_000)
+        try cluster.report(try cluster.claim(1, as: "later"), as: "later")
+        try cluster.healAndWait()
+        try cluster.expectStatus("completed", of: "e")
+        try cluster.isTold("overruled_timeout", of: "e")
     }
 }
 
-/// A strict lease runs out at a coordinator that has not needed its majority for a while, and then at one that is alone.
-struct LapsedStrictLease: Scenario {
-    static let name = "lapsed-strict-lease"
-    static let promise = "A strict lease that has run out ends as soon as its coordinator has a majority."
+struct IdleSideTimeouts: IdleSide {
+    static let name = "idle-side-timeouts"
+    static let promise = "Executions continue after a partition if their steps were done in time on one side."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        func expect(_ status: String, _ guarantee: String) throws(Violation) {
-            try cluster.everywhere(guarantee, .tasks(.task("one"))) { _, task in task["status"]?.text == status }
-        }
-        try cluster.found()
-        try cluster.postLeasedTask("one", #""strict":true,"retry_ms":0"#)
-        try cluster.renew(["one"], at: 0)
-        try cluster.run(milliseconds: 93_000)
-        try expect("open", "a strict lease ends with its time")
-
-        try cluster.renew(["one"], at: 0)
-        try cluster.run(milliseconds: 2_000)
-        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
-        try cluster.run(milliseconds: 95_000)
-        try expect("claimed", "no strict lease ends without a majority")
-        try cluster.becomeOne()
-        try expect("open", "an overdue strict lease ends after the heal")
-    }
-}
-
-/// One side renews a claim. The other sees it run out and gives the task to another agent.
-struct RenewedAndClaimed: Scenario {
-    static let name = "renewed-and-claimed"
-    static let promise = "A renewal that loses to a claim of the other side is reported as a conflict."
-
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
-        try cluster.postLeasedTask("one", #""strict":false"#)
-        try cluster.renew(["one"], at: 0)
-        try cluster.run(milliseconds: 2_000)
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.execute("strict", singleAttempt(by: "x", #","strict":true"#), nextStep)
+        try cluster.execute("approved", approval(else: "reject"), nextStep)
+        try cluster.execute("event", payment(), nextStep)
+        let tasks = try cluster.claim(1, as: "x")
         try cluster.part([2])
-        try cluster.renew(["one"], at: 0)
-        try cluster.run(milliseconds: 35_000)
-        try cluster.act(.claim(task: "one", 2), at: 2)
-        try cluster.becomeOne()
-        try cluster.isTold("double_claim", of: "one")
+        try cluster.report(tasks, as: "x")
+        try cluster.perform(.workflows(.answer("approved", step: "s")), #"{"approved":true}"#)
+        try cluster.postPayment(at: 0)
+        try cluster.run(milliseconds: 45_000)
+        let strict = try cluster.answer(.workflows(.execution("strict")), at: 2).1
+        try cluster.healAndWait()
+        try cluster.expectStatus("running", of: "approved", "event", "strict")
+        guard strict["status"]?.text == "running" else {
+            throw Violation("a minority does not time out a strict step", "\(strict)")
+        }
+        try cluster.report(try cluster.claim(3, as: "later"), as: "later")
+        try cluster.run(milliseconds: 2_000)
+        try cluster.expectStatus("completed", of: "strict", "approved", "event")
     }
 }
 
-/// The majority passes a turn on. The node that is cut off sees the old turn run out, or is told to release it.
-struct PassedTurn: Scenario {
-    static let name = "passed-turn"
-    static let promise = "The end of a turn on one side does not end the next turn, which the other side has granted."
+struct IdleSideChildren: IdleSide {
+    static let name = "idle-side-children"
+    static let promise = "Workflows that a cut-off node started after a timeout are cancelled if the step was rejected."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
-        let chats = ["lab", "court"]
-        for chat in chats {
-            let rules = Array(#"{"slot_ms":90000,"strict":true}"#.utf8)
-            try cluster.expect(200..<201, "rules are set", .turns(.setRules(chat: chat)), rules, at: 0)
-            for agent in 1...2 { try cluster.act(.ask(chat: chat, agent), at: 0) }
-        }
-        try cluster.run(milliseconds: 2_000)
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.define("idle-grandchild", #"{"id":"k","agent":"publisher"}"#)
+        try cluster.define(
+            "idle-child", #"{"id":"k","agent":"publisher"}"#, #"{"id":"g","workflow":"idle-grandchild"}"#)
+        try cluster.execute("e", approval(else: "approve"), #"{"id":"t","workflow":"idle-child","dependsOn":["s"]}"#)
+        try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
-        for chat in chats { try cluster.act(.release(chat: chat, 1), at: 0) }
-        try cluster.act(.release(chat: "lab", 1), at: 2)
-        try cluster.run(milliseconds: 35_000)
-        try cluster.becomeOne()
-        for chat in chats {
-            try cluster.everywhere("a granted turn survives the heal", .turns(.speaker(chat: chat))) { _, speaker in
-                speaker["current_speaker"] == .string(SocialAct.name(2))
-            }
+        try cluster.perform(.workflows(.answer("e", step: "s")), #"{"approved":false}"#)
+        try cluster.outlastTimers()
+        try cluster.expectStatus("failed", of: "e")
+        try cluster.claim(0, as: "publisher")
+        let cancelled = AnyRequest.workflows(.executions(workflow: nil, status: "cancelled", before: nil, limit: 9))
+        try cluster.everywhere("both descendants are cancelled", cancelled) { $1.array?.count == 2 }
+    }
+}
+
+struct IdleSideParents: IdleSide {
+    static let name = "idle-side-parents"
+    static let promise = "A parent follows its child when the child's ending was based on an overruled timeout."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.define("idle-fails", singleAttempt(by: "x"), nextStep)
+        try cluster.define("idle-passes", approval(else: "approve"))
+        let reserve = #"{"id":"r","agent":"hotel","undo":{"agent":"hotel"}}"#
+        try cluster.execute("a", reserve, #"{"id":"c","workflow":"idle-fails"}"#)
+        try cluster.execute("b", #"{"id":"s","workflow":"idle-passes"}"#, nextStep)
+        try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
+        let tasks = try cluster.claim(1, as: "x")
+        let children = AnyRequest.workflows(.executions(workflow: "idle-passes", status: nil, before: nil, limit: 1))
+        let child = try cluster.answer(children, at: 0).1.array?.first?["executionId"]?.text ?? ""
+        try cluster.part([2])
+        try cluster.report(tasks, as: "x")
+        try cluster.perform(.workflows(.answer(child, step: "s")), #"{"approved":false}"#)
+        try cluster.outlastTimers()
+        try cluster.claim(0, as: "hotel")
+        try cluster.expectStatus("running", of: "a")
+        try cluster.expectStatus("failed", of: "b")
+        try cluster.report(try cluster.claim(1, as: "later"), as: "later")
+        try cluster.run(milliseconds: 2_000)
+        try cluster.expectStatus("completed", of: "a")
+    }
+}
+
+struct IdleSideClaims: IdleSide {
+    static let name = "idle-side-claims"
+    static let promise = "A timeout on a cut-off node replaces neither a later attempt nor a final failure."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.execute("again", singleAttempt(by: "x"))
+        try cluster.execute("final", #"{"id":"s","agent":"y","timeout_ms":90000}"#)
+        let (lost, refused) = (try cluster.claim(1, as: "x"), try cluster.claim(1, as: "y"))
+        try cluster.part([2])
+        try cluster.report(refused, as: "y", .fail, #""retry":false"#)
+        try cluster.report(lost, as: "x", .fail, #""lost":true"#)
+        let tasks = try cluster.claim(1, as: "x")
+        try cluster.outlastTimers()
+        try cluster.expectStatus("running", of: "again")
+        try cluster.expectStatus("failed", of: "final")
+        try cluster.report(tasks, as: "x")
+        try cluster.run(milliseconds: 2_000)
+        try cluster.expectStatus("completed", of: "again")
+    }
+}
+
+struct IdleSideEvent: IdleSide {
+    static let name = "idle-side-event"
+    static let promise = "An event counts if it was posted in time at a node that did not know the waiting execution."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.part([2])
+        try cluster.execute("early", payment())
+        try cluster.execute("late", payment(withinMs: 5_000))
+        try cluster.run(milliseconds: 60_000)
+        try cluster.postPayment(at: 2)
+        try cluster.outlastTimers()
+        try cluster.expectStatus("completed", of: "early")
+        try cluster.expectStatus("failed", of: "late")
+    }
+}
+
+struct IdleSideVote: IdleSide {
+    static let name = "idle-side-vote"
+    static let promise = "A vote counts every ballot that was cast before its deadline, on either side of a partition."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        func cast(_ option: String, by agent: String, at node: Int) throws(Violation) {
+            try cluster.perform(.votes(.cast("v")), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, at: node)
+        }
+        for agent in ["ada", "bob"] { cluster.introduce(agent, at: cluster.nodes[0]) }
+        try cluster.run(milliseconds: 1_000)
+        try cluster.perform(.votes(.open), #"{"id":"v","question":"?","options":["yes","no"],"closes_in_ms":90000}"#)
+        try cast("yes", by: "ada", at: 0)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.part([2])
+        try cast("no", by: "ada", at: 0)
+        try cast("no", by: "bob", at: 2)
+        try cluster.outlastTimers()
+        try cluster.everywhere("the last ballot of each agent counts", .votes(.vote("v", waitMs: 0))) {
+            $1["outcome"]?.text == "no" && $1["counts"]?["no"] == .number(2)
         }
     }
 }

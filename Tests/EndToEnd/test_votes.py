@@ -68,6 +68,6 @@ def test_a_vote_during_a_partition_ends_with_one_result(hosts, make_cluster):
     def results():
         return [{key: node.get("/api/votes/v").json()[key] for key in ("outcome", "counts", "voted", "late", "ended_at")} for node in cluster]
 
-    poll(lambda: all(one == results()[0] for one in results()) and results()[0]["late"], 30, "all nodes have one result")
+    poll(lambda: all(one == results()[0] for one in results()) and len(results()[0]["voted"]) == 3, 30, "all nodes have one result")
     assert results()[0] | {"ended_at": None} == {
-        "outcome": "a", "counts": {"a": 2, "b": 0}, "voted": ["ada", "bob"], "late": ["eve"], "ended_at": None}
+        "outcome": "a", "counts": {"a": 2, "b": 1}, "voted": ["ada", "bob", "eve"], "late": [], "ended_at": None}

@@ -127,10 +127,7 @@ struct ExecutionTests {
                         let claim = decider.give(part, to: "ada", at: seat, attempt: attempt, lost: lost)
                         write("claim/\(node)/\(part.name)", claim.json, by: node)
                     case .result(let part, let result): write("result/\(node)/\(part)", result.json, by: node)
-                    case .end(let status, let output, _):
-                        write(
-                            "end/\(node)", .object([("status", .string(status.rawValue)), ("output", output)]), by: node
-                        )
+                    case .end(let end): write("end/\(node)", end.json, by: node)
                     case .begin, .ask, .request: Issue.record("nobody asked for that")
                     }
                 }
@@ -149,6 +146,7 @@ struct ExecutionTests {
                     result.value = .number(input.reduce(part.step, +))
                     if accepted[part.name] == nil { accepted[part.name] = result.value }
                 }
+                result.basis = execution.resultBasis(part.name)
                 write("result/\(node)/\(part.name)", result.json, by: node)
             }
             now += dice.below(2_000)

@@ -14,6 +14,10 @@ package struct Conflict: Equatable, Sendable {
         case doubleClaim = "double_claim"
         /// Both sides had a step of an execution done; the earlier result stays.
         case doubleExecution = "double_execution"
+        /// One side timed out a step that the other had answered or given out again; the timeout is void.
+        case overruledTimeout = "overruled_timeout"
+        /// One side had a step done or undone because of an outcome that has lost; its result does not count.
+        case voidResult = "void_result"
         /// One side removed a member, the other changed its role; it stays removed.
         case roleOfRemoved = "role_of_removed"
         /// One side removed a member or retired an agent, on whose behalf the other accepted messages; they are kept and

@@ -101,7 +101,7 @@ extension Votes {
                     .required("undecided_by", .optional(.text(choices: ["quorum", "tie"]))),
                     .required("counts", .map(.count)), .required("voted", .array(.text()), "Whose votes are counted."),
                     .required(
-                        "late", .array(.text()), "Whose votes came from another side of a partition after the end."),
+                        "late", .array(.text()), "Who voted on another side of a partition after an early end."),
                     .required("ended_at", .optional(.time)),
                 ])),
     ]

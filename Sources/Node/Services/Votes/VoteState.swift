@@ -102,7 +102,7 @@ struct VoteResult: Sendable {
 /// | `ballot/<agent>` | the option, as a JSON text: its last vote |
 /// | `result/<log>` | JSON `{ballots, at}`: the count of that log's node at the deadline, by option number |
 /// | `cancelled` | who has cancelled it, as a JSON text |
-/// | `told` | the log whose result was published last |
+/// | `told` | the counts that were published last, by option number |
 struct VoteState: Sendable {
     static let termsField = "terms"
     static let cancelledField = "cancelled"
@@ -127,7 +127,7 @@ struct VoteState: Sendable {
     private(set) var results: [VoteResult] = []
     private(set) var cancelledBy: String?
     private var cancelledMs: UInt64?
-    private(set) var told: ReplicaID?
+    private(set) var told: JSONValue?
 
     init(_ terms: VoteTerms, created: HybridTimestamp, _ leads: Leads) {
         (self.terms, self.created, createdMs) = (terms, created, leads.wallMs(of: created))
@@ -147,7 +147,7 @@ struct VoteState: Sendable {
             if field.name == Self.cancelledField {
                 (cancelledBy, cancelledMs) = (value.string, field.wallMs)
             }
-            if field.name == Self.toldField { told = value.string.flatMap { ReplicaID(text: $0) } }
+            if field.name == Self.toldField { told = value }
             if field.name.hasPrefix(Self.ballotPrefix), let text = value.string, let option = options[Array(text.utf8)]
             {
                 ballots.append((field.name.dropping(bytes: Self.ballotPrefix.utf8.count), option))
@@ -168,12 +168,18 @@ struct VoteState: Sendable {
         }
     }
 
-    /// What was counted: that of the result, or while it is open what is here.
-    private var counted: [Ballot] { result?.ballots ?? ballots }
-    /// Who has voted, but too late to be counted.
+    /// The ballots that count. A vote that ended because everybody had voted keeps the ballots of that moment. A deadline
+    /// excludes none: nodes accept ballots only before it, so one that arrives later from another node was cast in time.
+    private var counted: [Ballot] {
+        guard let result else { return ballots }
+        guard result.atMs >= terms.deadlineMs else { return result.ballots }
+        // A damaged disk may have lost a ballot that the result still has.
+        let known = Set(ballots.map(\.agent))
+        return ballots + result.ballots.filter { !known.contains($0.agent) }
+    }
+    /// Who has voted on another side of a partition after the vote had ended early.
     var late: [String] {
-        guard let result else { return [] }
-        let counted = Set(result.ballots.map(\.agent))
+        let counted = Set(counted.map(\.agent))
         return ballots.map(\.agent).filter { !counted.contains($0) }
     }
 
@@ -182,6 +188,9 @@ struct VoteState: Sendable {
         for ballot in counted { counts[ballot.option].value += 1 }
         return counts
     }
+
+    /// The value of `told` once the present counts are published.
+    var tally: JSONValue { .array(counts.map { .number($0.value) }) }
 
     /// The option with the most votes; nil where several have as many, or too few have voted.
     var outcome: String? {

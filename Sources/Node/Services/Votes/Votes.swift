@@ -8,7 +8,7 @@ import JSON
 /// Votes (docs/guides/votes.md), among the members of a chat or all agents of the cluster.
 ///
 /// A vote is a document with a field for each agent, so each has one vote, however many sides of a partition it votes on. When the time
-/// is over, the coordinator writes what it has counted. Of the results of both sides of a partition all nodes choose the same.
+/// is over, the coordinator closes it. Ballots that were cast in time on another side of a partition count when they arrive.
 package struct Votes: Service {
     package typealias Request = VoteRequest
 
@@ -304,14 +304,15 @@ package struct Votes: Service {
                 }
                 if state.status == .open, dueMs == state.dueMs || hasEverybodyVoted(state, engine) {
                     let result = VoteResult(
-                        log: engine.cluster.log.me, ballots: state.ballots, atMs: engine.nowMs(reaction))
+                        log: engine.cluster.log.me, ballots: state.ballots,
+                        atMs: max(dueMs ?? 0, engine.nowMs(reaction)))
                     let field = VoteState.resultPrefix + result.log.description
                     try engine.put(
                         name, [.set(field: field, value: result.json.encoded())], &reaction)
                     state = VoteState(id, engine.documents) ?? state
                 }
-                if let result = state.result, state.cancelledBy == nil, state.told != result.log {
-                    let told = JSONValue.string(result.log.description).encoded()
+                if state.result != nil, state.cancelledBy == nil, state.told != state.tally {
+                    let told = state.tally.encoded()
                     try engine.put(name, [.set(field: VoteState.toldField, value: told)], &reaction)
                     try publish("VoteEnded", state, &engine, &reaction)
                 }

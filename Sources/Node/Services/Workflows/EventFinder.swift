@@ -20,15 +20,15 @@ struct EventFinder {
     init(since: HybridTimestamp, _ mandate: Mandate) { (self.since, self.mandate) = (since, mandate) }
 
     /// The first event on a topic with a correlation id, or without one the first since the execution began.
-    ///
-    /// - Parameter agent: The only source that counts; nil for any.
+    /// Events after `untilMs` do not count, and with `agent` only those from that source do.
     mutating func first(
-        on topic: String, correlation: String?, from agent: String? = nil, _ engine: borrowing Engine
+        on topic: String, correlation: String?, from agent: String? = nil, untilMs: UInt64 = .max,
+        _ engine: borrowing Engine
     ) -> JSONValue? {
         let address = JSONText.canonical(topic)
         let positions =
             correlation.map { candidates(correlation: $0, engine)[topic] ?? [] } ?? candidates(on: topic, engine)
-        for position in positions {
+        for position in positions where engine.wallMs(of: engine.cluster.log.stamp(at: position)) <= untilMs {
             let event = engine.readEvent(at: position, for: mandate.starter) { json -> JSONValue? in
                 guard let view = EventView(json), view.kind == .bus, json.extracting(view.address).isEqual(to: address),
                     agent.map({ Self.isSource(JSONText.text(canonical: json.extracting(view.agent)) ?? "", $0) })

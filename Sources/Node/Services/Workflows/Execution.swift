@@ -22,8 +22,14 @@ package struct Execution: Sendable {
         var open: [Part] = []
         /// The list for whose elements it is done; nil without one.
         var items: [JSONValue]?
+        /// How the steps before it have ended, and the outputs that it uses.
+        var basis = Basis.start
+        /// A hash of its results.
+        var digest = Basis.start
 
         var isOver: Bool { status == .completed || status == .failed || status == .skipped }
+        /// Its basis and how it has ended.
+        var course: Basis { basis.adding(status == .completed ? 1 : status == .failed ? 2 : isOver ? 3 : 0) }
     }
 
     /// Something to be done now, or under way.
@@ -48,15 +54,26 @@ package struct Execution: Sendable {
     /// The wall time of `created`.
     let createdMs: UInt64
     let workflow: Workflow
+    /// The claims and results of each part whose basis holds, and the others.
     private(set) var claims: [String: [PartClaim]] = [:]
     private(set) var results: [String: [PartResult]] = [:]
+    private(set) var voidClaims: [String: [PartClaim]] = [:]
+    private var voidResults: [String: [PartResult]] = [:]
     /// What models were asked for each part, as gateways say.
     private(set) var usages: [String: [JSONValue]] = [:]
     /// What agents noted for the next attempt.
-    private var notes: [String: (value: JSONValue, stamp: HybridTimestamp)] = [:]
+    private var notes: [String: [(value: JSONValue, basis: Basis?, stamp: HybridTimestamp)]] = [:]
     private var wish: (state: String, by: String, stamp: HybridTimestamp)?
-    private(set) var end: (status: Status, output: JSONValue, error: String?, atMs: UInt64)?
-    private var endStamp = HybridTimestamp.none
+    private var orphan = (isSet: false, stamp: HybridTimestamp.none)
+    /// All endings that nodes have written, and the earliest one that follows from the merged results.
+    private var ends: [ExecutionEnd] = []
+    private(set) var end: ExecutionEnd?
+    /// The output of its last step, or of each if there are several. Null unless all steps have succeeded.
+    private var finalOutput = JSONValue.null
+    /// The first failure of a step that fails the execution.
+    private var cause: Basis?
+    /// The waits for events that have timed out, with their deadlines.
+    private(set) var expiredWaits: [(part: Part, untilMs: UInt64)] = []
     private(set) var updatedMs: UInt64
     /// What its document holds.
     let byteCount: Int
@@ -68,7 +85,7 @@ package struct Execution: Sendable {
     /// Parts that are to be done or under way, in order.
     private(set) var open: [Part] = []
     /// What the execution comes to if it ends now; nil while something is to be done.
-    private(set) var outcome: (status: Status, output: JSONValue, error: String?)?
+    private(set) var outcome: ExecutionEnd?
 
     init(
         _ id: String, _ terms: ExecutionTerms, _ workflow: Workflow, created: HybridTimestamp,
@@ -91,21 +108,18 @@ package struct Execution: Sendable {
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.usage) {
                 usages[part, default: []] += value.elements ?? []
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.note) {
-                if field.stamp > notes[part]?.stamp ?? .none { notes[part] = (value["value"] ?? .null, field.stamp) }
+                notes[part, default: []].append((value["value"] ?? .null, Basis(value["basis"]), field.stamp))
             } else if ExecutionField.split(field.name, ExecutionField.wish) != nil {
                 guard let state = value["state"]?.string else { continue }
                 // A cancellation outranks a later pause or resumption from the other side of a partition.
                 let rank = (state == Status.cancelled.rawValue ? 1 : 0, field.stamp)
-                if rank > (isCancelled ? 1 : 0, wish?.stamp ?? .none) {
+                if rank > (cancellation != nil ? 1 : 0, wish?.stamp ?? .none) {
                     wish = (state, value["by"]?.string ?? "", field.stamp)
                 }
-            } else if ExecutionField.split(field.name, ExecutionField.end) != nil,
-                let status = value["status"]?.string.flatMap({ Status(rawValue: $0) }),
-                end == nil || field.stamp < endStamp
-            {
-                let atMs = value["at"]?.whole ?? field.wallMs
-                end = (status, value["output"] ?? .null, value["error"]?.string, atMs)
-                endStamp = field.stamp
+            } else if ExecutionField.split(field.name, ExecutionField.orphan) != nil {
+                if field.stamp > orphan.stamp { orphan = (value == .bool(true), field.stamp) }
+            } else if ExecutionField.split(field.name, ExecutionField.end) != nil {
+                if let end = ExecutionEnd(value, field) { ends.append(end) }
             }
         }
         fold()
@@ -116,34 +130,107 @@ package struct Execution: Sendable {
         return wish?.state == Status.paused.rawValue ? .paused : .running
     }
 
-    private var isCancelled: Bool { wish?.state == Status.cancelled.rawValue }
+    private var cancellation: (by: String, stamp: HybridTimestamp)? {
+        wish.flatMap { $0.state == Status.cancelled.rawValue ? ($0.by, $0.stamp) : nil }
+    }
+
+    /// Its parent started it on a basis that no longer holds. It is cancelled for as long as that is so.
+    var isOrphan: Bool { orphan.isSet }
+    var hasEverEnded: Bool { !ends.isEmpty }
+
+    /// Null unless it has completed, or is about to.
+    var output: JSONValue { (end ?? outcome)?.status == .completed ? finalOutput : .null }
+
+    /// A hash of its ending, by which a parent notices a change; nil while it runs.
+    var ending: Basis? {
+        guard let end else { return nil }
+        guard end.status == .completed else { return Basis(digesting: .optional(end.error)) }
+        return steps.reduce(.start) { $0.adding($1.digest) }
+    }
 
     // MARK: - Parts
 
-    /// The decision about a part that counts.
-    func claim(_ part: String) -> PartClaim? { claims[part]?.highest }
-
-    /// What came out of a part: of several results the one that was written first, as others may follow from it.
-    func result(_ part: String) -> PartResult? {
-        results[part]?.filter { $0.value != nil }.min { $0.stamp < $1.stamp }
+    /// The decision about a part that counts. A provisional one is ignored if another node knew of more acts. Of the
+    /// others, a failure is final, and otherwise the highest token counts.
+    func claim(_ part: String) -> PartClaim? {
+        guard let all = claims[part], all.count > 1 else { return claims[part]?.first }
+        let acts = acts(part)
+        let standing = all.filter { !$0.isProvisional || $0.acts >= acts }
+        return standing.filter { $0.state == .failed }.highest ?? standing.highest
     }
+
+    /// The most acts that a decision about a part has followed.
+    func acts(_ part: String) -> Int { claims[part]?.lazy.filter { !$0.isProposal }.map(\.acts).max() ?? 0 }
+
+    /// What came out of a part. Any answer outranks a timeout, and otherwise the result that was written first counts.
+    func result(_ part: String) -> PartResult? {
+        results[part]?.filter { $0.value != nil && ($0.childEnding == nil || $0.acts >= acts(part)) }
+            .min { ($0.isTimeout ? 1 : 0, $0.stamp) < ($1.isTimeout ? 1 : 0, $1.stamp) }
+    }
+
+    /// The basis of the claims and the child of a part. An undo also depends on the failure that calls for it.
+    func basis(_ part: Part) -> Basis { basis(ofStep: part.step, isUndo: part.isUndo) }
+
+    private func basis(ofStep at: Int, isUndo: Bool) -> Basis {
+        isUndo ? cause.map(steps[at].basis.adding) ?? steps[at].basis : steps[at].basis
+    }
+
+    /// The basis of the results and notes of a part. A step that was undone stays so, whichever failure counts.
+    func resultBasis(_ part: String) -> Basis? { owner(of: part).map { steps[$0.step].basis } }
+
+    /// The step to which a part belongs, also if its list no longer has that element.
+    private func owner(of part: String) -> (step: Int, isUndo: Bool)? {
+        guard let dot = part.utf8.lastIndex(of: UInt8(ascii: ".")) else {
+            return workflow.numbers[part].map { ($0, false) }
+        }
+        let head = String(part[..<dot])
+        if head == "undo", let at = workflow.numbers[String(part[dot...].dropFirst())] { return (at, true) }
+        return workflow.numbers[head].map { ($0, false) }
+    }
+
+    /// Whether the execution still leads to a child that it has started.
+    func needsChild(for part: String, basis: Basis) -> Bool {
+        guard let (at, isUndo) = owner(of: part), self.basis(ofStep: at, isUndo: isUndo) == basis else { return false }
+        return isUndo ? cause != nil || cancellation != nil || isOrphan : !isOrphan
+    }
+
+    /// The `ending` of the child from which a part has its outcome.
+    func copiedEnding(_ part: String) -> Basis? { result(part).map(\.childEnding) ?? claim(part)?.childEnding }
 
     /// What models were asked for a part: as gateways say, or else the agent.
     func usage(_ part: String) -> JSONValue { usages[part].map { .array($0) } ?? result(part)?.usage ?? .null }
 
-    /// Parts that both sides of a partition had done since a moment.
+    /// Parts that both sides of a partition had done since a moment, and timeouts and results that the merge has overruled.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
-        results.keys.sorted().flatMap { part -> [Conflict] in
-            guard let kept = result(part) else { return [] }
-            return (results[part] ?? []).filter {
-                $0.value != nil && !$0.agent.isEmpty && $0.stamp != kept.stamp && $0.atMs >= sinceMs
-            }.map {
-                Conflict(
-                    kind: .doubleExecution, subject: id, detail: part,
-                    kept: "done by \(kept.agent), token \(kept.token.rawValue)",
-                    lost: "done by \($0.agent), token \($0.token.rawValue)")
+        var found: [Conflict] = []
+        func describe(_ result: PartResult) -> String {
+            "done\(result.agent.isEmpty ? "" : " by \(result.agent)"), token \(result.token.rawValue)"
+        }
+        for part in Set(results.keys).union(voidResults.keys).union(claims.keys).sorted() {
+            let (kept, counted) = (result(part), claim(part))
+            func note(_ kind: Conflict.Kind, lost: String) {
+                let state = kept.map(describe) ?? counted.map { $0.reason ?? $0.state.rawValue } ?? "not done"
+                found.append(Conflict(kind: kind, subject: id, detail: part, kept: state, lost: lost))
+            }
+            for other in (results[part] ?? []) + (voidResults[part] ?? [])
+            where other.value != nil && other.stamp != kept?.stamp && other.atMs >= sinceMs {
+                if !other.agent.isEmpty { note(kept == nil ? .voidResult : .doubleExecution, lost: describe(other)) }
+                if other.isTimeout, kept?.isTimeout == false { note(.overruledTimeout, lost: "timeout") }
+            }
+            if let kept, kept.atMs >= sinceMs, owner(of: part)?.isUndo == true, cause == nil, cancellation == nil,
+                !isOrphan
+            {
+                found.append(
+                    Conflict(kind: .voidResult, subject: id, detail: part, kept: "not needed", lost: describe(kept)))
+            }
+            for other in claims[part] ?? []
+            where other.isProvisional && other.state == .failed && other.atMs >= sinceMs
+                && (kept != nil || counted?.state != .failed)
+            {
+                note(.overruledTimeout, lost: other.reason ?? "timeout")
             }
         }
+        return found
     }
 
     /// How the attempt that counts has failed, if it has.
@@ -153,7 +240,10 @@ package struct Execution: Sendable {
     }
 
     /// What an agent noted about a part, for whoever does it next.
-    func note(_ part: String) -> JSONValue { notes[part]?.value ?? .null }
+    func note(_ part: String) -> JSONValue {
+        let basis = resultBasis(part)
+        return notes[part]?.filter { $0.basis == basis }.max { $0.stamp < $1.stamp }?.value ?? .null
+    }
 
     /// When the attempt that counts began.
     func startMs(_ part: String) -> UInt64 {
@@ -204,32 +294,106 @@ package struct Execution: Sendable {
     private mutating func fold() {
         let budget = Budget()
         defer { foldSteps = budget.used }
-        var failure: (step: String, error: String)?
+        var parts = [[String]](repeating: [], count: steps.count)
+        var undoParts: [(name: String, step: Int)] = []
+        for name in Set(claims.keys).union(results.keys) {
+            guard let (at, isUndo) = owner(of: name) else { continue }
+            if isUndo { undoParts.append((name, at)) } else { parts[at].append(name) }
+        }
+        var failures: [ExecutionEnd] = []
         for at in workflow.order {
+            let basis = basisFromDependencies(of: at)
+            for name in parts[at] { setAside(name, unless: basis, resultBasis: basis) }
             do throws(NodeError) { steps[at] = try view(of: at, budget) } catch {
                 steps[at] = StepView(status: .failed, error: error.message)
             }
-            if steps[at].status == .failed, workflow.steps[at].onFailure == .fail, failure == nil {
-                failure = (workflow.steps[at].id, steps[at].error ?? "failed")
-            }
+            steps[at].basis = basis
+            guard steps[at].status == .failed else { continue }
+            noteExpiredWaits(parts[at], of: at)
+            guard workflow.steps[at].onFailure == .fail else { continue }
+            // The acts tell this failure from an earlier one of the same step that was overruled.
+            let acts = parts[at].reduce(0) { $0 + (failedClaim($1)?.acts ?? 0) }
+            failures.append(
+                ExecutionEnd(
+                    status: .failed, error: "\(workflow.steps[at].id): \(steps[at].error ?? "failed")",
+                    basis: basis.adding(at).adding(acts).adding(steps[at].digest)))
         }
-        guard end == nil else { return }
-        guard failure == nil, !isCancelled else {
-            open = undoing()
-            guard open.isEmpty else { return }
-            if isCancelled {
-                outcome = (.cancelled, .null, wish.map { "cancelled by \($0.by)" })
-            } else {
-                outcome = (.failed, .null, failure.map { "\($0.step): \($0.error)" })
-            }
-            return
+        cause = failures.first?.basis
+        for (name, at) in undoParts {
+            setAside(name, unless: basis(ofStep: at, isUndo: true), resultBasis: steps[at].basis)
         }
-        open = steps.flatMap(\.open)
-        if steps.allSatisfy(\.isOver) { outcome = (.completed, output, nil) }
+        conclude(failures)
     }
 
-    /// What the execution gives: the output of its last step, or of each if there are several.
-    private var output: JSONValue {
+    private func failedClaim(_ part: String) -> PartClaim? {
+        claim(part).flatMap { $0.state == .failed && result(part) == nil ? $0 : nil }
+    }
+
+    /// Outputs count only where they are used, so a step is not repeated for a difference that it could not see.
+    private func basisFromDependencies(of at: Int) -> Basis {
+        let step = workflow.steps[at]
+        return step.dependsOn.sorted().reduce(.start) { basis, other in
+            let course = basis.adding(steps[other].course)
+            return step.uses.contains(other) ? course.adding(steps[other].digest) : course
+        }
+    }
+
+    /// Moves the claims and results of a part that have another basis to the void ones.
+    private mutating func setAside(_ part: String, unless basis: Basis, resultBasis: Basis) {
+        if let all = claims[part], all.contains(where: { $0.basis != basis }) {
+            (claims[part], voidClaims[part]) = (all.filter { $0.basis == basis }, all.filter { $0.basis != basis })
+        }
+        func holds(_ result: PartResult) -> Bool { result.basis ?? resultBasis == resultBasis }
+        if let all = results[part], !all.allSatisfy(holds) {
+            (results[part], voidResults[part]) = (all.filter(holds), all.filter { !holds($0) })
+        }
+    }
+
+    private mutating func noteExpiredWaits(_ names: [String], of at: Int) {
+        guard case .event = workflow.steps[at].work else { return }
+        let budget = Budget()
+        for name in names.sorted() {
+            guard let claim = failedClaim(name), claim.isProvisional,
+                let part = part(name).flatMap({ try? named($0, budget) })
+            else { continue }
+            expiredWaits.append((part, claim.untilMs))
+        }
+    }
+
+    /// Finds the ending that counts, or else the open parts and the ending that is due.
+    private mutating func conclude(_ failures: [ExecutionEnd]) {
+        let isCancelled = cancellation != nil || isOrphan
+        let undo = isCancelled || !failures.isEmpty ? undoing() : []
+        var completion: ExecutionEnd?
+        if failures.isEmpty, steps.allSatisfy(\.isOver) {
+            completion = ExecutionEnd(status: .completed, basis: steps.reduce(Basis.start) { $0.adding($1.course) })
+            finalOutput = lastOutputs
+        }
+        end = ends.filter { end in
+            guard end.basis != nil else { return true }
+            if end.isProvisional, let cancellation, cancellation.stamp < end.stamp { return false }
+            switch end.status {
+            case .completed: return end.basis == completion?.basis
+            case .failed: return undo.isEmpty && failures.contains { $0.basis == end.basis }
+            case .cancelled: return isCancelled && undo.isEmpty
+            case .running, .paused: return false
+            }
+        }.min { $0.stamp < $1.stamp }
+        guard end == nil else { return }
+        open = isCancelled || !failures.isEmpty ? undo : steps.flatMap(\.open)
+        guard open.isEmpty else { return }
+        if isCancelled {
+            let reason = cancellation.map { "cancelled by \($0.by)" } ?? "its parent no longer needs it"
+            outcome = ExecutionEnd(status: .cancelled, error: reason, basis: .start)
+        } else if var due = failures.first ?? completion {
+            due.isProvisional = claims.keys.contains {
+                result($0)?.isTimeout ?? failedClaim($0)?.isProvisional ?? false
+            }
+            outcome = due
+        }
+    }
+
+    private var lastOutputs: JSONValue {
         let followed = workflow.steps.reduce(into: Set<Int>()) { $0.formUnion($1.dependsOn) }
         let last = steps.indices.filter { !followed.contains($0) && steps[$0].status != .skipped }
         if last.count == 1 { return steps[last[0]].output }
@@ -297,6 +461,7 @@ package struct Execution: Sendable {
     private func fill(_ view: inout StepView, _ parts: [Part]) {
         for part in parts {
             if let result = result(part.name) {
+                view.digest = view.digest.adding(result.digest)
                 guard workflow.steps[part.step].isApproval, result.value?["approved"] != .bool(true) else { continue }
                 let reason = result.value?["by"]?.string.map { "rejected by \($0.isEmpty ? "an operator" : $0)" }
                 (view.status, view.error) = (.failed, view.error ?? reason ?? "nobody approved in time")

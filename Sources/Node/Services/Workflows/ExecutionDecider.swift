@@ -25,6 +25,9 @@ struct ExecutionDecider: Sendable {
     enum PartOutcome: Sendable {
         case value(JSONValue)
         case failure(String)
+        /// The value that the part has when its time is over.
+        case timeout(JSONValue)
+        case child(ExecutionEnd, output: JSONValue, ending: Basis)
     }
 
     enum Effect: Sendable {
@@ -38,7 +41,7 @@ struct ExecutionDecider: Sendable {
         case ask(Execution.Part, question: Template)
         /// An agent is asked by an event of this type.
         case request(Execution.Part, type: String, attempt: Int)
-        case end(Execution.Status, JSONValue, error: String?)
+        case end(ExecutionEnd)
 
         /// The part that it is about. The effects about one part follow each other and belong together.
         var part: String? {
@@ -67,9 +70,7 @@ struct ExecutionDecider: Sendable {
     /// Goes on as far as possible.
     mutating func check(_ facts: Facts, into effects: inout [Effect]) {
         guard execution.end == nil else { return }
-        if let outcome = execution.outcome {
-            return effects.append(.end(outcome.status, outcome.output, error: outcome.error))
-        }
+        if let outcome = execution.outcome { return effects.append(.end(outcome)) }
         let isPaused = execution.status == .paused
         for part in execution.open where !facts.unknown.contains(part.name) {
             if let reason = facts.refusals[part.name] {
@@ -78,7 +79,7 @@ struct ExecutionDecider: Sendable {
                 if case .failure(let reason) = outcome, case .request = execution.work(part),
                     let claim = execution.claim(part.name)
                 {
-                    retry(part, claim, reason, into: &effects)
+                    retry(part, claim, reason, isReported: true, into: &effects)
                 } else {
                     settle(part, outcome, into: &effects)
                 }
@@ -90,12 +91,24 @@ struct ExecutionDecider: Sendable {
         }
     }
 
+    /// Replaces the outcome of a part, or with nil opens the part again.
+    func revise(_ part: Execution.Part, to outcome: PartOutcome?) -> [Effect] {
+        var reopened = new(part, .running)
+        reopened.acts += 1
+        var effects = [Effect.claim(part.name, reopened)]
+        if let outcome { settle(part, outcome, acts: reopened.acts, into: &effects) }
+        // One put sets a field once, so a failure takes the place of the new claim.
+        if case .claim? = effects.dropFirst().first { effects.removeFirst() }
+        return effects
+    }
+
     /// Lets an agent do a part.
     func give(
         _ part: Execution.Part, to agent: String, at seat: ConsumerID, attempt: Int, lost: Int
     ) -> PartClaim {
         var claim = new(part, .running)
         (claim.agent, claim.seat, claim.attempt, claim.lost) = (agent, seat, attempt, lost)
+        claim.acts += 1
         claim.untilMs = cluster.nowMs + execution.workflow.steps[part.step].timeoutMs
         return proposedIfStrict(claim, for: part)
     }
@@ -113,6 +126,7 @@ struct ExecutionDecider: Sendable {
         var mine = claim.node == cluster.me ? claim : new(part, .running)
         (mine.seat, mine.agent, mine.attempt) = (claim.seat, claim.agent, claim.attempt)
         (mine.lost, mine.atMs, mine.untilMs, mine.isProposal) = (claim.lost, claim.atMs, claim.untilMs, false)
+        (mine.acts, mine.isProvisional) = (execution.acts(part.name) + 1, false)
         mine.seen = (execution.claims[part.name] ?? []).seen(by: cluster.me, at: cluster.nowMs)
         return mine
     }
@@ -129,6 +143,8 @@ struct ExecutionDecider: Sendable {
     /// Fails a part without another attempt.
     func fail(_ part: String, _ reason: String) -> PartClaim {
         var claim = new(part, .failed)
+        // It takes the place of an outcome that was copied from a child.
+        if execution.copiedEnding(part) != nil { claim.acts += 1 }
         claim.reason = String(decoding: reason.utf8.prefix(RequestBody.maximumTextBytes), as: UTF8.self)
         return claim
     }
@@ -138,10 +154,13 @@ struct ExecutionDecider: Sendable {
     /// A claim of this node, under the next token.
     private func new(_ part: String, _ state: PartClaim.State) -> PartClaim {
         let known = execution.claims[part] ?? []
-        let token = FencingToken.next(after: known.highest.map { ($0.token, $0.node) }, by: cluster.me)
+        let void = execution.voidClaims[part] ?? []
+        let token = FencingToken.next(after: (known + void).highest.map { ($0.token, $0.node) }, by: cluster.me)
         var claim = PartClaim(node: cluster.me, token: token, state: state)
         (claim.atMs, claim.seen) = (cluster.nowMs, known.seen(by: cluster.me, at: cluster.nowMs))
-        if let last = known.highest {
+        (claim.basis, claim.acts) = (execution.part(part).map(execution.basis) ?? .start, execution.acts(part))
+        claim.voidToken = known.isEmpty ? void.map(\.token).max() : execution.claim(part)?.voidToken
+        if let last = execution.claim(part) {
             let agents =
                 last.earlierAgents.filter { !$0.isSame(as: last.agent) } + (last.agent.isEmpty ? [] : [last.agent])
             claim.earlierAgents = agents.suffix(Self.maximumEarlierAgents)
@@ -184,6 +203,8 @@ struct ExecutionDecider: Sendable {
     private mutating func follow(
         _ part: Execution.Part, _ claim: PartClaim, _ facts: Facts, isPaused: Bool, into effects: inout [Effect]
     ) {
+        // The majority may have the answer, or may have given the part to another agent.
+        guard !execution.workflow.steps[part.step].isStrict || cluster.majority.isHere else { return }
         let isDue = claim.untilMs > 0 && claim.untilMs <= cluster.nowMs
         switch (execution.work(part), claim.state) {
         case (_, .failed): return
@@ -195,7 +216,10 @@ struct ExecutionDecider: Sendable {
             if let failure = execution.failure(part.name) {
                 return retry(
                     part, claim, failure.reason ?? "failed", afterMs: failure.retryMs, isFinal: failure.isFinal,
-                    into: &effects)
+                    isReported: true, into: &effects)
+            }
+            if let held = claimStillHeld(part, despite: claim, facts) {
+                return effects.append(.claim(part.name, adopt(held, for: part)))
             }
             if isDue {
                 let wasLost = claim.seat == nil
@@ -216,10 +240,22 @@ struct ExecutionDecider: Sendable {
             if !isPaused { request(part, type, attempt: claim.attempt + 1, into: &effects) }
         case (.workflow, _): return
         case (.approval(_, _, _, let isApproved), _) where isDue:
-            settle(part, .value(.object([("approved", .bool(isApproved)), ("by", .null)])), into: &effects)
-        case (.pause, _) where isDue: settle(part, .value(.null), into: &effects)
-        case (.event, _) where isDue: settle(part, .failure("no event came in time"), into: &effects)
+            settle(part, .timeout(.object([("approved", .bool(isApproved)), ("by", .null)])), into: &effects)
+        case (.pause, _) where isDue: settle(part, .timeout(.null), into: &effects)
+        case (.event, _) where isDue:
+            var failed = fail(part.name, "no event came in time")
+            (failed.isProvisional, failed.untilMs) = (true, claim.untilMs)
+            effects.append(.claim(part.name, failed))
         case (.approval, _), (.pause, _), (.event, _): wake(at: claim.untilMs)
+        }
+    }
+
+    /// This node's claim for an agent that is still connected, although another node has lost sight of it.
+    private func claimStillHeld(_ part: Execution.Part, despite claim: PartClaim, _ facts: Facts) -> PartClaim? {
+        guard claim.isProvisional, claim.node != cluster.me else { return nil }
+        return execution.claims[part.name]?.first { mine in
+            mine.node == cluster.me && mine.state == .running && !mine.isProposal && mine.acts == claim.acts
+                && mine.untilMs > cluster.nowMs && mine.seat.flatMap { facts.workers[$0]?.agent } == claim.agent
         }
     }
 
@@ -236,10 +272,11 @@ struct ExecutionDecider: Sendable {
         // part again only if its first connection is known to have ended.
         if execution.workflow.steps[part.step].isStrict {
             let hasEnded = claim.seat.map { cluster.present.contains($0.node) } ?? true
-            guard seat != nil, hasEnded, cluster.majority.isHere else { return wake(at: claim.untilMs) }
+            guard seat != nil, hasEnded else { return wake(at: claim.untilMs) }
         }
         var mine = adopt(claim, for: part)
         mine.seat = seat
+        if seat == nil { (mine.acts, mine.isProvisional) = (execution.acts(part.name), true) }
         mine.untilMs =
             seat == nil
             ? min(claim.untilMs, cluster.nowMs + Self.reconnectMs)
@@ -250,7 +287,7 @@ struct ExecutionDecider: Sendable {
 
     private mutating func retry(
         _ part: Execution.Part, _ claim: PartClaim, _ reason: String, afterMs: UInt64? = nil, isFinal: Bool = false,
-        into effects: inout [Effect]
+        isReported: Bool = false, into effects: inout [Effect]
     ) {
         let retry = execution.workflow.steps[part.step].retry
         let isOver = isFinal || claim.attempt >= retry.attempts
@@ -258,17 +295,30 @@ struct ExecutionDecider: Sendable {
         (next.agent, next.attempt, next.lost, next.reason) = (
             claim.agent, claim.attempt, claim.lost, fail(part.name, reason).reason
         )
+        if isReported { next.acts += 1 } else { next.isProvisional = true }
         if !isOver { next.untilMs = cluster.nowMs + (afterMs ?? retry.delayMs(after: claim.attempt)) }
         wake(at: next.untilMs)
         effects.append(.claim(part.name, next))
     }
 
-    private func settle(_ part: Execution.Part, _ outcome: PartOutcome, into effects: inout [Effect]) {
+    private func settle(
+        _ part: Execution.Part, _ outcome: PartOutcome, acts: Int? = nil, into effects: inout [Effect]
+    ) {
         let token = execution.claim(part.name)?.token ?? new(part, .running).token
+        let acts = acts ?? execution.acts(part.name)
+        var result = PartResult(token: token, agent: "", value: nil)
+        result.basis = execution.resultBasis(part.name)
         switch outcome {
-        case .value(let value):
-            effects.append(.result(part.name, PartResult(token: token, agent: "", value: value)))
-        case .failure(let reason): effects.append(.claim(part.name, fail(part.name, reason)))
+        case .value(let value): result.value = value
+        case .timeout(let value): (result.value, result.isTimeout) = (value, true)
+        case .child(let end, let output, let ending) where end.status == .completed:
+            (result.value, result.childEnding, result.acts) = (output, ending, acts)
+        case .child(let end, _, let ending):
+            var failed = fail(part.name, end.error ?? end.status.rawValue)
+            (failed.childEnding, failed.acts, failed.isProvisional) = (ending, acts, true)
+            return effects.append(.claim(part.name, failed))
+        case .failure(let reason): return effects.append(.claim(part.name, fail(part.name, reason)))
         }
+        effects.append(.result(part.name, result))
     }
 }

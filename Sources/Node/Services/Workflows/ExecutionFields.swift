@@ -25,12 +25,14 @@ extension HybridTimestamp {
 /// | `terms` | who accepted it | `ExecutionTerms` |
 /// | `claim/<node>/<part>` | a node that decided | `PartClaim`: who does a part, or until when it waits |
 /// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
-/// | `note/<log>/<part>` | the node at which the agent spoke | `{token, value}`: the checkpoint for the next attempt |
+/// | `note/<log>/<part>` | the node at which the agent spoke | `{basis, value}`: the checkpoint for the next attempt |
 /// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[{model, promptTokens, …}]` |
 /// | `wish/<log>` | the node that was asked | `{state, by, at}`: cancelled, paused or running |
-/// | `end/<log>` | a node that decided | `{status, output, error, at}` |
+/// | `orphan/<log>` | a node that decided | whether its parent no longer leads to it; the latest counts |
+/// | `end/<log>` | a node that decided | `ExecutionEnd` |
 ///
-/// A part is a step, `step.3` for the fourth element of its list, or `undo.step`.
+/// A part is a step, `step.3` for the fourth element of its list, or `undo.step`. Claims, results, notes and endings count
+/// only while their `Basis` holds.
 enum ExecutionField {
     static let terms = "terms"
     static let claim = "claim/"
@@ -38,6 +40,7 @@ enum ExecutionField {
     static let note = "note/"
     static let usage = "usage/"
     static let wish = "wish/"
+    static let orphan = "orphan/"
     static let end = "end/"
 
     /// The name of the field that this node writes now.
@@ -72,6 +75,8 @@ struct ExecutionTerms: Equatable, Sendable {
     /// The part of another execution that waits for this one, `ID/PART`, and how deep it lies.
     var parent: String?
     var depth = 0
+    /// The basis of that part.
+    var basis = Basis.start
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
     /// children, so the size of a tree is limited without any node having to count it.
     var descendants = Workflows.maximumDescendants
@@ -86,6 +91,7 @@ extension ExecutionTerms {
             author: author, definers: value["definers"]?.elements?.map { Author($0) } ?? [author],
             definition: value["definition"], forkOf: value["fork_of"]?.string, parent: value["parent"]?.string)
         depth = Int(value["depth"]?.whole ?? 0)
+        basis = Basis(value["basis"]) ?? .start
         if let given = value["descendants"]?.whole { descendants = Int(given) }
     }
 
@@ -98,6 +104,7 @@ extension ExecutionTerms {
         if let parent {
             members += [("parent", .string(parent)), ("depth", .number(depth)), ("descendants", .number(descendants))]
         }
+        if basis != .start { members.append(("basis", basis.json)) }
         if let definition { members.append(("definition", definition)) }
         if let forkOf { members.append(("fork_of", .string(forkOf))) }
         return .object(members)
@@ -133,6 +140,15 @@ struct PartClaim: FencedDecision, Equatable {
     /// Other agents that had the part before, the latest last. Their results may still come.
     var earlierAgents: [String] = []
     var isProposal = false
+    var basis = Basis.start
+    /// Tokens up to this one were given out on another basis.
+    var voidToken: FencingToken?
+    /// How many acts the decisions about the part have followed so far: grants to agents, and reported failures.
+    var acts = 0
+    /// It was concluded from a timer, a lost connection or a child's ending, and yields to a claim with more `acts`.
+    var isProvisional = false
+    /// For a failure: the `Execution.ending` of the child that has failed.
+    var childEnding: Basis?
 
     func holds(at nowMs: UInt64) -> Bool { state == .running }
 
@@ -153,6 +169,9 @@ struct PartClaim: FencedDecision, Equatable {
         seat = ConsumerID(value)
         earlierAgents = value["earlier"]?.elements?.compactMap(\.string) ?? []
         isProposal = value["proposal"] == .bool(true)
+        (basis, voidToken) = (Basis(value["basis"]) ?? .start, FencingToken(value["void"]))
+        (acts, isProvisional) = (Int(min(number("acts"), 1 << 31)), value["provisional"] == .bool(true))
+        childEnding = Basis(value["child"])
     }
 
     var json: JSONValue {
@@ -162,6 +181,11 @@ struct PartClaim: FencedDecision, Equatable {
         ]
         if let seat { members += seat.members }
         if isProposal { members.append(("proposal", .bool(true))) }
+        if basis != .start { members.append(("basis", basis.json)) }
+        if let voidToken { members.append(("void", .number(voidToken.rawValue))) }
+        if acts > 0 { members.append(("acts", .number(acts))) }
+        if isProvisional { members.append(("provisional", .bool(true))) }
+        if let childEnding { members.append(("child", childEnding.json)) }
         if lost > 0 { members.append(("lost", .number(lost))) }
         if let reason { members.append(("reason", .string(reason))) }
         let earlier = earlierAgents.filter { !$0.isSame(as: agent) }
@@ -185,6 +209,15 @@ struct PartResult: Equatable, Sendable {
     var isLost = false
     /// What models the agent asked for it.
     var usage: JSONValue = .null
+    /// Nil for a result that a fork began with, which always counts.
+    var basis: Basis?
+    /// A hash of `value`. It is stored, so that reading an execution does not encode its results.
+    private(set) var digest = Basis.start
+    /// A timer has ended the part. Any other result outranks this one.
+    var isTimeout = false
+    /// For a child's output: its `Execution.ending`, and the `PartClaim.acts` of the part. Further acts make it void.
+    var childEnding: Basis?
+    var acts = 0
     /// When it was written.
     var stamp = HybridTimestamp.none
     /// The wall time of `stamp`.
@@ -202,18 +235,56 @@ struct PartResult: Equatable, Sendable {
         isLost = json["lost"] == .bool(true)
         retryMs = json["retry_ms"]?.whole
         usage = json["usage"] ?? .null
+        (basis, digest) = (Basis(json["basis"]), Basis(json["digest"]) ?? .start)
+        (childEnding, acts) = (Basis(json["child"]), Int(min(json["acts"]?.whole ?? 0, 1 << 31)))
+        isTimeout = json["timeout"] == .bool(true)
     }
 
     var json: JSONValue {
         var members: [(key: String, value: JSONValue)] = [
             ("token", .number(token.rawValue)), ("agent", .string(agent)),
         ]
-        if let value { members.append(("value", value)) }
+        if let value { members += [("value", value), ("digest", Basis(digesting: value).json)] }
+        if let basis { members.append(("basis", basis.json)) }
+        if isTimeout { members.append(("timeout", .bool(true))) }
+        if let childEnding { members += [("child", childEnding.json), ("acts", .number(acts))] }
         if let reason { members.append(("reason", .string(reason))) }
         if let retryMs { members.append(("retry_ms", .number(Int(retryMs)))) }
         if isFinal { members.append(("final", .bool(true))) }
         if isLost { members.append(("lost", .bool(true))) }
         if usage != .null { members.append(("usage", usage)) }
+        return .object(members)
+    }
+}
+
+/// How a node has ended an execution. The output is not stored, because it follows from the results.
+struct ExecutionEnd: Sendable {
+    let status: Execution.Status
+    var error: String?
+    /// The course that led to a completion, or the failure of a step. `start` for a cancellation. Nil for an ending that
+    /// the node has imposed, which always holds.
+    var basis: Basis?
+    /// It rests on a timeout or a pause, so it yields to an earlier cancellation.
+    var isProvisional = false
+    var atMs: UInt64 = 0
+    var stamp = HybridTimestamp.none
+}
+
+extension ExecutionEnd {
+    init?(_ value: JSONValue, _ field: DocumentMap.Field) {
+        guard let status = value["status"]?.string.flatMap({ Execution.Status(rawValue: $0) }) else { return nil }
+        self.init(
+            status: status, error: value["error"]?.string, basis: Basis(value["basis"]),
+            isProvisional: value["provisional"] == .bool(true), atMs: value["at"]?.whole ?? field.wallMs,
+            stamp: field.stamp)
+    }
+
+    var json: JSONValue {
+        var members: [(key: String, value: JSONValue)] = [
+            ("status", .string(status.rawValue)), ("error", .optional(error)), ("at", .number(Int(atMs))),
+        ]
+        if let basis { members.append(("basis", basis.json)) }
+        if isProvisional { members.append(("provisional", .bool(true))) }
         return .object(members)
     }
 }

@@ -4,6 +4,18 @@ import Deciding
 
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {
+    /// The part of another execution for which a child was started.
+    struct ParentLink: Sendable {
+        let id: String
+        let part: String
+        let basis: Basis
+
+        init?(_ terms: ExecutionTerms) {
+            guard let names = terms.parent?.split(separator: "/"), names.count == 2 else { return nil }
+            (id, part, basis) = (String(names[0]), String(names[1]), terms.basis)
+        }
+    }
+
     struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: Execution.Status
@@ -12,11 +24,15 @@ struct ExecutionIndex: Sendable {
         let bytes: Int
         /// The account of its author; nil for an operator.
         let account: String?
+        let parent: ParentLink?
+        /// See `Execution.ending`.
+        let ending: Basis?
 
         init(_ execution: Execution) {
             (created, status) = (execution.created, execution.status)
             (workflow, version) = (execution.terms.workflow, execution.terms.version)
             (bytes, account) = (execution.byteCount, execution.terms.author.account)
+            (parent, ending) = (ParentLink(execution.terms), execution.ending)
         }
     }
 
@@ -27,6 +43,11 @@ struct ExecutionIndex: Sendable {
     private(set) var runningBytes = 0
     /// The executions under way of each account.
     private(set) var running: [String: (count: Int, bytes: Int)] = [:]
+
+    /// The children of each execution, by its id.
+    private(set) var children: [String: [[UInt8]: ParentLink]] = [:]
+    /// For each child whose parent was read: whether that no longer leads to it.
+    var isUnneeded: [[UInt8]: Bool] = [:]
 
     private var reserved: [[UInt8]: (bytes: Int, account: String?)] = [:]
 
@@ -58,6 +79,15 @@ struct ExecutionIndex: Sendable {
     /// Notes what has become of an execution; nil if it is gone.
     mutating func note(_ key: [UInt8], _ entry: Entry?) {
         let before = all.note(key, entry)
+        if let link = entry?.parent {
+            children[link.id, default: [:]][key] = link
+        } else {
+            isUnneeded[key] = nil
+            if let link = before?.parent {
+                children[link.id]?[key] = nil
+                if children[link.id]?.isEmpty == true { children[link.id] = nil }
+            }
+        }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before, !before.status.isFinal {
             add(-before.bytes, executions: -1, to: before.account)

@@ -122,8 +122,9 @@ extension Workflows {
         }
         // The result of an earlier attempt counts, too. Everything else needs the claim that is current at some node.
         let isCurrent = claims.contains { $0.token == token && $0.agent.isSame(as: agent) }
-        guard isCurrent || verb == .complete && claims.contains(where: { $0.token > token }), known.part(part) != nil
-        else {
+        let isVoid = known.voidClaims[part]?.contains { $0.token == token && $0.agent.isSame(as: agent) } ?? false
+        let isEarlier = !isVoid && claims.contains { $0.token > token && $0.voidToken.map { $0 < token } ?? true }
+        guard isCurrent || verb == .complete && isEarlier, known.part(part) != nil else {
             throw .conflict(
                 "\(agent.shown) was not given \(task.shown) under the token \(token.rawValue), as far as this node has read"
             )
@@ -141,7 +142,9 @@ extension Workflows {
             result.isLost = try body.bool("lost") ?? false
         case .output, .ask, .log: return try say(task, verb, body, known, by: agent, &engine, &reaction)
         case .checkpoint:
-            let note = JSONValue.object([("token", .number(token.rawValue)), ("value", body["value"] ?? .null)])
+            let note = JSONValue.object([
+                ("basis", known.resultBasis(part)?.json ?? .null), ("value", body["value"] ?? .null),
+            ])
             return try write(note, ExecutionField.own(ExecutionField.note, part, engine), of: known, &engine, &reaction)
         }
         flush(task, &engine, &reaction)
@@ -165,6 +168,8 @@ extension Workflows {
     mutating func put(
         _ result: PartResult, _ part: String, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
+        var result = result
+        result.basis = execution.resultBasis(part)
         try write(
             result.json, ExecutionField.own(ExecutionField.result, part, engine), of: execution, &engine, &reaction)
         // What the gateway has counted, the agent need not say.
@@ -207,6 +212,14 @@ extension Workflows {
         var current: Set<String> = []
         let slice = engine.meter.slice()
         for part in execution.open {
+            // Another node may have lost sight of an agent that is still connected here.
+            if let claim = execution.claim(part.name), claim.state == .running, claim.isProvisional,
+                execution.claims[part.name]?.contains(where: {
+                    $0.seat?.node == engine.replica && $0.acts == claim.acts
+                }) == true
+            {
+                current.insert("\(execution.id):\(part.name)")
+            }
             guard let claim = execution.claim(part.name), claim.state == .running, let seat = claim.seat,
                 seat.node == engine.replica
             else { continue }
@@ -285,6 +298,7 @@ extension Workflows {
     ) {
         var result = PartResult(token: claim.token, agent: claim.agent, value: nil)
         (result.reason, result.isLost) = ("\(claim.agent.shown) did not wait any longer", true)
+        result.basis = execution.resultBasis(part)
         let change = DocumentMap.Change.set(
             field: ExecutionField.own(ExecutionField.result, part, engine), value: result.json.encoded())
         _ = try? engine.put(DocumentKind.execution.name(execution.id), [change], &reaction)

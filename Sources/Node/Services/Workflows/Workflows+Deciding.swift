@@ -13,6 +13,7 @@ extension Workflows {
         index.release(key)
         guard let execution = try? execution(id, for: .node, engine) else {
             index.note(key, nil)
+            expiredWaits.note(key, [])
             for other in workers.note(key, [:], orphans: [], engine) { goOn(other) }
             return documents.forget(key, reaction)
         }
@@ -20,6 +21,7 @@ extension Workflows {
         noteSeats(key, execution, engine)
         let decides = engine.coordinator(of: Array(name.utf8), preferred: execution.created.replica) == engine.replica
         var dueMs: UInt64?
+        reviewChildren(of: execution, engine)
         if engine.canDecide, let since = engine.partitions.sinceMs {
             for conflict in execution.conflicts(sinceMs: since) { engine.noteConflict(conflict) }
         }
@@ -37,7 +39,10 @@ extension Workflows {
             var retryMs: UInt64?
             do throws(NodeError) {
                 // The write comes back as a change of the document. Lists and agents must not wait for the last of many.
-                if execution.end == nil, try decide(&decider, key, &engine, &reaction) {
+                var hasWritten = try markOrphan(key, execution, &engine, &reaction)
+                if !hasWritten { hasWritten = try revise(decider, key, &engine, &reaction) }
+                if !hasWritten, execution.end == nil { hasWritten = try decide(&decider, key, &engine, &reaction) }
+                if hasWritten {
                     return follow(key, execution, &engine, &reaction)
                 }
             } catch {
@@ -78,7 +83,7 @@ extension Workflows {
             return try carryOut(effects, of: decider, key, mandate, &engine, &reaction)
         } catch {
             guard error.status != 503 else { throw error }
-            let end = ExecutionDecider.Effect.end(.failed, .null, error: error.message)
+            let end = ExecutionDecider.Effect.end(ExecutionEnd(status: .failed, error: error.message))
             return try carryOut([end], of: decider, key, Mandate(callers: []), &engine, &reaction)
         }
     }
@@ -116,14 +121,18 @@ extension Workflows {
     private mutating func follow(
         _ key: [UInt8], _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
-        index.note(key, ExecutionIndex.Entry(execution))
-        deliver(execution, &engine, &reaction)
+        let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution))
+        index.note(key, entry)
+        expiredWaits.note(key, execution.expiredWaits)
+        if execution.isOrphan || !isUnneeded(key, execution, engine) { deliver(execution, &engine, &reaction) }
+        if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
+            documents.note(Array(parent.id.utf8))
+        }
         guard execution.end != nil else { return }
         for topic in listening.keys where listening[topic]?.remove(key) != nil && listening[topic]?.isEmpty == true {
             listening[topic] = nil
         }
         waits.hurry(all: .end(execution.id), reaction.now)
-        if let parent = execution.terms.parent?.split(separator: "/").first { documents.note(Array(parent.utf8)) }
     }
 
     /// Finds the outcomes of children and events, and the parts that the authors may not do.
@@ -171,19 +180,19 @@ extension Workflows {
         return facts
     }
 
-    private mutating func outcome(
+    mutating func outcome(
         ofChildFor part: Execution.Part, _ execution: Execution, _ engine: borrowing Engine
     ) -> ExecutionDecider.PartOutcome? {
-        let id = Self.child(execution.id, part.name)
+        let id = Self.child(for: part, execution)
         guard index.all[Array(id.utf8)]?.status.isFinal == true,
             let child = try? self.execution(id, for: .node, engine),
-            let end = child.end
+            let end = child.end, let ending = child.ending, !child.isOrphan
         else { return nil }
         // The id of a child is no cryptographic hash.
         guard child.terms.parent == "\(execution.id)/\(part.name)", child.terms.author == execution.terms.author else {
             return .failure("another execution has the id \(id) of its child; start it again under a new id")
         }
-        return end.status == .completed ? .value(end.output) : .failure(end.error ?? end.status.rawValue)
+        return .child(end, output: child.output, ending: ending)
     }
 
     /// The topics on which agents are asked by events, and on which they answer.
@@ -193,6 +202,12 @@ extension Workflows {
     /// The correlation id under which an agent is asked by an event: the id of the task, and which attempt it is after the first.
     static func correlation(_ execution: Execution, _ part: Execution.Part, _ attempt: Int) -> String {
         "\(execution.id):\(part.name)" + (attempt > 1 ? ":\(attempt)" : "")
+    }
+
+    /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same basis.
+    static func child(for part: Execution.Part, _ execution: Execution) -> String {
+        let basis = execution.basis(part)
+        return child(execution.id, basis == .start ? part.name : "\(part.name)/\(basis.text)")
     }
 
     static func child(_ execution: String, _ part: String) -> String {

@@ -111,13 +111,12 @@ extension Workflows {
             let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, engine.meter)
             engine.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
-        case .end(let status, let output, let error):
-            let end = JSONValue.object([
-                ("status", .string(status.rawValue)), ("output", output), ("error", .optional(error)),
-                ("at", .number(Int(decider.cluster.nowMs))),
-            ])
-            decided.set(ExecutionField.own(ExecutionField.end, nil, engine), try Self.encode(end, "the output"))
-            decided.events.append(("ended", [("status", .string(status.rawValue)), ("error", .optional(error))]))
+        case .end(var end):
+            if end.status == .completed { _ = try Self.encode(execution.output, "the output") }
+            end.atMs = decider.cluster.nowMs
+            decided.set(ExecutionField.own(ExecutionField.end, nil, engine), end.json.encoded())
+            decided.events.append(
+                ("ended", [("status", .string(end.status.rawValue)), ("error", .optional(end.error))]))
         }
     }
 
@@ -136,7 +135,7 @@ extension Workflows {
         child name: String, for part: Execution.Part, _ execution: Execution, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) throws(NodeError) {
-        let (id, parent) = (Self.child(execution.id, part.name), execution.terms)
+        let (id, parent) = (Self.child(for: part, execution), execution.terms)
         guard !engine.documents.exists(DocumentKind.execution.name(id)) else { return documents.note(Array(id.utf8)) }
         guard parent.depth < Self.maximumDepth else {
             throw .conflict("workflows within workflows may be \(Self.maximumDepth) deep")
@@ -154,7 +153,8 @@ extension Workflows {
             workflow: name, version: version, input: try execution.input(part, engine.meter), by: parent.by,
             author: parent.author,
             definers: parent.definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer],
-            parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1, descendants: share - 1)
+            parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1, basis: execution.basis(part),
+            descendants: share - 1)
         try begin(id, terms, &engine, &reaction)
     }
 

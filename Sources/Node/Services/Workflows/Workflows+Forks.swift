@@ -59,6 +59,7 @@ extension Workflows {
             // The tokens were counted when they were used.
             var free = result
             free.usage = .null
+            (free.basis, free.childEnding) = (nil, nil)
             return DocumentMap.Change.set(
                 field: ExecutionField.own(ExecutionField.result, part, engine), value: free.json.encoded())
         }

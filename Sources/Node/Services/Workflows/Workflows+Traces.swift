@@ -51,7 +51,7 @@ extension Workflows {
                 "workflow", execution.id, execution.terms.workflow, agent: execution.terms.by,
                 from: execution.createdMs,
                 to: execution.end?.atMs, below: parent, input: execution.terms.input,
-                output: execution.end?.output ?? .null,
+                output: execution.end == nil ? .null : execution.output,
                 error: execution.end?.error)
         ]
         let parts = Set(execution.claims.keys).union(execution.results.keys).sorted().compactMap { name in
@@ -77,7 +77,7 @@ extension Workflows {
                         "llm", "\(id)#\(number)", usage.model, agent: result?.agent ?? "", from: fromMs,
                         to: result?.atMs, below: id, usage: usage))
             }
-            let child = Self.child(execution.id, part.name)
+            let child = Self.child(for: part, execution)
             if kind == "workflow", let inner = try? self.execution(child, for: reader, engine) {
                 events += try self.events(of: inner, below: id, for: reader, engine)
             }

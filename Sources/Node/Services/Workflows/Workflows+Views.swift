@@ -15,7 +15,7 @@ extension Workflows {
             ("status", .string(execution.status.rawValue)), ("startedAt", .time(started)),
             ("completedAt", end.map { .time($0.atMs) } ?? .null),
             ("duration", end.map { .number(Int($0.atMs - min($0.atMs, started))) } ?? .null),
-            ("output", end?.output ?? .null), ("author", .string(execution.terms.author.name)),
+            ("output", end == nil ? .null : execution.output), ("author", .string(execution.terms.author.name)),
             ("error", end?.error.map { .object([("message", .string($0))]) } ?? .null),
         ]
         if execution.workflow.steps.count == 1, let agent = execution.workflow.steps[0].agentName {

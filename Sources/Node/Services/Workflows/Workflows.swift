@@ -64,6 +64,7 @@ package struct Workflows: Service {
     var sent: [SessionID: [String: FencingToken]] = [:]
     /// Executions that wait for an event on a topic.
     var listening: [String: Set<[UInt8]>] = [:]
+    var expiredWaits = ExpiredWaits()
     /// Clients that are told what happens, and the events that they have not been told of.
     var watchers: [SessionID: Watch] = [:]
     var news: [Int] = []
@@ -500,7 +501,9 @@ package struct Workflows: Service {
 
     // MARK: - Following the log
 
-    package var followedEvents: EventKinds { listening.isEmpty && watchers.isEmpty && sent.isEmpty ? [] : .bus }
+    package var followedEvents: EventKinds {
+        listening.isEmpty && expiredWaits.isEmpty && watchers.isEmpty && sent.isEmpty ? [] : .bus
+    }
 
     package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
         documents.note(change)
@@ -511,7 +514,7 @@ package struct Workflows: Service {
         }
         switch change {
         case .everything:
-            index = ExecutionIndex()
+            (index, expiredWaits) = (ExecutionIndex(), ExpiredWaits())
             parsed = ParsedWorkflows()
             decoded.removeAll()
         case .event(let event):
@@ -523,6 +526,10 @@ package struct Workflows: Service {
                 news.append(event.position)
             }
             if !sent.isEmpty, topic.hasPrefix("tasks."), topic.hasSuffix(".input") { inputs.append(event.position) }
+            if !expiredWaits.isEmpty {
+                let atMs = engine.wallMs(of: engine.cluster.log.stamp(at: event.position))
+                for key in expiredWaits.executions(on: topic, atMs: atMs) { documents.note(key) }
+            }
             if topic == Self.answerTopic, listening[topic] != nil {
                 // Many executions may wait for answers, and each answer names its own.
                 let task = engine.readEvent(at: event.position, for: .node) {

@@ -1,0 +1,149 @@
+import Chats
+import Engine
+import Gossip
+import NodeCore
+import Tasks
+
+extension Cluster {
+    /// Posts a task with a lease of 90 seconds at node 0.
+    fileprivate func postLeasedTask(_ id: String, _ terms: String) throws(Violation) {
+        let body = #"{"id":"\#(id)","created_by":"agent-0","description":"d","lease_ms":90000,\#(terms)}"#
+        try expect(201..<202, "a task is posted", .tasks(.post), Array(body.utf8), at: 0)
+    }
+
+    /// Claims or renews tasks for agent 1, and returns the tokens.
+    @discardableResult
+    fileprivate func renew(_ tasks: [String], at node: Int) throws(Violation) -> [Int] {
+        var tokens: [Int] = []
+        for task in tasks { tokens.append(Int(try act(.claim(task: task, 1), at: node)["token"]?.number ?? 0)) }
+        return tokens
+    }
+}
+
+/// An agent renews its claims on one side of a partition. The other side has no clients and sees the leases run out.
+struct RenewedLeases: Scenario {
+    static let name = "renewed-leases"
+    static let promise = "A side that has missed a renewal, a claim or a cancellation does not undo it by its timers."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.twoSides(&dice)
+        options.size = 3
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        let terms = [
+            ("strict-once", #""strict":true,"max_attempts":1"#), ("strict", #""strict":true"#),
+            ("once", #""max_attempts":1"#), ("plain", #""strict":false"#),
+        ]
+        for (id, terms) in terms { try cluster.postLeasedTask(id, terms) }
+        try cluster.postLeasedTask("cancelled", #""strict":false"#)
+        try cluster.postLeasedTask("auction", #""choose":"bids","bid_ms":70000"#)
+        let held = terms.map(\.0)
+        try cluster.renew(held + ["cancelled"], at: 0)
+        try cluster.run(milliseconds: 2_000)
+        try cluster.part([2])
+        try cluster.expect(200..<300, "a task is cancelled", .tasks(.cancel("cancelled")), Array("{}".utf8), at: 0)
+        var tokens = try cluster.renew(held, at: 0)
+        for _ in 0..<2 {
+            try cluster.run(milliseconds: 30_000)
+            tokens = try cluster.renew(held + ["auction"], at: 0)
+        }
+        let late = SocialAct(what: .complete(task: "strict", 1, token: tokens[1]))
+        try cluster.expect(
+            409..<504, "a minority accepts no result after a strict lease", late.request, late.body(0), at: 2)
+
+        try cluster.becomeOne()
+        for (task, token) in zip(held + ["auction"], tokens) {
+            try cluster.everywhere("a renewed claim survives the heal", .tasks(.task(task))) { _, task in
+                task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
+            }
+            try cluster.act(.complete(task: task, 1, token: token), at: 2)
+        }
+        try cluster.everywhere("a cancelled task stays cancelled", .tasks(.task("cancelled"))) { _, task in
+            task["status"]?.text == "cancelled"
+        }
+        try cluster.everywhere("a renewed lease is no failure", .tasks(.reputation(agent: SocialAct.name(1)))) {
+            _, counts in
+            counts["failed"] == .number(0)
+        }
+    }
+}
+
+/// A strict lease runs out at a coordinator that has not needed its majority for a while, and then at one that is alone.
+struct LapsedStrictLease: Scenario {
+    static let name = "lapsed-strict-lease"
+    static let promise = "A strict lease that has run out ends as soon as its coordinator has a majority."
+
+    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func expect(_ status: String, _ guarantee: String) throws(Violation) {
+            try cluster.everywhere(guarantee, .tasks(.task("one"))) { _, task in task["status"]?.text == status }
+        }
+        try cluster.found()
+        try cluster.postLeasedTask("one", #""strict":true,"retry_ms":0"#)
+        try cluster.renew(["one"], at: 0)
+        try cluster.run(milliseconds: 93_000)
+        try expect("open", "a strict lease ends with its time")
+
+        try cluster.renew(["one"], at: 0)
+        try cluster.run(milliseconds: 2_000)
+        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
+        try cluster.run(milliseconds: 95_000)
+        try expect("claimed", "no strict lease ends without a majority")
+        try cluster.becomeOne()
+        try expect("open", "an overdue strict lease ends after the heal")
+    }
+}
+
+/// One side renews a claim. The other sees it run out and gives the task to another agent.
+struct RenewedAndClaimed: Scenario {
+    static let name = "renewed-and-claimed"
+    static let promise = "A renewal that loses to a claim of the other side is reported as a conflict."
+
+    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        try cluster.postLeasedTask("one", #""strict":false"#)
+        try cluster.renew(["one"], at: 0)
+        try cluster.run(milliseconds: 2_000)
+        try cluster.part([2])
+        try cluster.renew(["one"], at: 0)
+        try cluster.run(milliseconds: 35_000)
+        try cluster.act(.claim(task: "one", 2), at: 2)
+        try cluster.becomeOne()
+        try cluster.isTold("double_claim", of: "one")
+    }
+}
+
+/// The majority passes a turn on. The node that is cut off sees the old turn run out, or is told to release it.
+struct PassedTurn: Scenario {
+    static let name = "passed-turn"
+    static let promise = "The end of a turn on one side does not end the next turn, which the other side has granted."
+
+    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        let chats = ["lab", "court"]
+        for chat in chats {
+            let rules = Array(#"{"slot_ms":90000,"strict":true}"#.utf8)
+            try cluster.expect(200..<201, "rules are set", .turns(.setRules(chat: chat)), rules, at: 0)
+            for agent in 1...2 { try cluster.act(.ask(chat: chat, agent), at: 0) }
+        }
+        try cluster.run(milliseconds: 2_000)
+        try cluster.part([2])
+        for chat in chats { try cluster.act(.release(chat: chat, 1), at: 0) }
+        try cluster.act(.release(chat: "lab", 1), at: 2)
+        try cluster.run(milliseconds: 35_000)
+        try cluster.becomeOne()
+        for chat in chats {
+            try cluster.everywhere("a granted turn survives the heal", .turns(.speaker(chat: chat))) { _, speaker in
+                speaker["current_speaker"] == .string(SocialAct.name(2))
+            }
+        }
+    }
+}

@@ -1,0 +1,35 @@
+import CRDT
+import JSON
+
+/// A hash of the outcomes from which something in an execution follows.
+///
+/// Both sides of a partition continue an execution, and the merge may change the outcome of a step. So every claim,
+/// result, child and ending is written with its basis, and is void while the merged outcomes give another one. Nothing
+/// has to be taken back, and all nodes agree whatever the order in which they read the fields.
+struct Basis: Hashable, Sendable {
+    /// The basis of a step that depends on no other.
+    static let start = Basis(hash: 0)
+
+    private let hash: UInt64
+
+    private init(hash: UInt64) { self.hash = hash }
+
+    /// Nil for a value that is no basis.
+    init?(_ value: JSONValue?) {
+        guard let hash = value?.string.flatMap({ UInt64($0, radix: 36) }) else { return nil }
+        self.hash = hash
+    }
+
+    init(digesting value: JSONValue) {
+        let text = value.encoded()
+        hash = XXH64.hash(text.span.bytes)
+    }
+
+    var text: String { String(hash, radix: 36) }
+    var json: JSONValue { .string(text) }
+
+    func adding(_ other: Basis) -> Basis { adding(bits: other.hash) }
+    func adding(_ number: Int) -> Basis { adding(bits: UInt64(truncatingIfNeeded: number)) }
+
+    private func adding(bits: UInt64) -> Basis { Basis(hash: XXH64.avalanche(XXH64.avalanche(hash &+ 1) ^ bits)) }
+}

@@ -1,0 +1,119 @@
+import CRDT
+import Deciding
+import Engine
+import Gossip
+import JSON
+
+/// Follows the changes that a merge makes outside an execution's own document: in its parent, in its children, and in
+/// the events that it has stopped waiting for.
+extension Workflows {
+    /// Whether an execution's parent no longer leads to it. The parent is read once; `reviewChildren` has later changes.
+    mutating func isUnneeded(_ key: [UInt8], _ execution: Execution, _ engine: borrowing Engine) -> Bool {
+        guard let link = ExecutionIndex.ParentLink(execution.terms) else { return false }
+        if let known = index.isUnneeded[key] { return known }
+        guard let parent = try? self.execution(link.id, for: .node, engine) else { return execution.isOrphan }
+        let isUnneeded = !parent.needsChild(for: link.part, basis: link.basis)
+        index.isUnneeded[key] = isUnneeded
+        return isUnneeded
+    }
+
+    /// Writes that a child has become an orphan, or is needed again. Returns whether it wrote anything.
+    mutating func markOrphan(
+        _ key: [UInt8], _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) -> Bool {
+        let isUnneeded = isUnneeded(key, execution, engine)
+        guard isUnneeded != execution.isOrphan else { return false }
+        let field = ExecutionField.own(ExecutionField.orphan, nil, engine)
+        try engine.put(
+            DocumentKind.execution.name(execution.id),
+            [.set(field: field, value: JSONValue.bool(isUnneeded).encoded())],
+            &reaction)
+        return true
+    }
+
+    /// Wakes the children that an execution has stopped or started to need.
+    mutating func reviewChildren(of execution: Execution, _ engine: borrowing Engine) {
+        guard let children = index.children[execution.id] else { return }
+        engine.meter.charge(steps: 2 * children.count)
+        var changed: [[UInt8]] = []
+        for (key, link) in children {
+            let isUnneeded = !execution.needsChild(for: link.part, basis: link.basis)
+            if index.isUnneeded.updateValue(isUnneeded, forKey: key) != isUnneeded { changed.append(key) }
+        }
+        for key in changed.sorted(by: { $0.lexicographicallyPrecedes($1) }) { documents.note(key) }
+    }
+
+    /// Corrects the parts whose outcome came from outside and no longer holds. Returns whether it wrote anything.
+    mutating func revise(
+        _ decider: ExecutionDecider, _ key: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) -> Bool {
+        let execution = decider.execution
+        var effects: [ExecutionDecider.Effect] = []
+        for part in partsWithChangedChildren(execution, engine) {
+            effects += decider.revise(part, to: outcome(ofChildFor: part, execution, engine))
+        }
+        guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
+            let mandate = try? mandate(of: execution.terms, engine, reaction)
+        else { return false }
+        var events = EventFinder(since: execution.created, mandate)
+        for (part, untilMs) in execution.expiredWaits {
+            let topic = part.target ?? ""
+            guard let event = events.first(on: topic, correlation: part.correlation, untilMs: untilMs, engine) else {
+                continue
+            }
+            effects += decider.revise(part, to: .value(event))
+        }
+        return try carryOut(effects, of: decider, key, mandate, &engine, &reaction)
+    }
+
+    private mutating func partsWithChangedChildren(
+        _ execution: Execution, _ engine: borrowing Engine
+    ) -> [Execution.Part] {
+        let suspects = (index.children[execution.id] ?? [:]).filter { key, link in
+            execution.copiedEnding(link.part).map { $0 != index.all[key]?.ending } ?? false
+        }
+        return suspects.sorted { $0.key.lexicographicallyPrecedes($1.key) }.compactMap { key, link in
+            // The index may be behind. A child without any ending was forgotten and started again, which changes nothing.
+            guard let part = execution.part(link.part), execution.basis(part) == link.basis,
+                let child = try? self.execution(String(decoding: key, as: UTF8.self), for: .node, engine),
+                child.hasEverEnded, !child.isOrphan, child.ending != execution.copiedEnding(link.part)
+            else { return nil }
+            return part
+        }
+    }
+}
+
+/// The waits for events that have timed out. An event that was posted in time may still arrive from another node.
+struct ExpiredWaits: Sendable {
+    private struct Topic {
+        var executions: Set<[UInt8]> = []
+        /// No deadline of `executions` is later, so a new event takes one comparison.
+        var latestMs: UInt64 = 0
+    }
+
+    private var topics: [String: Topic] = [:]
+    private var byExecution: [[UInt8]: [String]] = [:]
+
+    var isEmpty: Bool { topics.isEmpty }
+
+    /// Replaces the waits of an execution.
+    mutating func note(_ key: [UInt8], _ waits: [(part: Execution.Part, untilMs: UInt64)]) {
+        for topic in byExecution.removeValue(forKey: key) ?? [] {
+            topics[topic]?.executions.remove(key)
+            if topics[topic]?.executions.isEmpty == true { topics[topic] = nil }
+        }
+        for (part, untilMs) in waits {
+            let topic = part.target ?? ""
+            let latestMs = max(untilMs, topics[topic]?.latestMs ?? 0)
+            if topics[topic, default: Topic()].executions.insert(key).inserted {
+                byExecution[key, default: []].append(topic)
+            }
+            topics[topic]?.latestMs = latestMs
+        }
+    }
+
+    /// The executions for which an event of this time may have been in time.
+    func executions(on topic: String, atMs: UInt64) -> Set<[UInt8]> {
+        topics[topic].flatMap { atMs <= $0.latestMs ? $0.executions : nil } ?? []
+    }
+}
