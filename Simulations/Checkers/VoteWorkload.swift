@@ -5,8 +5,8 @@ import Votes
 
 /// Opens votes, and casts and changes ballots at random nodes.
 ///
-/// Both sides of a partition may close a vote. In the end all nodes must show the result with the most ballots, and
-/// list every other acknowledged ballot as late.
+/// Both sides of a partition may close a vote. In the end all nodes must show the same result, and count every
+/// acknowledged ballot. None can be late, because these votes end early only when all voters are counted.
 final class VoteWorkload: Workload {
     private final class Vote {
         let id: String
@@ -96,10 +96,10 @@ final class VoteWorkload: Workload {
             try cluster.everywhere("all nodes show the same result of a vote", request) { ($0, $1) == (status, json) }
             if status == 404, vote.isBackdated ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek { continue }
             if status == 200 { try Self.checkCounts(vote, json) }
-            let (voted, late) = (Self.agents(json["voted"]), Self.agents(json["late"]))
+            let voted = Self.agents(json["voted"])
             for (agent, source) in vote.ballots
-            where cluster.survives(source) && (voted + late).count(where: { $0 == agent }) != 1 {
-                throw Violation("an acknowledged ballot is counted or listed as late", "\(agent): \(json)")
+            where cluster.survives(source) && !voted.contains(agent) {
+                throw Violation("an acknowledged ballot is counted", "\(agent): \(json)")
             }
             for result in vote.results
             where cluster.survives(result.source) && Self.agents(result.json["voted"]).count > voted.count {

@@ -7,6 +7,9 @@ import Workflows
 ///
 /// Every acknowledged execution must complete with the results of `SumWorkflow`. A node that has shown one as completed
 /// must not change it or hand out its steps again, unless it has lost its state.
+///
+/// The last executions only wait for an approval, for a few seconds. An acknowledged approval must complete its execution,
+/// whichever nodes have timed it out.
 final class WorkflowWorkload: Workload {
     private unowned let cluster: Cluster
     private var random: Dice
@@ -16,6 +19,13 @@ final class WorkflowWorkload: Workload {
     /// The executions that each history of a node has shown as completed.
     private var completed: [[Int]: Set<String>] = [:]
     private var held: [SumWorkflow.Work] = []
+    private static let sums = Crowd.executions.prefix(5)
+    private static let approvals = Array(Crowd.executions.dropFirst(sums.count))
+    private var asked = 0
+    private var unanswered: [String] = []
+    /// See `Cluster.backdatesWrites`.
+    private var backdated: Set<String> = []
+    private var approved: [(id: String, source: Acknowledgement)] = []
 
     init(_ cluster: Cluster, _ random: Dice) {
         (self.cluster, self.random) = (cluster, random)
@@ -23,7 +33,8 @@ final class WorkflowWorkload: Workload {
     }
 
     func step() {
-        if started < Crowd.executions.count, random.oneIn(16), let node = cluster.anyNode(&random) {
+        askOrApprove()
+        if started < Self.sums.count, random.oneIn(16), let node = cluster.anyNode(&random) {
             let id = Crowd.executions[started]
             started += 1
             execute(id, at: node)
@@ -47,6 +58,21 @@ final class WorkflowWorkload: Workload {
         cluster.send(.workflows(.define("w")), workflow.definition(timeoutMs: 5_000), to: node)
         cluster.send(.workflows(.execute("w", waitMs: 0)), #"{"id":"\#(id)"}"#, to: node) { [self] response in
             if response.isSuccess { acknowledged.append((id, response.source)) }
+        }
+    }
+
+    private func askOrApprove() {
+        guard random.oneIn(16), let node = cluster.anyNode(&random) else { return }
+        if let id = unanswered.popLast() {
+            cluster.send(.workflows(.answer(id, step: "s")), #"{"approved":true}"#, to: node) { [self] response in
+                if response.isSuccess { approved.append((id, response.source)) }
+            }
+        } else if asked < Self.approvals.count, random.oneIn(2) {
+            let step = #"{"id":"s","approve":{"within_ms":\#(1_000 + random.below(10_000))}}"#
+            let id = Self.approvals[asked]
+            (asked, unanswered) = (asked + 1, [id])
+            if cluster.backdatesWrites(node) { backdated.insert(id) }
+            cluster.send(.workflows(.run(waitMs: 0)), #"{"id":"\#(id)","name":"w","steps":[\#(step)]}"#, to: node)
         }
     }
 
@@ -79,12 +105,22 @@ final class WorkflowWorkload: Workload {
             let list = try cluster.answer(running, at: 0).1
             guard list != .array([]) else { return nil }
             work()
+            // A deadline from a wrong clock may be far away.
+            for id in Self.approvals.prefix(asked) {
+                cluster.send(.workflows(.answer(id, step: "s")), #"{"approved":true}"#, to: cluster.nodes[0])
+            }
             try cluster.run(milliseconds: 200)
             return "\(list)"
         }
     }
 
     func check() throws(Violation) {
+        for (id, source) in approved where cluster.survives(source) {
+            let mayBeGone = backdated.contains(id) ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek
+            try cluster.everywhere("a timeout does not overrule an approval", .workflows(.execution(id))) {
+                $1["status"]?.text == "completed" || $0 == 404 && mayBeGone
+            }
+        }
         for (id, source) in acknowledged where cluster.survives(source) {
             let mayBeGone = cluster.hasSkippedAWeek && source.at < cluster.jumped.at
             try cluster.everywhere("an execution completes with the results of its steps", .workflows(.execution(id))) {
