@@ -43,3 +43,26 @@ struct ThrownOut: Scenario {
         }
     }
 }
+
+/// The key of a large cluster is rotated.
+struct KeyAmongNeighbours: Scenario {
+    static let name = "key-among-neighbours"
+    static let promise = "A large cluster drops an old key although no node is linked to all members."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 12, &dice)
+        (options.meshLimit, options.isSealed, options.forgetMs, options.knowsAll) = (4, true, 20_000, false)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.startTogether()
+        cluster.rotate(cluster.nodes[0])
+        for (minutes, count) in [(5, 2), (9, 1)] {
+            try cluster.run(milliseconds: UInt64(minutes) * 60_000)
+            for node in cluster.running where node.secrets?.ring.live.count != count {
+                throw Violation("an old key ends ten minutes after all have the new one", "node \(node.index)")
+            }
+        }
+    }
+}

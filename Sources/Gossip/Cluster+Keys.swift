@@ -34,6 +34,8 @@ extension Cluster {
         var nextCheck = Instant(microseconds: 0)
         /// The number of consecutive checks at which every member seemed to have the sealing key.
         var passedChecks = 0
+        /// In a large cluster: the members that had this key when a check found a link to them.
+        var seen: (key: ClusterKey.ID, at: Set<ReplicaID>)?
     }
 
     /// The keys in use, the newest first, each with the linked peers that have it. Empty without keys.
@@ -169,18 +171,35 @@ extension Cluster {
     /// Old keys are dropped after this many checks, one in each minute that the process runs.
     private static let checksBeforeDropping = 10
 
+    /// The members that one check links up with, in a large cluster.
+    private static let linksPerCheck = 64
+
     /// Drops keys that were replaced long ago, once every member of the roster has the newer one.
     ///
     /// That locks out a member without it, so one check is not enough: a node that has just started may not know the
-    /// roster, and in a large cluster a member that seems present may have been cut off a moment ago.
+    /// roster. A member counts only if it has listed the key over a link. In a large cluster, the member with the lowest id
+    /// links up with the others in turn, and its neighbours pass the drop on.
     mutating func dropOldKeys(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let secrets, !secrets.isDerived, now >= holders.nextCheck else { return }
         holders.nextCheck = now.advanced(milliseconds: 60_000)
         let (live, others) = (secrets.ring.live, roster.members.filter { $0.replica != membership.me.replica })
-        guard let sealing = secrets.ring[secrets.sealing], live.count > 1, !others.isEmpty, !membership.me.isPending,
-            others.allSatisfy({ holders.keys[$0.replica]?.contains(sealing.id) ?? ($0.isPresent && !mesh.isFull) }),
+        guard !membership.me.isPending else { return }
+        guard let sealing = secrets.ring[secrets.sealing], live.count > 1, !others.isEmpty,
             sealing.createdMs + membership.limits.forgetAfterMs < clock.milliseconds(monotonicMs: now.milliseconds)
-        else { return holders.passedChecks = 0 }
+        else {
+            (holders.passedChecks, holders.seen) = (0, nil)
+            return borrowLinks(to: [], now: now, into: &effects, &out)
+        }
+        var seen = holders.seen.flatMap { $0.key == sealing.id && !mesh.isFull ? $0.at : nil } ?? []
+        for (peer, keys) in holders.keys {
+            if keys.contains(sealing.id) { seen.insert(peer) } else { seen.remove(peer) }
+        }
+        holders.seen = (sealing.id, seen)
+        let unseen = others.filter { !seen.contains($0.replica) }
+        let isFirst = others.allSatisfy { !$0.isPresent || membership.me.replica < $0.replica }
+        let next = isFirst ? Array(unseen.filter(\.isPresent).prefix(Self.linksPerCheck)) : []
+        borrowLinks(to: next, now: now, into: &effects, &out)
+        guard unseen.isEmpty, mesh.isFull || others.allSatisfy(\.isPresent) else { return holders.passedChecks = 0 }
         holders.passedChecks += 1
         guard holders.passedChecks >= Self.checksBeforeDropping else { return }
         holders.passedChecks = 0

@@ -193,6 +193,11 @@ extension Cluster {
         }
     }
 
+    /// Opens temporary links to these members, in place of the earlier ones.
+    mutating func borrowLinks(to members: [Member], now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        for link in mesh.borrow(members, now: now) { tellPurpose(link, into: &effects, &out) }
+    }
+
     /// The number of neighbours; 0 in a full mesh.
     public var neighbourCount: Int { mesh.isFull ? 0 : mesh.linkIDs.count(where: mesh.isBetweenNeighbours) }
     /// Bytes of frames for members without a link.

@@ -110,7 +110,7 @@ extension Cluster {
         replication.node = settings.me.replica
         replication.log.expiresByAge = false
         setLead(leadMs)
-        (outbox, tableSenders, cofounders) = (Outbox(), [], [])
+        (outbox, tableSenders, cofounders, rollCall, hashedRoster) = (Outbox(), [], [], RollCall(), nil)
         notices.begin(as: membership.me, inPlaceOf: old)
         membershipWake = now
         return links

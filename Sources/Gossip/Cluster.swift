@@ -156,8 +156,13 @@ public struct Cluster: Sendable {
     /// The digest of the logs as they are on the disk. Datagrams carry this one, because they do not wait for the disk.
     /// Nil for a node in memory.
     public var syncedDigest: UInt64?
+    /// The same for `rosterHash`.
+    public var syncedRoster: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
-    public private(set) var memberChanges = 0
+    public internal(set) var memberChanges = 0
+    /// The last `rosterHash`, and `memberChanges` at that time.
+    var hashedRoster: (changes: Int, hash: UInt64)?
+    var rollCall = RollCall()
     /// The peers whose member tables this node has read while it was pending.
     var tableSenders: Set<ReplicaID> = []
     /// The members that this pending node has met before there was any voter.
@@ -305,6 +310,7 @@ public struct Cluster: Sendable {
             lastWake = nil
             tellMembership(.tick, bytes, now: now, into: &effects, &out)
             keepNeighbours(now: now, into: &effects, &out)
+            callRoll(now: now, into: &effects, &out)
             mesh.tick(now: now, into: &meshEffects)
             let others = replication.isChoreDue(now) ? self.others : nil
             if others != nil {
@@ -341,7 +347,7 @@ public struct Cluster: Sendable {
         case .remove(let replica):
             tellMembership(.remove(replica), bytes, now: now, into: &effects, &out)
         case .declare(let isPending, let isImpaired):
-            if !isPending { (tableSenders, cofounders) = ([], []) }
+            if !isPending, membership.me.isPending { endRollCall(now: now, into: &effects, &out) }
             tellMembership(
                 .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave:
@@ -439,6 +445,7 @@ public struct Cluster: Sendable {
         membership.handle(input, bytes, summary: summary, now: now, into: &memberEffects)
         guard !memberEffects.list.isEmpty else { return }
         var hasNewMembers = false
+        var roll: (peer: ReplicaID, roster: UInt64, isAnswer: Bool)?
         for effect in memberEffects.list {
             switch effect {
             case .datagram(let to, let range):
@@ -455,6 +462,7 @@ public struct Cluster: Sendable {
                 followMember(member, was: was, into: &effects)
                 mesh.changed(member, isProven: membership.isProven(member.replica), now: now, into: &meshEffects)
                 if !member.isPresent { clock.forget(member.replica) }
+            case .roll(let peer, let roster, let isAnswer): roll = (peer, roster, isAnswer)
             case .proven(let peer): mesh.prove(peer, now: now)
             case .seek: effects.append(.seek)
             case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
@@ -482,6 +490,8 @@ public struct Cluster: Sendable {
         }
         memberEffects.removeAll()
         if hasNewMembers { followSize(now: now, into: &effects, &out) }
+        guard let roll else { return }
+        receiveRoll(from: roll.peer, roster: roll.roster, isAnswer: roll.isAnswer, now: now, into: &effects, &out)
     }
 
     /// Opens a link to the sender of a datagram. A failed dial during a partition must not delay the healing.
@@ -666,6 +676,7 @@ public struct Cluster: Sendable {
         consider(mesh.wake)
         consider(replication.wake)
         consider(leavingUntil)
+        consider(rollCall.nextRound)
         guard let due, due != lastWake else { return }
         lastWake = due
         effects.append(.wake(at: due))

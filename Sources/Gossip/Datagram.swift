@@ -19,6 +19,10 @@ enum Message: Equatable, Sendable {
     case welcome(you: Address, Membership.Summary)
     /// Carries rumors only.
     case gossip
+    /// Asks whether the receiver has stored the roster with this hash (`RollCall`).
+    case rollCall(roster: UInt64)
+    /// Answers `rollCall` with yes. There is no answer otherwise.
+    case recorded(roster: UInt64)
 }
 
 /// One datagram, at most 1,400 bytes so that it crosses an Ethernet without fragments. Little-endian:
@@ -50,6 +54,8 @@ enum Message: Equatable, Sendable {
 /// | 5    | announce | the receiver's address as the sender sees it (18), flags (1; bit 0: send me your table), summary |
 /// | 6    | welcome  | the receiver's address as the sender sees it (18), summary                               |
 /// | 7    | gossip   | none                                                                                     |
+/// | 8    | rollCall | roster hash (8)                                                                          |
+/// | 9    | recorded | roster hash (8)                                                                          |
 ///
 /// A summary is the digest of the logs (8) and the stamp clock in milliseconds (varint).
 struct Datagram: Equatable, Sendable {
@@ -155,6 +161,8 @@ extension Message {
         case .announce: 5
         case .welcome: 6
         case .gossip: 7
+        case .rollCall: 8
+        case .recorded: 9
         }
     }
 
@@ -179,6 +187,8 @@ extension Message {
         case .welcome(let you, let summary):
             you.encode(into: &out)
             summary.encode(into: &out)
+        case .rollCall(let roster), .recorded(let roster):
+            out.append(littleEndian: roster)
         case .gossip:
             break
         }
@@ -206,6 +216,8 @@ extension Message {
                 try .init(&fields, bytes))
         case 6: self = .welcome(you: try Address(&fields, bytes), try .init(&fields, bytes))
         case 7: self = .gossip
+        case 8: self = .rollCall(roster: try fields.u64(bytes))
+        case 9: self = .recorded(roster: try fields.u64(bytes))
         default: return nil
         }
     }

@@ -48,6 +48,8 @@ public struct Membership: Sendable {
         case remove(ReplicaID)
         /// This node has become a voter, or its health has changed.
         case declare(isPending: Bool, isImpaired: Bool)
+        /// Ask a member whether it has stored the roster with this hash, or confirm that to it (`RollCall`).
+        case roll(ReplicaID, roster: UInt64, isAnswer: Bool)
         /// This node leaves: send goodbyes, then emit `Effect.left`.
         case leave
     }
@@ -59,6 +61,8 @@ public struct Membership: Sendable {
         /// A probe by datagram got no answer. Ping this peer over its link, if there is one; any frame from it answers
         /// the probe (`Input.frame`).
         case askLink(ReplicaID)
+        /// A member calls the roll, or answers a call (`Input.roll`).
+        case roll(ReplicaID, roster: UInt64, isAnswer: Bool)
         /// A member's state or attributes changed (`was` is nil for a new member), or this node's own incarnation or
         /// address did.
         case changed(Member, was: MemberState?)
@@ -335,6 +339,10 @@ public struct Membership: Sendable {
         case .remove(let replica): remove(replica, now: now, into: &effects)
         case .declare(let isPending, let isImpaired):
             declare(isPending: isPending, isImpaired: isImpaired, into: &effects)
+        case .roll(let replica, let roster, let isAnswer):
+            guard phase == .present, let address = member(replica)?.gossip else { break }
+            let message: Message = isAnswer ? .recorded(roster: roster) : .rollCall(roster: roster)
+            send(message, to: address, first: myRumor, now: now, into: &effects)
         case .leave:
             startLeaving(now: now, into: &effects)
         }

@@ -176,7 +176,7 @@ extension Membership {
             for i in seeds.indices where seeds[i].address == from { seeds[i].claimedBy = datagram.sender }
             // The node with the lower id opens the link, so that there is one.
             if !isLinked, me.replica < datagram.sender { effects.list.append(.meet(from)) }
-        case .ping, .ask, .nack, .gossip: counters.stale += 1
+        case .ping, .ask, .nack, .gossip, .rollCall, .recorded: counters.stale += 1
         }
     }
 
@@ -241,6 +241,9 @@ extension Membership {
             if isTrusted(sender, at: from), adoptAddress(you, now: now, into: &effects) {
                 announce(to: from, now: now, into: &effects)
             }
+        case .rollCall(let roster), .recorded(let roster):
+            guard isSameStart, member(sender)?.gossip == from else { break }
+            effects.list.append(.roll(sender, roster: roster, isAnswer: datagram.message == .recorded(roster: roster)))
         case .gossip:
             break
         }
@@ -297,7 +300,7 @@ extension Membership {
     private mutating func query(_ message: Message, _ address: Address, now: Instant, into effects: inout Effects) {
         switch message {
         case .announce, .welcome: return  // the sender has introduced itself already
-        case .ping, .ack, .ask, .nack, .gossip: break
+        case .ping, .ack, .ask, .nack, .gossip, .rollCall, .recorded: break
         }
         introduce(to: address, now: now, into: &effects)
     }
@@ -334,7 +337,7 @@ extension Message {
         switch self {
         case .ping(_, _, _, let summary), .announce(_, _, let summary), .welcome(_, let summary): (sender, summary)
         case .ack(_, let of, _, let summary): (of, summary)
-        case .ask, .nack, .gossip: nil
+        case .ask, .nack, .gossip, .rollCall, .recorded: nil
         }
     }
 
@@ -342,7 +345,7 @@ extension Message {
     fileprivate var answers: UInt32? {
         switch self {
         case .ack(let sequence, _, _, _): sequence
-        case .ping, .announce, .welcome, .ask, .nack, .gossip: nil
+        case .ping, .announce, .welcome, .ask, .nack, .gossip, .rollCall, .recorded: nil
         }
     }
 
@@ -350,7 +353,7 @@ extension Message {
     fileprivate var wantsAnswer: Bool {
         switch self {
         case .ping, .announce: true
-        case .ack, .welcome, .ask, .nack, .gossip: false
+        case .ack, .welcome, .ask, .nack, .gossip, .rollCall, .recorded: false
         }
     }
 
@@ -358,7 +361,7 @@ extension Message {
     fileprivate var table: UInt32? {
         switch self {
         case .ping(_, _, let table, _), .ack(_, _, let table, _): table
-        case .ask, .nack, .announce, .welcome, .gossip: nil
+        case .ask, .nack, .announce, .welcome, .gossip, .rollCall, .recorded: nil
         }
     }
 }

@@ -211,7 +211,7 @@ extension Membership {
         switch message {
         case .announce(let address, let wants, _): (you, wantsTable) = (address, wants)
         case .welcome(let address, _): you = address
-        case .ping, .ack, .ask, .nack, .gossip:
+        case .ping, .ack, .ask, .nack, .gossip, .rollCall, .recorded:
             let there = records.all(at: records[at].member.gossip)
             guard there.contains(where: { $0.member.isPresent && $0.member.replica != sender }) else { return }
         }

@@ -58,11 +58,29 @@ extension Mesh {
 
     /// Links up with a member for a purpose, if there is no link for it yet. Returns the link if the peer must be told.
     mutating func seek(_ member: Member, for purpose: Purpose, now: Instant) -> LinkID? {
-        guard !isFull, !isLeaving, member.isPresent, member.replica != me, protocols.overlaps(member.protocols) else {
-            return nil
-        }
+        guard let at = target(member, now: now) else { return nil }
         if purpose == .entries {
             nextChoice = now.advanced(milliseconds: profile.dialIntervalMs / Self.choicesPerDial)
+        }
+        let was = targets[at].purpose
+        if purpose == .entries { targets[at].isNeighbour = true } else { targets[at].isNeeded = true }
+        return targets[at].purpose > was ? link(to: member.replica) : nil
+    }
+
+    /// Links up with these members until the next call. Returns the links whose peers must be told.
+    mutating func borrow(_ members: [Member], now: Instant) -> [LinkID] {
+        let before = targets.filter(\.isBorrowed).map(\.replica)
+        guard !before.isEmpty || !members.isEmpty else { return [] }
+        for i in targets.indices { targets[i].isBorrowed = false }
+        for member in members { if let at = target(member, now: now) { targets[at].isBorrowed = true } }
+        if !isFull { targets.removeAll { $0.purpose == .nothing } }
+        return (before + members.map(\.replica)).compactMap(link(to:))
+    }
+
+    /// The index of a member in `targets`, where it is added if need be; nil if no link to it can be chosen.
+    private mutating func target(_ member: Member, now: Instant) -> Int? {
+        guard !isFull, !isLeaving, member.isPresent, member.replica != me, protocols.overlaps(member.protocols) else {
+            return nil
         }
         var at = targets.firstIndex { $0.replica == member.replica } ?? targets.endIndex
         if at == targets.endIndex {
@@ -70,9 +88,7 @@ extension Mesh {
             targets.insert(
                 Target(replica: member.replica, address: member.gossip, nextDial: now, isProven: true), at: at)
         }
-        let was = targets[at].purpose
-        if purpose == .entries { targets[at].isNeighbour = true } else { targets[at].isNeeded = true }
-        return targets[at].purpose > was ? link(to: member.replica) : nil
+        return at
     }
 
     /// Whether the engine has had frames for a peer.

@@ -76,8 +76,10 @@ public struct Mesh: Sendable {
         /// Why there should be a link in a large cluster: the peer was chosen as a neighbour, or the engine has frames for it.
         var isNeighbour = false
         var isNeeded = false
+        /// Or the link is temporary (`borrow`).
+        var isBorrowed = false
 
-        var purpose: Purpose { isNeighbour ? .entries : isNeeded ? .frames : .nothing }
+        var purpose: Purpose { isNeighbour ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
     }
 
     /// An address that is dialled once, and why.

@@ -5,7 +5,7 @@ import CRDT
 /// No timer removes a member. It leaves when an operator removes it, when it stops and has no disk, or when another node
 /// replaces it (`Member.replaces`).
 ///
-/// A new node is *pending*: it votes only after it was linked to a majority of the voters. Otherwise two new nodes beside
+/// A new node is *pending*: it votes only after a majority of the voters has recorded it. Otherwise two new nodes beside
 /// a node that is cut off would be a second majority.
 public struct Roster: Sendable {
     /// The members, in no particular order. This node is among them unless it was removed.
@@ -36,13 +36,16 @@ public struct Roster: Sendable {
         return (voters.count(where: isReachable), (voters.count + unsure) / 2 + 1)
     }
 
-    /// The copies on disks that make a majority, in a cluster of at least this size.
+    /// The nodes among the holders of a write whose copies count towards `ack=majority`.
     ///
-    /// Pending members hold copies too, but they must not make up for voters that this side lacks.
-    public func majorityOfCopies(size: Int) -> Int {
-        let (reachable, needed) = votes { $0.state == .alive }
-        let pending = reachable < needed ? electorate.count { $0.isPending && $0.state == .alive } : 0
-        return max(max(size, electorate.count) / 2 + 1, needed + pending)
+    /// Pending members hold copies too, but they must not make up for voters that this side lacks. So they count only once
+    /// the holders have a majority of the votes.
+    public func countedCopies(at holders: [ReplicaID]) -> [ReplicaID] {
+        let all = Set(holders)
+        let (reachable, needed) = votes { all.contains($0.replica) }
+        guard reachable < needed else { return holders }
+        let voting = Set(voters.map(\.replica))
+        return holders.filter(voting.contains)
     }
 
     /// Whether a pending node that reaches these members may become a voter.
@@ -158,13 +161,12 @@ extension Cluster {
         return others
     }
 
-    /// Whether a majority of the voters knows this node, so that it need not be pending. Their tables have named the
-    /// voters that are absent. In a large cluster, a node has links to few voters, and trusts the gossip about the others.
+    /// Whether a majority of the voters knows this node, so that it need not be pending. Only members count that have
+    /// sent their table or answered the `RollCall`. A member that gossip calls alive may have been cut off a moment ago.
     public func isAdmitted(mayFound: Bool) -> Bool {
         guard !tableSenders.isEmpty else { return false }
         return roster.admits(mayFound: mayFound, cofounders: cofounders) { member in
-            member.replica == membership.me.replica
-                || member.state == .alive && (!mesh.isFull || tableSenders.contains(member.replica))
+            member.replica == membership.me.replica || member.state == .alive && hasRecordedMe(member)
         }
     }
 }

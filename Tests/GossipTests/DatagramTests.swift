@@ -15,6 +15,7 @@ struct DatagramTests {
             .ack(sequence: .max, of: ReplicaID(2), table: 4, word),
             .ask(sequence: 7, target: ReplicaID(.max), at: at), .nack(sequence: 9),
             .announce(you: at, wantsTable: true, word), .welcome(you: at, word), .gossip,
+            .rollCall(roster: .max), .recorded(roster: 5),
         ]
     }
 

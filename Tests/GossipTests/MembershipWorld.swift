@@ -172,7 +172,7 @@ struct MembershipWorld {
             case .wake(let at): nodes[i].wakeAt = at.microseconds
             case .left: nodes[i].hasLeft = true
             case .log(_, let text): nodes[i].lines.append(text)
-            case .summary, .proven, .seek, .visit, .meet, .rosterChanged: break
+            case .summary, .proven, .seek, .visit, .meet, .rosterChanged, .roll: break
             }
         }
     }

@@ -65,6 +65,16 @@ struct RosterVoteTests {
         #expect(roster(letters).admits(mayFound: true, where: reaching(side)) == isAdmitted)
     }
 
+    @Test(
+        "Copies at pending members count only beside a majority of the votes",
+        arguments: [
+            ("VVVP", [1, 2, 4], [1, 2, 4]), ("VVVPP", [1, 4, 5], [1]), ("VVVPP", [1, 2, 4], [1, 2]),
+            ("PPP", [1, 2], [1, 2]),
+        ] as [(String, [UInt64], [UInt64])])
+    func copies(letters: String, holders: [UInt64], counted: [UInt64]) {
+        #expect(roster(letters).countedCopies(at: holders.map { ReplicaID($0) }).map(\.rawValue) == counted)
+    }
+
     @Test("Pending nodes found a cluster only together, and only after looking for an existing one")
     func founding() {
         #expect(roster("PP").admits(mayFound: true, where: reaching([1, 2])))

@@ -114,6 +114,8 @@ package struct Engine: ~Copyable, Sendable {
     var barrier = CommitBarrier()
     /// The digest of the logs when the commit under way was given to the disk.
     var launchedDigest: UInt64?
+    /// The same for the hash of the roster.
+    var launchedRoster: UInt64?
     /// The snapshot on its way to the disk.
     var saving: SavingState?
     /// Log lines about the data directory, written with the first effects.

@@ -65,6 +65,7 @@ extension Engine {
         noteEverything()
         self.journal?.noted = cluster.log.end
         cluster.syncedDigest = cluster.log.digest
+        cluster.syncedRoster = cluster.rosterHash()
         retractCopies()
         beginSegment()
     }

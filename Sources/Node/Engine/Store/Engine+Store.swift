@@ -98,6 +98,7 @@ extension Engine {
         }
         barrier.launch()
         launchedDigest = cluster.log.digest
+        if journal?.notedMembers == cluster.memberChanges { launchedRoster = cluster.rosterHash() }
     }
 
     /// From here on a new segment is written.
@@ -112,6 +113,7 @@ extension Engine {
             let hadRoom = journal?.hasRoom ?? true
             journal?.committed(hasRoom: hasRoom, now: reaction.now)
             cluster.syncedDigest = launchedDigest
+            if let launchedRoster { cluster.syncedRoster = launchedRoster }
             if journal?.isUnsynced ?? false {
                 barrier.release(&reaction)
             } else {

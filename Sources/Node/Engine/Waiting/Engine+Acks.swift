@@ -31,8 +31,7 @@ extension Engine {
         switch level {
         case .local: return nil
         case .disks(let count): goal = AckWaits.Goal(level: level, countsDisks: true, needed: count)
-        case .majority:
-            goal = AckWaits.Goal(level: level, countsDisks: true, needed: roster.majorityOfCopies(size: size))
+        case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: size / 2 + 1)
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)
         }
         let known = goal.countsDisks ? members.count(where: \.isDurable) : members.count
@@ -108,15 +107,19 @@ extension Engine {
             AckWaits.Waiter(
                 client: client, body: body, tokens: tokens, entries: entries, goal: goal, since: reaction.now,
                 deadline: reaction.now.advanced(milliseconds: settings.ackTimeoutMs)))
+        // The copies of pending members may not count.
+        let spare =
+            goal.level == .majority && !cluster.mesh.isFull ? cluster.roster.electorate.count(where: \.isPending) : 0
         cluster.ask(
-            for: entries, durableOnly: goal.countsDisks, copies: goal.needed, now: reaction.now, into: &clusterEffects,
-            &reaction.bytes)
+            for: entries, durableOnly: goal.countsDisks, copies: goal.needed + spare, now: reaction.now,
+            into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 
     /// Answers those whose writes have reached their level, and those whose time is up.
     package mutating func advanceAcks(_ reaction: inout Reaction) {
-        if acks.isNews(cluster.replication.reportCount) {
+        // An admission can make a copy count.
+        if acks.isNews(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
             let cluster = cluster
             var tally = Tally(cluster)
             for (waiter, nodes) in acks.takeReached({ tally.count($0.entries, $0.goal, in: cluster) }) {
@@ -147,22 +150,33 @@ extension Engine {
     /// read a log is looked up once.
     private struct Tally {
         private let expected: Set<ReplicaID>
+        /// The roster, if a member with a disk is pending.
+        private let growing: Roster?
         private var heads: [ReplicaID: (disks: [UInt64], all: [UInt64])] = [:]
 
-        init(_ cluster: Cluster) { expected = Set(cluster.roster.members.map(\.replica)) }
+        init(_ cluster: Cluster) {
+            let roster = cluster.roster
+            expected = Set(roster.members.map(\.replica))
+            growing = roster.members.contains { $0.isPending && $0.isDurable } ? roster : nil
+        }
 
         /// Who has read this, this node included, by rising id behind it.
         func nodes(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> [ReplicaID] {
             let me = cluster.membership.me
             let mine = !goal.countsDisks || me.isDurable ? [me.replica] : []
-            return mine
+            let holders =
+                mine
                 + cluster.replication.readers(of: entries).filter {
                     (!goal.countsDisks || $0.isDurable) && expected.contains($0.peer)
                 }.map(\.peer)
+            guard goal.level == .majority, let growing else { return holders }
+            return growing.countedCopies(at: holders)
         }
 
         mutating func count(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> Int {
-            guard let entry = entries.entries.first, entries.entries.count == 1 else {
+            guard let entry = entries.entries.first, entries.entries.count == 1,
+                goal.level != .majority || growing == nil
+            else {
                 return nodes(entries, goal, in: cluster).count
             }
             let known = heads[entry.replica] ?? readers(of: entry.replica, in: cluster)

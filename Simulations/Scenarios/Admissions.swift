@@ -1,0 +1,107 @@
+import Context
+import Engine
+import Gossip
+import NodeCore
+import Tasks
+
+/// Eleven voters are cut six to five. Two nodes join the five before these suspect anybody.
+struct JoinAtTheCut: Scenario {
+    static let name = "join-at-the-cut"
+    static let promise = "Nodes that join a minority of a large cluster right after the cut do not vote."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 13, hasDisks: true, &dice)
+        options.meshLimit = 4
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        for node in 0..<11 { cluster.start(node) }
+        try cluster.expectVoters(withinMs: 20_000)
+        for what in Society.founding { try cluster.act(what, at: 0) }
+        let task = #"{"id":"wire","created_by":"agent-0","description":"d","strict":true}"#
+        try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(task.utf8), at: 0)
+        try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
+        cluster.cut(Cut.between(Array(0..<6), Array(6..<13)))
+        cluster.startAll()
+        try cluster.run(milliseconds: 90_000)
+        var granted: [Int] = []
+        for node in [6, 11, 0] {
+            cluster.send(.tasks(.claim("wire")), #"{"agent_id":"agent-1"}"#, to: cluster.nodes[node]) {
+                if $0.isSuccess { granted.append(node) }
+            }
+            try cluster.run(milliseconds: 5_000)
+        }
+        guard granted == [0] else { throw Violation("only the majority grants a strict claim", "nodes \(granted)") }
+        try cluster.reunite()
+        try cluster.expectVoters(withinMs: 10_000)
+    }
+}
+
+/// Five voters are cut three to two, and two nodes join the two. Writes wait for a majority before and after that.
+struct CopiesAtTheCut: Scenario {
+    static let name = "copies-at-the-cut"
+    static let promise = "Copies at pending nodes do not make a minority acknowledge `ack=majority`."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 7, hasDisks: true, &dice)
+        options.meshLimit = dice.oneIn(2) ? 128 : 2
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        for node in 0..<5 { cluster.start(node) }
+        try cluster.expectVoters(withinMs: 20_000)
+        try cluster.run(milliseconds: 5_000)
+        cluster.cut(Cut.between([0, 1, 2], [3, 4, 5, 6]))
+        var acknowledged: Set<Int> = []
+        for round in 0..<40 {
+            if round == 1 { cluster.startAll() }
+            for node in [0, 3] {
+                cluster.send(
+                    .context(.set(namespace: SocialAct.namespace, key: "k\(round)")), #"{"value":1}"#, ack: .majority,
+                    to: cluster.nodes[node]
+                ) { if $0.isSuccess { acknowledged.insert(node) } }
+            }
+            try cluster.run(milliseconds: 500)
+        }
+        guard acknowledged == [0] else { throw Violation("only the majority acknowledges", "nodes \(acknowledged)") }
+    }
+}
+
+/// Fifty nodes start together in a large cluster, and ten follow one by one.
+struct ManyAdmissions: Scenario {
+    static let name = "many-admissions"
+    static let promise = "New nodes of a large cluster vote within seconds, without a link to each voter."
+
+    func options(_ dice: inout Dice) -> Options {
+        var options = Options.scripted(size: 60, hasDisks: dice.oneIn(2), &dice)
+        (options.meshLimit, options.knowsAll, options.subscribersPerNode, options.isSocial) = (8, false, 0, false)
+        options.isSealed = dice.oneIn(2)
+        return options
+    }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        for node in 0..<50 { cluster.start(node) }
+        try cluster.expectVoters(withinMs: 20_000)
+        for node in 50..<60 {
+            cluster.start(node)
+            try cluster.eventually("a new node votes soon", withinMs: 5_000) { (cluster) throws(Violation) in
+                guard let layer = cluster.nodes[node].core?.engine.cluster else { return "node \(node) is down" }
+                guard layer.mesh.linkIDs.count < 20 else { throw Violation("a new node has few links", "\(node)") }
+                return layer.membership.me.isPending ? "node \(node) is pending" : nil
+            }
+        }
+    }
+}
+
+extension Cluster {
+    /// Waits until every running node counts all running nodes as voters.
+    fileprivate func expectVoters(withinMs: UInt64) throws(Violation) {
+        try eventually("all nodes become voters", withinMs: withinMs) { cluster in
+            cluster.running.first { node in
+                node.core?.engine.cluster.roster.members.count { !$0.isPending } != cluster.running.count
+            }.map { "not at node \($0.index)" }
+        }
+    }
+}

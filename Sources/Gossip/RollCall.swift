@@ -1,0 +1,92 @@
+import CRDT
+
+/// Collects the evidence that admits a new node to a large cluster, without a link to each voter.
+///
+/// The node sends a hash of its roster to a member, in one datagram. The member confirms it only if it has stored the same
+/// roster. That proves as much as a member table over a link: the member has recorded the node, and the node knows every
+/// member that the other one knows.
+///
+/// Rosters differ while news of a join is on its way, so the node calls few members until some confirm. If none does for a
+/// dial interval, because nodes keep joining or datagrams are blocked, it opens a few temporary links and gets their tables.
+struct RollCall: Sendable {
+    /// The members called in one round: at least so many, and two more for each confirmation in the last round.
+    static let leastCalls = 4
+    static let mostCalls = 64
+    /// The temporary links that are open at a time.
+    static let links = 4
+
+    /// The members that have confirmed.
+    var confirmed: Set<ReplicaID> = []
+    /// The hash that the last round has sent, and the number of confirmations since.
+    var hash: UInt64?
+    var answers = 0
+    /// When the next round is due; nil while there is nobody to call.
+    var nextRound: Instant?
+    /// When temporary links are opened, unless a member confirms first.
+    var nextLinks: Instant?
+}
+
+extension Cluster {
+    /// A hash of the ids on the roster.
+    public mutating func rosterHash() -> UInt64 {
+        if let hashedRoster, hashedRoster.changes == memberChanges { return hashedRoster.hash }
+        let hash = roster.members.reduce(0) { $0 &+ XXH64.avalanche($1.replica.rawValue) }
+        hashedRoster = (memberChanges, hash)
+        return hash
+    }
+
+    /// Whether a member has shown that it has recorded this pending node.
+    func hasRecordedMe(_ member: Member) -> Bool {
+        tableSenders.contains(member.replica) || rollCall.confirmed.contains(member.replica)
+    }
+
+    /// Runs a round of the roll call, if this node is pending in a large cluster and one is due.
+    mutating func callRoll(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard membership.me.isPending, !mesh.isFull, !mesh.isLeaving else { return rollCall.nextRound = nil }
+        guard now >= rollCall.nextRound ?? now else { return }
+        let (profile, members, answers) = (membership.profile, roster.members, rollCall.answers)
+        rollCall.answers = 0
+        // The caller checks the admission after each change of the members.
+        if answers > 0 { memberChanges += 1 }
+        let needsDisk = members.contains { $0.isDurable && !$0.isPending }
+        var missing = members.filter {
+            $0.replica != membership.me.replica && $0.state == .alive && ($0.isDurable || !needsDisk)
+                && !hasRecordedMe($0)
+        }
+        guard !missing.isEmpty else {
+            (rollCall.nextRound, rollCall.nextLinks) = (nil, nil)
+            return borrowLinks(to: [], now: now, into: &effects, &out)
+        }
+        missing.shuffle(using: &membership.dice)
+        rollCall.nextRound = now.advanced(milliseconds: profile.gossipIntervalMs)
+        let isStuck = answers == 0 && rollCall.nextLinks.map { now >= $0 } ?? false
+        if isStuck { borrowLinks(to: Array(missing.suffix(RollCall.links)), now: now, into: &effects, &out) }
+        if isStuck || answers > 0 || rollCall.nextLinks == nil {
+            rollCall.nextLinks = now.advanced(milliseconds: profile.dialIntervalMs)
+        }
+        let hash = rosterHash()
+        rollCall.hash = hash
+        for member in missing.prefix(min(RollCall.leastCalls + 2 * answers, RollCall.mostCalls)) {
+            let call = Membership.Input.roll(member.replica, roster: hash, isAnswer: false)
+            tellMembership(call, RawSpan(), now: now, into: &effects, &out)
+        }
+    }
+
+    /// Handles a call or a confirmation of a member.
+    mutating func receiveRoll(
+        from peer: ReplicaID, roster hash: UInt64, isAnswer: Bool, now: Instant, into effects: inout [Effect],
+        _ out: inout [UInt8]
+    ) {
+        if isAnswer {
+            if hash == rollCall.hash, rollCall.confirmed.insert(peer).inserted { rollCall.answers += 1 }
+        } else if hash == syncedRoster ?? rosterHash() {
+            tellMembership(.roll(peer, roster: hash, isAnswer: true), RawSpan(), now: now, into: &effects, &out)
+        }
+    }
+
+    /// Forgets the evidence for the admission of this node, which is a voter now.
+    mutating func endRollCall(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        (tableSenders, cofounders, rollCall) = ([], [], RollCall())
+        borrowLinks(to: [], now: now, into: &effects, &out)
+    }
+}
