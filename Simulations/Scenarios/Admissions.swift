@@ -86,7 +86,7 @@ struct ManyAdmissions: Scenario {
         try cluster.expectVoters(withinMs: 20_000)
         for node in 50..<60 {
             cluster.start(node)
-            try cluster.eventually("a new node votes soon", withinMs: 5_000) { (cluster) throws(Violation) in
+            try cluster.eventually("a new node votes soon", withinMs: 3_000) { (cluster) throws(Violation) in
                 guard let layer = cluster.nodes[node].core?.engine.cluster else { return "node \(node) is down" }
                 guard layer.mesh.linkIDs.count < 20 else { throw Violation("a new node has few links", "\(node)") }
                 return layer.membership.me.isPending ? "node \(node) is pending" : nil

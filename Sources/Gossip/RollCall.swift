@@ -9,14 +9,18 @@ import CRDT
 /// Rosters differ while news of a join is on its way, so the node calls few members until some confirm. If none does for a
 /// dial interval, because nodes keep joining or datagrams are blocked, it opens a few temporary links and gets their tables.
 struct RollCall: Sendable {
-    /// The members called in one round: at least so many, and two more for each confirmation in the last round.
+    /// The members drawn in one round: at least so many, and two more for each confirmation in the last round.
     static let leastCalls = 4
     static let mostCalls = 64
+    /// The rounds in a row in which a member is called if datagrams are sealed. Each side first challenges the other.
+    static let sealedRounds = 3
     /// The temporary links that are open at a time.
     static let links = 4
 
     /// The members that have confirmed.
     var confirmed: Set<ReplicaID> = []
+    /// The members that were drawn in each of the last rounds.
+    var drawn: [[ReplicaID]] = []
     /// The hash that the last round has sent, and the number of confirmations since.
     var hash: UInt64?
     var answers = 0
@@ -66,8 +70,12 @@ extension Cluster {
         }
         let hash = rosterHash()
         rollCall.hash = hash
-        for member in missing.prefix(min(RollCall.leastCalls + 2 * answers, RollCall.mostCalls)) {
-            let call = Membership.Input.roll(member.replica, roster: hash, isAnswer: false)
+        rollCall.drawn = rollCall.drawn.suffix(hasKeys ? RollCall.sealedRounds - 1 : 0)
+        let (repeated, count) = (Set(rollCall.drawn.joined()), RollCall.leastCalls + 2 * answers)
+        let others = missing.map(\.replica).filter { !repeated.contains($0) }
+        rollCall.drawn.append(Array(others.prefix(min(count, RollCall.mostCalls))))
+        for peer in rollCall.drawn.joined() where !rollCall.confirmed.contains(peer) {
+            let call = Membership.Input.roll(peer, roster: hash, isAnswer: false)
             tellMembership(call, RawSpan(), now: now, into: &effects, &out)
         }
     }
