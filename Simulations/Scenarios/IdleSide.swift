@@ -69,11 +69,12 @@ extension Cluster {
     }
 
     fileprivate func report(
-        _ tasks: [JSON], as agent: String, _ verb: WorkflowRequest.Verb = .complete, _ rest: String = #""result":1"#
+        _ tasks: [JSON], as agent: String, _ verb: WorkflowRequest.Verb = .complete, _ rest: String = #""result":1"#,
+        at node: Int = 0
     ) throws(Violation) {
         for task in tasks {
             let body = #"{"agent_id":"\#(agent)","token":\#(Int(task["token"]?.number ?? 0)),\#(rest)}"#
-            try perform(.workflows(.report(task["id"]?.text ?? "", verb)), body)
+            try perform(.workflows(.report(task["id"]?.text ?? "", verb)), body, at: node)
         }
     }
 
@@ -110,6 +111,25 @@ struct IdleSideEnding: IdleSide {
         try cluster.healAndWait()
         try cluster.expectStatus("completed", of: "e")
         try cluster.isTold("overruled_timeout", of: "e")
+    }
+}
+
+struct StepAfterConflict: IdleSide {
+    static let name = "step-after-conflict"
+    static let promise = "A step that one side has done is not repeated because both sides did the step before it."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.execute("e", singleAttempt(by: "x"), #"{"id":"t","agent":"later","input":"{{s.output}}"}"#)
+        let tasks = try cluster.claim(1, as: "x")
+        try cluster.part([2])
+        try cluster.report(tasks, as: "x", .complete, #""result":"earlier""#, at: 2)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.report(tasks, as: "x", .complete, #""result":"later""#)
+        try cluster.report(try cluster.claim(1, as: "later"), as: "later")
+        try cluster.healAndWait()
+        try cluster.claim(0, as: "later")
+        try cluster.expectStatus("completed", of: "e")
+        try cluster.isTold("double_execution", of: "e")
     }
 }
 

@@ -91,6 +91,7 @@ enum Scenarios {
         RevokedOnOneSide.self,
         ExecutionsInWeather.self,
         IdleSideEnding.self,
+        StepAfterConflict.self,
         IdleSideTimeouts.self,
         IdleSideChildren.self,
         IdleSideParents.self,

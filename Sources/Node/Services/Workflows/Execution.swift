@@ -22,7 +22,7 @@ package struct Execution: Sendable {
         var open: [Part] = []
         /// The list for whose elements it is done; nil without one.
         var items: [JSONValue]?
-        /// How the steps before it have ended, and the outputs that it uses.
+        /// How the steps before it have ended, and the outputs from which it takes its list.
         var basis = Basis.start
         /// A hash of its results.
         var digest = Basis.start
@@ -329,12 +329,13 @@ package struct Execution: Sendable {
         claim(part).flatMap { $0.state == .failed && result(part) == nil ? $0 : nil }
     }
 
-    /// Outputs count only where they are used, so a step is not repeated for a difference that it could not see.
+    /// An output counts only if it gives the step its list, because another list is other work. Otherwise a step that
+    /// one side has done would run again whenever both sides had done the step before it.
     private func basisFromDependencies(of at: Int) -> Basis {
         let step = workflow.steps[at]
         return step.dependsOn.sorted().reduce(.start) { basis, other in
             let course = basis.adding(steps[other].course)
-            return step.uses.contains(other) ? course.adding(steps[other].digest) : course
+            return step.listSources.contains(other) ? course.adding(steps[other].digest) : course
         }
     }
 
