@@ -111,6 +111,10 @@ extension Cluster {
     /// stay within memory then.
     public var awaitsAbsent: Bool { replication.stability.hasAbsent }
 
+    /// A time on the stamp clock, in milliseconds. Every member of the roster has read all entries stamped before it, and
+    /// this node has read what the members wrote without knowing them. In a large cluster it advances only after writes.
+    public var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
+
     /// Returns the latest packed time up to which every known member has read everything; nil if it has not changed.
     /// The caller may then collect tombstones and operations up to that time.
     public mutating func collectable(_ purpose: Replication.Purpose, now: Instant) -> UInt64? {

@@ -23,6 +23,8 @@ struct Stability: Sendable {
         var vector = VersionVector()
         /// A report whose vector this node has not read yet.
         var claimed: Cut?
+        /// The vector of the latest report, if this node had not read it when it arrived.
+        var unread: VersionVector?
         /// A packed time; nothing stamped up to it can arrive from this member.
         var stampFloor: UInt64 = 0
     }
@@ -56,6 +58,9 @@ struct Stability: Sendable {
     private var departures: [Departure] = []
     /// Whether the cuts leave out a member of the roster.
     private(set) var hasAbsent = false
+    /// The latest `stableTime` for which this node has also read the members' reports. It then has every entry that a
+    /// member wrote before that member had read the cut.
+    private(set) var settledTime: UInt64 = 0
 
     /// The packed time of the latest cut that is stable for the whole roster; nil if there is none now.
     var stableTime: UInt64? {
@@ -73,7 +78,9 @@ struct Stability: Sendable {
     mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64, log: borrowing ReplicatedLog) {
         var state = peers[peer] ?? Peer()
         state.vector.merge(vector)
+        state.unread = vector
         if log.hasRead(vector) {
+            state.unread = nil
             state.stampFloor = max(state.stampFloor, time)
         } else if state.claimed == nil {
             state.claimed = Cut(time: time, vector: vector)
@@ -137,6 +144,11 @@ struct Stability: Sendable {
                 rings[i].stable += 1
             }
         }
+        if let time = stableTime, time > settledTime,
+            peers.values.allSatisfy({ $0.unread.map { log.hasRead($0) } ?? true })
+        {
+            settledTime = time
+        }
     }
 
     private mutating func take(_ complete: UInt64, _ i: Int, _ log: borrowing ReplicatedLog) {
@@ -184,6 +196,7 @@ struct Stability: Sendable {
         for peer in peers.keys {
             peers[peer]?.vector.remove(replica)
             peers[peer]?.claimed?.vector.remove(replica)
+            peers[peer]?.unread?.remove(replica)
         }
         for i in rings.indices {
             for c in rings[i].cuts.indices { rings[i].cuts[c].vector.remove(replica) }

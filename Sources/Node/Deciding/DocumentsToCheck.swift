@@ -52,11 +52,19 @@ package struct DocumentsToCheck: Sendable {
     private var lastTurn: Instant?
     /// How often `queue` was filled.
     private var round = 0
+    private var held: HeldDocuments
+    /// When to ask again whether a held document can be released.
+    private var releaseAt: Instant?
+    /// The time that `keptUntilMs` returns for a held document.
+    private static let heldMs = UInt64.max
 
-    package init(_ kind: DocumentKind) { self.kind = kind }
+    /// `maximumHeld` limits the number of finished documents that are kept for absent members.
+    package init(_ kind: DocumentKind, maximumHeld: Int = .max) {
+        (self.kind, held) = (kind, HeldDocuments(maximumCount: maximumHeld))
+    }
 
     /// When `next` has something to hand out without any change.
-    package var wake: Instant? { resumeAt ?? retryAt ?? timers.wake }
+    package var wake: Instant? { resumeAt ?? retryAt ?? .earliest(timers.wake, releaseAt) }
     /// Nil if the service has seen every change. Otherwise the number of the round in progress; all changes up to now
     /// have been seen once that has risen by two.
     package var backlog: Int? { resumeAt == nil ? nil : round }
@@ -95,6 +103,7 @@ package struct DocumentsToCheck: Sendable {
         _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) -> (key: [UInt8], dueMs: UInt64?)? {
         let wasInterrupted = resumeAt.take() != nil
+        if releaseAt != nil { release(engine, reaction.now) }
         if lastTurn == reaction.now {
             engine.settings.marker?.end()
             guard !engine.meter.isExhausted else {
@@ -152,6 +161,7 @@ package struct DocumentsToCheck: Sendable {
         _ key: [UInt8], isLive: Bool, dueMs: UInt64?, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) {
         if isLive { live.insert(key) } else { live.remove(key) }
+        if dueMs != Self.heldMs { held.remove(key) }
         let nowMs = engine.nowMs(reaction)
         var pauseMs: UInt64 = 0
         if let due, due.key == key, due.dueMs == dueMs {
@@ -166,6 +176,38 @@ package struct DocumentsToCheck: Sendable {
     /// Notes that a document is gone, or that nothing in it can be decided.
     package mutating func forget(_ key: [UInt8], _ reaction: borrowing Reaction) {
         live.remove(key)
+        held.remove(key)
         timers.set(key, dueMs: nil, nowMs: 0, now: reaction.now)
+    }
+
+    // MARK: - Finished work
+
+    /// Until when a finished document has to stay, as a time for `follow`; nil if `Engine.forgetFinished` may delete it now.
+    ///
+    /// `dueMs` is `keptMs` after its end, by the clock of the node that ended it. That clock may have been behind, so
+    /// the document's last stamp has to be as old. After that it waits for the roster (`HeldDocuments`), and `next` hands
+    /// it out when the wait is over. Call this at every node, so that all apply the memory limit to the same documents.
+    package mutating func keptUntilMs(
+        _ key: [UInt8], dueMs: UInt64, keptMs: UInt64, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+    ) -> UInt64? {
+        let (nowMs, stampMs) = (engine.nowMs(reaction), engine.cluster.stampMs(reaction.now))
+        guard dueMs <= nowMs else { return dueMs }
+        let fields = engine.documents.fields(of: kind.name(String(decoding: key, as: UTF8.self)))
+        let lastMs = fields.lastStampMs
+        let ageMs = stampMs - min(lastMs, stampMs)
+        guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
+        if let doubtMs = engine.clockDoubtMs(reaction) { return doubtMs }
+        // The whole period has to be settled. Otherwise a node that is cut off would delete the document by itself, later
+        // than its peers, and with it new work under the same id. An idle large cluster settles only its last write.
+        let untilMs = lastMs + (engine.cluster.replication.isRelaying ? 0 : keptMs)
+        guard held.hold(key, untilMs: untilMs, bytes: fields.byteCount, engine) else { return nil }
+        releaseAt = releaseAt ?? reaction.now.advanced(milliseconds: Self.retryMs)
+        return Self.heldMs
+    }
+
+    /// Makes the next held document due, if it may be deleted.
+    private mutating func release(_ engine: borrowing Engine, _ now: Instant) {
+        if let key = held.release(engine) { timers.set(key, dueMs: 0, nowMs: 0, now: now) }
+        releaseAt = held.isEmpty ? nil : now.advanced(milliseconds: Self.retryMs)
     }
 }

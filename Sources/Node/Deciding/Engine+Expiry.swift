@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 
 /// Deletion by age. It reaches every node and cannot be undone, so one wrong clock must not cause it.
 extension Engine {
@@ -9,17 +10,19 @@ extension Engine {
         cluster.trustsClock ? nil : nowMs(reaction) + 10_000
     }
 
-    /// Until when a finished document has to stay, in milliseconds since the Unix epoch; nil if it may be deleted now.
-    ///
-    /// `dueMs` is `keptMs` after its end, by the clock of the node that ended it. That clock may have been behind, so
-    /// the document's last stamp has to be as old.
-    package func keptUntilMs(
-        _ document: String, dueMs: UInt64, keptMs: UInt64, _ reaction: borrowing Reaction
-    ) -> UInt64? {
-        let nowMs = nowMs(reaction)
-        guard dueMs <= nowMs else { return dueMs }
-        let lastMs = documents.fields(of: document).map(\.stamp.milliseconds).max() ?? 0
-        let ageMs = cluster.stampMs(reaction.now) - min(lastMs, cluster.stampMs(reaction.now))
-        return ageMs < keptMs ? nowMs + keptMs - ageMs : clockDoubtMs(reaction)
+    /// Deletes a finished task, vote or execution, and counts it if an absent member has not read its end.
+    @discardableResult
+    package mutating func forgetFinished(
+        _ document: String, _ reaction: inout Reaction
+    ) throws(NodeError) -> HybridTimestamp {
+        let isEarly = cluster.awaitsAbsent && documents.fields(of: document).lastStampMs >= cluster.settledMs
+        let stamp = try put(document, [.remove], &reaction)
+        if isEarly { counters.compactedEarly += 1 }
+        return stamp
     }
+}
+
+extension [DocumentMap.Field] {
+    /// The time of the latest write on the stamp clock, in milliseconds.
+    var lastStampMs: UInt64 { map(\.stamp.milliseconds).max() ?? 0 }
 }

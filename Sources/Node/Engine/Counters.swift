@@ -42,7 +42,7 @@ extension Engine {
         package var droppedByMerges = 0
         package var foldedOperations = 0
         package var collectedTombstones = 0
-        /// Operations and tombstones compacted at the memory limit, although a member of the roster had not read them.
+        /// Operations, tombstones and finished work dropped at the memory limit, although a member had not read them.
         package var compactedEarly = 0
         /// Copies of an id of which it turned out too late whether they are the event: no longer held, they could not act
         /// any more, or already folded, what they did could not be taken back.

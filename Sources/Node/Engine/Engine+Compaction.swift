@@ -9,16 +9,19 @@ import Gossip
 extension Engine {
     /// Operations or tombstones compacted in one turn, so that no turn is long.
     private static let choresPerTurn = 2_048
-    /// The part of `--documents-bytes` that operations, and again tombstones, may fill for absent members.
+    /// The part of `--documents-bytes` that each kind of data may fill for absent members.
     private static let absentShare = 16
     /// The usual size of a tombstone, with its name and its place in the queue.
     private static let tombstoneBytes = 128
+
+    /// The memory for absent members, in bytes: for operations, for tombstones, and for each kind of finished work.
+    package var bytesForAbsent: Int { settings.documentsBytes / Self.absentShare }
 
     /// Compacts a little. Returns whether more is due.
     mutating func compact(now: Instant) -> Bool {
         guard !isCatchingUp else { return false }
         let isWaiting = cluster.awaitsAbsent
-        let keptBytes = isWaiting ? settings.documentsBytes / Self.absentShare : 0
+        let keptBytes = isWaiting ? bytesForAbsent : 0
         let folds = signals.count > 0 && signals.byteCount > keptBytes
         let drops = documents.tombstoneCount > keptBytes / Self.tombstoneBytes
         let areMany = drops && documents.tombstoneCount > settings.replication.maximumTombstones

@@ -109,7 +109,7 @@ probe.unreachable(
 probe.unreachable(
     "It takes a network partition.",
     "conflicts in one `cluster.healed`", "tombstones, and signal operations, kept for a forgotten member",
-    "inputs of clients that wait for a merge",
+    "finished tasks, votes and executions kept for a forgotten member", "inputs of clients that wait for a merge",
 )
 probe.unreachable("It takes a damaged disk.", "placeholders for one hole in a log")
 

@@ -90,7 +90,8 @@ extension Engine {
             "merge_dropped_total", "Fields and documents dropped by merges, as a peer had deleted them.",
             counters.droppedByMerges)
         out.counter(
-            "compacted_early_total", "Operations and tombstones compacted without an absent member, to save memory.",
+            "compacted_early_total",
+            "Operations, tombstones and finished work dropped without an absent member, to save memory.",
             counters.compactedEarly)
         out.gauge("clock_lead_ms", "How far this node's stamps run ahead of its wall clock.", Int(cluster.leadMs))
     }

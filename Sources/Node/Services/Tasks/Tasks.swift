@@ -27,7 +27,7 @@ package struct Tasks: DecidingService {
     static let topic = "TaskEvents"
 
     package var commands = ForwardedCommands<TaskCommand>()
-    private var documents = DocumentsToCheck(.task)
+    private var documents = DocumentsToCheck(.task, maximumHeld: TaskIndex.maximum / 2)
     private(set) var index = TaskIndex()
     private var decoded = DecodedDocuments<TaskState>()
     /// Tasks that have changed since `takeChanged`.
@@ -350,7 +350,7 @@ package struct Tasks: DecidingService {
         let name = DocumentKind.task.name(decider.id)
         guard !effects.contains(.forget) else {
             // A node that is away may still have to pay somebody.
-            return owes(decider.state, engine) ? nil : try engine.put(name, [.remove], &reaction)
+            return owes(decider.state, engine) ? nil : try engine.forgetFinished(name, &reaction)
         }
         var fields = FieldChanges()
         for case .set(let field, let value) in effects { fields.set(field, value.encoded()) }
@@ -471,8 +471,7 @@ package struct Tasks: DecidingService {
         var decider = Self.decider(of: state, decides: decides, &engine, reaction)
         var (dueMs, keptUntilMs) = (dueMs, UInt64?.none)
         if dueMs != nil, state.status.isFinal, let end = state.dueMs {
-            keptUntilMs = engine.keptUntilMs(
-                DocumentKind.task.name(task), dueMs: end, keptMs: TaskState.keptMs, reaction)
+            keptUntilMs = documents.keptUntilMs(key, dueMs: end, keptMs: TaskState.keptMs, engine, reaction)
             dueMs = keptUntilMs == nil ? end : nil
         }
         if engine.canDecide {

@@ -24,7 +24,7 @@ package struct Votes: Service {
         let chat: String?
     }
 
-    private var documents = DocumentsToCheck(.vote)
+    private var documents = DocumentsToCheck(.vote, maximumHeld: Votes.maximum / 2)
     private var all = DocumentsByAge<Entry>()
     private var waits = LongPolls<String>()
     private var refused = 0
@@ -293,13 +293,13 @@ package struct Votes: Service {
         let decides = engine.coordinator(of: Array(name.utf8), preferred: state.created.replica) == engine.replica
         let keptUntilMs =
             state.status == .open
-            ? nil : engine.keptUntilMs(name, dueMs: state.dueMs, keptMs: VoteState.keptMs, reaction)
+            ? nil : documents.keptUntilMs(key, dueMs: state.dueMs, keptMs: VoteState.keptMs, engine, reaction)
         if decides, engine.canDecide {
             do throws(NodeError) {
                 engine.beginRequest()
                 defer { engine.endRequest(&reaction) }
                 if dueMs != nil, state.status != .open, keptUntilMs == nil {
-                    try engine.put(name, [.remove], &reaction)
+                    try engine.forgetFinished(name, &reaction)
                     return
                 }
                 if state.status == .open, dueMs == state.dueMs || hasEverybodyVoted(state, engine) {
@@ -323,7 +323,7 @@ package struct Votes: Service {
         }
         _ = all.note(key, Entry(created: state.created, status: state.status, chat: state.terms.chat))
         if state.status != .open { waits.hurry(all: id, reaction.now) }
-        documents.follow(key, isLive: true, dueMs: decides ? keptUntilMs ?? state.dueMs : nil, engine, reaction)
+        documents.follow(key, isLive: true, dueMs: keptUntilMs ?? (decides ? state.dueMs : nil), engine, reaction)
     }
 
     private func hasEverybodyVoted(_ state: VoteState, _ engine: borrowing Engine) -> Bool {

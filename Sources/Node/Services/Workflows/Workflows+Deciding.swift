@@ -20,17 +20,18 @@ extension Workflows {
         let name = DocumentKind.execution.name(id)
         noteSeats(key, execution, engine)
         let decides = engine.coordinator(of: Array(name.utf8), preferred: execution.created.replica) == engine.replica
-        var dueMs: UInt64?
         reviewChildren(of: execution, engine)
+        let keptUntilMs = execution.end.flatMap {
+            documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, engine, reaction)
+        }
+        // An execution that has ended is removed by whichever node is its coordinator by then.
+        var dueMs = keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs }
         if engine.canDecide, let since = engine.partitions.sinceMs {
             for conflict in execution.conflicts(sinceMs: since) { engine.noteConflict(conflict) }
         }
         if decides, engine.canDecide {
-            let keptUntilMs = execution.end.flatMap {
-                engine.keptUntilMs(name, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, reaction)
-            }
             if execution.end != nil, keptUntilMs == nil {
-                _ = try? engine.put(name, [.remove], &reaction)
+                _ = try? engine.forgetFinished(name, &reaction)
                 return
             }
             let isStrict = execution.end == nil && execution.workflow.steps.contains(where: \.isStrict)

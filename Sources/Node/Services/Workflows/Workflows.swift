@@ -480,7 +480,7 @@ package struct Workflows: Service {
             let name = DocumentKind.execution.name(String(decoding: key, as: UTF8.self))
             guard let preferred = engine.documents.created(name)?.replica,
                 engine.coordinator(of: Array(name.utf8), preferred: preferred) == engine.replica,
-                (try? engine.put(name, [.remove], &reaction)) != nil
+                (try? engine.forgetFinished(name, &reaction)) != nil
             else { continue }
             counters.dropped += 1
         }

@@ -1,0 +1,52 @@
+import Engine
+import Gossip
+
+/// Finished documents of one kind that are old enough to be deleted, and wait for a member of the roster.
+///
+/// A member that has not read the end of some work may start it again under the same id, for example from a schedule.
+/// While the document exists, that start merges into it and changes nothing. So a document is held until
+/// `Cluster.settledMs` passes its time. As with tombstones, a member that has been away for long holds documents only up
+/// to a memory limit, past which the oldest are released.
+struct HeldDocuments: Sendable {
+    /// The usual size of a document's slots and index entries.
+    private static let overheadBytes = 512
+
+    private let maximumCount: Int
+    /// The documents in the order of their times. Its instants are times on the stamp clock.
+    private var queue = LeaseTimers()
+    private var sizes: [[UInt8]: Int] = [:]
+    private var bytes = 0
+    /// Documents with a time up to this one were released at the memory limit.
+    private var evictedMs: UInt64 = 0
+
+    init(maximumCount: Int) { self.maximumCount = maximumCount }
+
+    var isEmpty: Bool { sizes.isEmpty }
+
+    /// Holds a document until the cluster has settled past `untilMs`. Returns false if it need not be held.
+    mutating func hold(_ key: [UInt8], untilMs: UInt64, bytes size: Int, _ engine: borrowing Engine) -> Bool {
+        remove(key)
+        if !engine.cluster.awaitsAbsent { evictedMs = 0 }
+        guard untilMs > max(engine.cluster.settledMs, evictedMs) else { return false }
+        queue.set(key, dueMs: untilMs, nowMs: 0, now: Instant(microseconds: 0))
+        sizes[key] = size + Self.overheadBytes
+        bytes += size + Self.overheadBytes
+        return true
+    }
+
+    mutating func remove(_ key: [UInt8]) {
+        guard !isEmpty, let size = sizes.removeValue(forKey: key) else { return }
+        bytes -= size
+        queue.set(key, dueMs: nil, nowMs: 0, now: Instant(microseconds: 0))
+    }
+
+    /// Releases the oldest document, if it may be deleted now.
+    mutating func release(_ engine: borrowing Engine) -> [UInt8]? {
+        let isFull = engine.cluster.awaitsAbsent && (bytes > engine.bytesForAbsent || sizes.count > maximumCount)
+        let through = Instant(microseconds: isFull ? .max : engine.cluster.settledMs * 1_000)
+        guard let (key, untilMs) = queue.pop(through) else { return nil }
+        if isFull { evictedMs = max(evictedMs, untilMs) }
+        remove(key)
+        return key
+    }
+}
