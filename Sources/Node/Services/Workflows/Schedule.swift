@@ -4,8 +4,9 @@ import Engine
 import JSON
 
 extension DocumentKind {
-    /// When a workflow is run by itself: the fields `plan` and `author`, `ran/<node>` with the last time for which a
-    /// node has begun one, and `stopped` with the reason if its author has lost access.
+    /// When a workflow is run by itself: the fields `plan` and `author`, `ran/<node>` with the last time that a
+    /// node has handled, `began/<node>` with the last one that it did not skip, and `stopped` with the reason if its author
+    /// has lost access.
     static let schedule = DocumentKind(rawValue: "schedule")
 }
 
@@ -32,8 +33,10 @@ struct Schedule: Sendable {
     let times: Times
     let overlap: Overlap
     let missed: Missed
-    /// The last time for which an execution has begun; at first, when the schedule was made.
+    /// The last time for which an execution has begun or was skipped; at first, when the schedule was made.
     var lastMs: UInt64 = 0
+    /// For each node, the last time for which it has begun an execution.
+    var begunMs: [UInt64] = []
     var author = Author(nil)
     /// Why it starts no more executions; nil while it does.
     var stopped: String?

@@ -99,10 +99,11 @@ extension Workflows {
         (schedule.author, schedule.stopped) = (Author(stored("author")), stored("stopped")?.string)
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
         let latestMs = engine.nowMs(reaction) + 60_000
-        let runs = engine.documents.fields(of: document, prefix: "ran/").compactMap {
-            (try? JSONValue($0.value))?.whole
+        func times(_ prefix: String) -> [UInt64] {
+            engine.documents.fields(of: document, prefix: prefix).compactMap { (try? JSONValue($0.value))?.whole }
+                .filter { $0 <= latestMs }
         }
-        schedule.lastMs = runs.filter { $0 <= latestMs }.reduce(plan.wallMs, max)
+        (schedule.lastMs, schedule.begunMs) = (times("ran/").reduce(plan.wallMs, max), times("began/"))
         return schedule
     }
 
@@ -115,7 +116,7 @@ extension Workflows {
                     schedule.stopped == nil ? schedule.next(after: schedule.lastMs).map { .time($0) } ?? .null : .null
                 ),
                 ("author", .string(schedule.author.name)), ("stopped", .optional(schedule.stopped)),
-                ("last_execution", .string(execution(of: name, at: schedule.lastMs))),
+                ("last_execution", .string(execution(of: name, at: schedule.begunMs.max() ?? schedule.lastMs))),
             ])
     }
 
@@ -157,8 +158,10 @@ extension Workflows {
             }
         }
         if decides, let (start, last) = schedule.due(at: max(dueMs ?? 0, engine.nowMs(reaction))) {
-            let before = try? execution(Self.execution(of: name, at: lastMs), for: .node, engine)
-            let isUnderWay = before.map { $0.end == nil } ?? false
+            let isUnderWay = schedule.begunMs.contains { ms in
+                (try? execution(Self.execution(of: name, at: ms), for: .node, engine)).map { $0.end == nil } ?? false
+            }
+            var begunMs: UInt64?
             lastMs = last
             engine.beginRequest()
             defer { engine.endRequest(&reaction) }
@@ -167,8 +170,10 @@ extension Workflows {
                 let slice = engine.meter.slice()
                 for ms in isUnderWay && schedule.overlap == .skip ? [] : start {
                     let id = Self.execution(of: name, at: ms)
-                    guard !engine.documents.exists(DocumentKind.execution.name(id)) else { continue }
-                    try begin(id, terms, &engine, &reaction)
+                    if !engine.documents.exists(DocumentKind.execution.name(id)) {
+                        try begin(id, terms, &engine, &reaction)
+                    }
+                    begunMs = ms
                     // The next decision begins the other missed ones.
                     guard engine.meter.isOver(slice) else { continue }
                     lastMs = ms
@@ -177,11 +182,15 @@ extension Workflows {
             } catch {
                 reaction.log(.warning, "schedule \(name.shown): \(error.message)")
             }
-            let ran = DocumentMap.Change.set(
-                field: "ran/\(engine.replica)", value: JSONValue.number("\(lastMs)").encoded())
-            _ = try? engine.put(document, [ran], &reaction)
+            var changes = [Self.time(lastMs, in: "ran/", engine)]
+            if let begunMs { changes.append(Self.time(begunMs, in: "began/", engine)) }
+            _ = try? engine.put(document, changes, &reaction)
         }
         schedules.follow(key, isLive: true, dueMs: decides ? schedule.next(after: lastMs) : nil, engine, reaction)
+    }
+
+    private static func time(_ ms: UInt64, in prefix: String, _ engine: borrowing Engine) -> DocumentMap.Change {
+        .set(field: "\(prefix)\(engine.replica)", value: JSONValue.number("\(ms)").encoded())
     }
 
     // MARK: - Routes
