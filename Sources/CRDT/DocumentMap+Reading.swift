@@ -34,6 +34,14 @@ extension DocumentMap {
         return false
     }
 
+    /// When a document was removed; nil if it exists, or if it has no tombstone.
+    public func removed(_ document: String) -> HybridTimestamp? {
+        let key = Array(document.utf8)
+        let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
+        guard slot != noSlot, !documents[slot].exists, documents[slot].removed != .never else { return nil }
+        return documents[slot].removed
+    }
+
     /// A number that changes whenever a document does: a hash of its fields' stamps. Nil if it does not exist.
     public func version(of document: String) -> UInt64? { existing(document).map { documents[$0].contribution } }
 

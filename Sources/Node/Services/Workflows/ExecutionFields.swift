@@ -72,6 +72,9 @@ struct ExecutionTerms: Equatable, Sendable {
     var definition: JSONValue?
     /// The execution whose results it began with.
     var forkOf: String?
+    /// The schedule that began it, and the time for which it did, in milliseconds since the Unix epoch.
+    var schedule: String?
+    var scheduledMs: UInt64 = 0
     /// The part of another execution that waits for this one, `ID/PART`, and how deep it lies.
     var parent: String?
     var depth = 0
@@ -90,6 +93,7 @@ extension ExecutionTerms {
             workflow: workflow, version: version, input: value["input"] ?? .null, by: value["by"]?.string ?? "",
             author: author, definers: value["definers"]?.elements?.map { Author($0) } ?? [author],
             definition: value["definition"], forkOf: value["fork_of"]?.string, parent: value["parent"]?.string)
+        (schedule, scheduledMs) = (value["schedule"]?.string, value["scheduled_at"]?.whole ?? 0)
         depth = Int(value["depth"]?.whole ?? 0)
         basis = Basis(value["basis"]) ?? .start
         if let given = value["descendants"]?.whole { descendants = Int(given) }
@@ -106,6 +110,7 @@ extension ExecutionTerms {
         }
         if basis != .start { members.append(("basis", basis.json)) }
         if let definition { members.append(("definition", definition)) }
+        if let schedule { members += [("schedule", .string(schedule)), ("scheduled_at", .number(Int(scheduledMs)))] }
         if let forkOf { members.append(("fork_of", .string(forkOf))) }
         return .object(members)
     }

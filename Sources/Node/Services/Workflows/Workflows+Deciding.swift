@@ -68,6 +68,9 @@ extension Workflows {
         let execution = decider.execution
         do throws(NodeError) {
             let mandate = try mandate(of: execution.terms, engine, reaction)
+            if let end = Self.cancellation(ofStrayRun: execution, engine) {
+                return try carryOut([end], of: decider, key, mandate, &engine, &reaction)
+            }
             // The decider's own claims count, too. They may exceed the limit for results a little.
             try execution.checkRoom(for: [], added: -Execution.maximumWeight / 4)
             var effects: [ExecutionDecider.Effect] = []

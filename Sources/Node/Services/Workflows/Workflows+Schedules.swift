@@ -166,11 +166,12 @@ extension Workflows {
             engine.beginRequest()
             defer { engine.endRequest(&reaction) }
             do throws(NodeError) {
-                let (terms, _) = try terms(of: schedule, name, by: schedule.author, engine)
+                var (terms, _) = try terms(of: schedule, name, by: schedule.author, engine)
                 let slice = engine.meter.slice()
                 for ms in isUnderWay && schedule.overlap == .skip ? [] : start {
                     let id = Self.execution(of: name, at: ms)
                     if !engine.documents.exists(DocumentKind.execution.name(id)) {
+                        (terms.schedule, terms.scheduledMs) = (name, ms)
                         try begin(id, terms, &engine, &reaction)
                     }
                     begunMs = ms
@@ -187,6 +188,19 @@ extension Workflows {
             _ = try? engine.put(document, changes, &reaction)
         }
         schedules.follow(key, isLive: true, dueMs: decides ? schedule.next(after: lastMs) : nil, engine, reaction)
+    }
+
+    /// The end of a run that a node began because it had not read the deletion of its schedule. Nil for any other
+    /// execution, and for one that has begun a step other than a pause.
+    static func cancellation(ofStrayRun execution: Execution, _ engine: borrowing Engine) -> ExecutionDecider.Effect? {
+        guard let name = execution.terms.schedule,
+            let removed = engine.documents.removed(DocumentKind.schedule.name(name)),
+            removed < execution.created, engine.wallMs(of: removed) < execution.terms.scheduledMs
+        else { return nil }
+        for begun in Set(execution.claims.keys).union(execution.results.keys) {
+            guard let part = execution.part(begun), case .pause = execution.work(part) else { return nil }
+        }
+        return .end(.cancelled, .null, error: "its schedule \(name.shown) was deleted before it was due")
     }
 
     private static func time(_ ms: UInt64, in prefix: String, _ engine: borrowing Engine) -> DocumentMap.Change {

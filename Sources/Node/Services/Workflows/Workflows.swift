@@ -539,6 +539,10 @@ package struct Workflows: Service {
             } else {
                 for key in listening[topic] ?? [] { documents.note(key) }
             }
+        case .document(.schedule, let key):
+            // Runs that this node began after the deletion have to be cancelled.
+            let name = DocumentKind.schedule.name(String(decoding: key, as: UTF8.self))
+            if !engine.documents.exists(name) { documents.noteLive() }
         case .document: break
         }
     }
