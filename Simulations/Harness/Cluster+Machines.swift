@@ -80,6 +80,7 @@ extension Cluster {
         settings.secrets = node.secrets
         settings.replication.operationsMs = options.operationsMs
         settings.replication.tombstonesMs = options.tombstonesMs
+        if let bytes = options.documentsBytes { settings.documentsBytes = bytes }
         settings.limits.forgetVolatileAfterMs = options.forgetMs
         if options.forgetMs < Options().forgetMs { settings.limits.forgetAfterMs = options.forgetMs }
         settings.meshLimit = Int(options.meshLimit)

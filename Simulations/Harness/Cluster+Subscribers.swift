@@ -128,6 +128,7 @@ extension Cluster {
     func announced(_ sighting: Sighting, _ event: JSON?) -> Int? {
         guard let event, let topic = event["topic"]?.text,
             Crowd.announcements.contains(topic) || topic.hasPrefix("Executions.\(Crowd.idleWorkflow)")
+                || topic.hasPrefix(Crowd.computedExecutions)
         else { return nil }
         let source = event["source"]?.text ?? ""
         let agent = source.hasPrefix("agent-") ? Int(source.dropFirst("agent-".count)) : nil

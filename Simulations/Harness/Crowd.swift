@@ -119,6 +119,8 @@ struct Crowd {
         ] + executions.map { "Executions.w.\($0)" }
     /// The executions of the workflow `w`.
     static let executions = (0..<8).map { "run\($0)" }
+    /// The start of the topics of the workflows `pay` and `pay-later`, whose executions get their ids from the nodes.
+    static let computedExecutions = "Executions.pay"
     /// All topics.
     static let allTopics = topics + soorma + announcements
     /// All scopes, and then all topics.

@@ -49,6 +49,8 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     /// Operations on signals are folded when they are so old, and removals forgotten, in milliseconds.
     var operationsMs: UInt64 = 600_000
     var tombstonesMs: UInt64 = 86_400_000
+    /// `--documents-bytes`; nil for the default.
+    var documentsBytes: Int?
     /// A dead peer is forgotten after so long, in milliseconds; a tenth of it in the fast profile.
     var forgetMs: UInt64 = 300_000
     /// Which machines have a disk, as bits: the node of machine 3 is durable if bit 3 is set, in memory otherwise.

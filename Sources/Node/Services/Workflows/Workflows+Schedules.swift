@@ -200,7 +200,7 @@ extension Workflows {
         for begun in Set(execution.claims.keys).union(execution.results.keys) {
             guard let part = execution.part(begun), case .pause = execution.work(part) else { return nil }
         }
-        return .end(.cancelled, .null, error: "its schedule \(name.shown) was deleted before it was due")
+        return .end(ExecutionEnd(status: .cancelled, error: "its schedule \(name.shown) was deleted before it was due"))
     }
 
     private static func time(_ ms: UInt64, in prefix: String, _ engine: borrowing Engine) -> DocumentMap.Change {
