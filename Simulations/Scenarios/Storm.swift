@@ -19,6 +19,8 @@ struct Storm: Scenario {
         try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
         try cluster.settleWorkloads()
         try cluster.goOnInPeace()
+        // Old finished work is deleted some ten seconds after the last member's return. Compare the nodes after that.
+        if cluster.hasSkippedAWeek { try cluster.run(milliseconds: 15_000) }
         try cluster.finally()
         try cluster.forgets(withinMs: 60_000 + cluster.clockSpreadMs)
         // Nodes look every ten seconds for rewards that they have inherited from a log that has ended.
