@@ -66,6 +66,7 @@ enum Scenarios {
         ClonedGrants.self,
         RenewedLeases.self,
         LapsedStrictLease.self,
+        StrandedProposal.self,
         RenewedAndClaimed.self,
         PassedTurn.self,
         CreditShares.self,

@@ -25,6 +25,7 @@ private struct Held: FencedDecision {
     var agent = "x"
     var revision = 0
     var ending: Ending?
+    var confirmed: GrantVersion?
     func holds(at nowMs: UInt64) -> Bool { nowMs < untilMs }
 }
 
@@ -109,6 +110,28 @@ struct FencingTests {
         #expect([Held(node: cyd, token: token(2, 1), isProposal: true), grant].highest?.node == cyd)
         #expect([grant].proposalToken(token(1, 2), by: cyd) == token(2, 1))
         #expect([grant].proposalToken(token(1, 2), by: ada) == token(1, 2))
+    }
+
+    @Test("What was decided before another node's confirmation neither replaces that grant nor voids its renewal")
+    func confirmations() {
+        let first = Held(node: ada, token: token(1, 1))
+        let seen = [first].seen(by: cyd, at: 0)
+        let proposal = Held(node: cyd, token: token(2, 1), seen: seen, isProposal: true)
+        let ended = Held(node: cyd, token: token(2, 1), seen: seen, ending: Ending(after: first, lacksMajority: false))
+        let renewal = GrantVersion(token: token(1, 1), node: ada, revision: 1)
+        let renewed = Held(node: ada, token: token(1, 1), revision: 1, confirmed: renewal)
+        let later = [
+            renewed, Held(node: ada, token: token(1, 1), isProposal: true, revision: 2, confirmed: renewal),
+            Held(
+                node: ada, token: token(1, 1), ending: Ending(after: renewed, lacksMajority: false), confirmed: renewal),
+        ]
+        for one in later {
+            #expect([one, proposal].highest?.node == ada && [one, ended].highest?.node == ada)
+            #expect([one, proposal].lastToken?.token == token(2, 1))
+        }
+        let informed = Held(node: cyd, token: token(2, 1), seen: [renewed].seen(by: cyd, at: 0), isProposal: true)
+        #expect([renewed, informed].highest?.node == cyd)
+        #expect(GrantVersion(.object(renewal.members)) == renewal)
     }
 
     @Test("An ending outranks only the revision that it has read, and voids no proposal without a majority")

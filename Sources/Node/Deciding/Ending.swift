@@ -10,6 +10,19 @@ package struct GrantVersion: Comparable, Sendable {
     package static func < (a: Self, b: Self) -> Bool { (a.token, a.node, a.revision) < (b.token, b.node, b.revision) }
 }
 
+extension GrantVersion {
+    package init?(_ value: JSONValue?) {
+        guard let value, let token = FencingToken(value["token"]),
+            let node = value["node"]?.string.flatMap({ ReplicaID(text: $0) })
+        else { return nil }
+        self.init(token: token, node: node, revision: value.revision)
+    }
+
+    package var members: [(key: String, value: JSONValue)] {
+        [("token", .number(token.rawValue)), ("node", .string(node.description)), ("revision", .number(revision))]
+    }
+}
+
 /// Marks a decision that grants nothing: an expiry, a release, a failure, or the end of a pause.
 ///
 /// An ending ranks directly after the version of the grant that its writer had read, whatever its own token is. So it
@@ -29,21 +42,12 @@ package struct Ending: Equatable, Sendable {
     package init?(_ value: JSONValue?) {
         guard let value, case .object = value else { return nil }
         lacksMajority = value["minority"] == .bool(true)
-        if let token = FencingToken(value["token"]), let node = value["node"]?.string.flatMap({ ReplicaID(text: $0) }) {
-            grant = GrantVersion(token: token, node: node, revision: value.revision)
-        } else {
-            grant = nil
-        }
+        grant = GrantVersion(value)
     }
 
     package var json: JSONValue {
         var fields: [(key: String, value: JSONValue)] = lacksMajority ? [("minority", .bool(true))] : []
-        if let grant {
-            fields += [
-                ("token", .number(grant.token.rawValue)), ("node", .string(grant.node.description)),
-                ("revision", .number(grant.revision)),
-            ]
-        }
+        if let grant { fields += grant.members }
         return .object(fields)
     }
 }

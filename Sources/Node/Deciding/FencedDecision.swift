@@ -8,7 +8,7 @@ import JSON
 /// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2).
 /// The coordinator first writes the grant as a *proposal*, which blocks other agents and is not delivered yet. Once a
 /// majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it was
-/// confirmed on the other side of a partition, so it confirms it for the same agent. A proposal does not expire, and
+/// confirmed on the other side of a partition, so it grants to the same agent. A proposal does not expire, and
 /// the time of the grant begins with its confirmation.
 package protocol FencedDecision: Sendable {
     /// Who decided.
@@ -25,6 +25,9 @@ package protocol FencedDecision: Sendable {
     var seen: SeenTokens { get }
     /// Whether this grant still waits for its confirmation.
     var isProposal: Bool { get }
+    /// The last proposal that this node has confirmed, in this decision or an earlier one. A majority has stored it, so
+    /// a coordinator that has not seen it decided before it.
+    var confirmed: GrantVersion? { get }
     /// Whether somebody holds something by this decision.
     func holds(at nowMs: UInt64) -> Bool
 }
@@ -32,11 +35,24 @@ package protocol FencedDecision: Sendable {
 extension FencedDecision {
     package var revision: Int { 0 }
     package var ending: Ending? { nil }
+    package var confirmed: GrantVersion? { nil }
 
     /// The grant that this decision makes or ends; nil for an ending that no grant precedes.
     package var grant: GrantVersion? {
         guard let ending else { return GrantVersion(token: token, node: node, revision: revision) }
         return ending.grant
+    }
+
+    /// Whether this was decided without knowing the last proposal that the node of `other` has confirmed.
+    fileprivate func predates(confirmationOf other: Self) -> Bool {
+        guard other.node != node, let confirmed = other.confirmed else { return false }
+        guard let token = seen[other.node] else { return true }
+        return (token, seen.revisions[other.node] ?? 0) < (confirmed.token, confirmed.revision)
+    }
+
+    /// Whether a node other than `proposer` has decided this in `term` or a later one.
+    fileprivate func rivals(_ proposer: ReplicaID, term: Int) -> Bool {
+        node != proposer && !isProposal && ending?.lacksMajority != true && token.term >= term
     }
 
     fileprivate func ranks(before other: Self) -> Bool {
@@ -134,24 +150,27 @@ extension Array where Element: FencedDecision {
     /// Of two equal tokens, the higher node's counts.
     package var highest: Element? { lazy.filter { !isVoid($0) }.max { $0.ranks(before: $1) } }
 
-    /// The highest token in use, which a new one must exceed. It may belong to an ending that does not count.
+    /// The highest token in use, which a new one must exceed. It may belong to a decision that does not count.
     package var lastToken: (token: FencingToken, node: ReplicaID)? {
-        filter { !isVoid($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
+        filter { !$0.isProposal || !hasRival($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
     }
 
-    /// A proposal does not count if another node has decided in its term or a later one. That node has taken over without
-    /// knowing it, so no majority had stored it, and it was never confirmed.
+    /// A proposal does not count if another node has gone on without knowing it: then no majority had stored it, and it
+    /// was never confirmed. That node has decided in the proposal's term or a later one, or it has confirmed a proposal
+    /// in an earlier term that this one has not seen.
     private func isVoid(_ decision: Element) -> Bool {
-        decision.isProposal && hasRival(of: decision.node, term: decision.token.term)
+        decision.isProposal && (hasRival(decision) || contains { decision.predates(confirmationOf: $0) })
     }
 
-    private func hasRival(of node: ReplicaID, term: Int) -> Bool {
-        contains { $0.node != node && !$0.isProposal && $0.ending?.lacksMajority != true && $0.token.term >= term }
+    /// A decision from before the proposer's last confirmation is no rival: it has not taken over from the proposer.
+    private func hasRival(_ proposal: Element) -> Bool {
+        contains { $0.rivals(proposal.node, term: proposal.token.term) && !$0.predates(confirmationOf: proposal) }
     }
 
     /// The token for a proposal of `me`: the given one, or the first of a new term if another node has used its term.
     package func proposalToken(_ token: FencingToken, by me: ReplicaID) -> FencingToken {
-        hasRival(of: me, term: token.term) ? Swift.max(token, lastToken?.token ?? token).firstOfNextTerm : token
+        guard contains(where: { $0.rivals(me, term: token.term) }) else { return token }
+        return Swift.max(token, lastToken?.token ?? token).firstOfNextTerm
     }
 
     /// Decisions by which an agent holds something although another decision counts, which was made without knowing of

@@ -125,9 +125,9 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func confirm(into effects: inout [Effect]) {
-        guard let proposed = state.claimed, proposed.isProposal else { return }
+        guard let proposed = state.claimed, let kind = proposed.proposal else { return }
         // The agent's request has failed long ago, so it does not know of the claim.
-        if proposed.proposal == .claim, proposed.node == cluster.me, proposed.seat == nil,
+        if kind == .claim, proposed.node == cluster.me, proposed.seat == nil,
             !proposed.lease.runs(at: cluster.nowMs)
         {
             return returnTask("no majority had stored the claim of \(proposed.agent.shown) in time", into: &effects)
@@ -136,8 +136,11 @@ struct TaskDecider: Sendable {
         (claim.seat, claim.revision) = (proposed.seat, proposed.revision)
         claim.lease = Lease(
             untilMs: cluster.nowMs + proposed.lease.untilMs - min(proposed.atMs, proposed.lease.untilMs))
+        // The claim gets a new token here, which a majority must store as well.
+        guard proposed.node == cluster.me else { return propose(claim, as: kind, into: &effects) }
+        claim.confirmed = claim.grant
         write(claim, into: &effects)
-        guard proposed.proposal == .claim else { return }
+        guard kind == .claim else { return }
         publish("TaskClaimed", claim, by: claim.agent, untilMs: claim.lease.untilMs, into: &effects)
     }
 
@@ -438,6 +441,8 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func write(_ claim: TaskClaim, into effects: inout [Effect]) {
+        var claim = claim
+        claim.confirmed = claim.confirmed ?? state.claims.first { $0.node == claim.node }?.confirmed
         state.set(claim)
         effects.append(.set(field: cluster.decisionField(TaskState.claimPrefix, of: claim.node), claim.json))
     }

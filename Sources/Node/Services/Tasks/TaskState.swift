@@ -182,6 +182,7 @@ package struct TaskClaim: Equatable, FencedDecision {
     package var revision = 0
     /// Nil for a claim and for a cancellation.
     package var ending: Ending?
+    package var confirmed: GrantVersion?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
@@ -210,6 +211,7 @@ package struct TaskClaim: Equatable, FencedDecision {
         seat = ConsumerID(value)
         proposal = value["proposal"]?.string.flatMap { Proposal(rawValue: $0) }
         (revision, ending) = (value.revision, Ending(value["ends"]))
+        confirmed = GrantVersion(value["confirmed"])
     }
 
     static func moment(_ value: JSONValue?) -> UInt64? {
@@ -226,6 +228,7 @@ package struct TaskClaim: Equatable, FencedDecision {
         if let proposal { fields.append(("proposal", .string(proposal.rawValue))) }
         if revision > 0 { fields.append(("revision", .number(revision))) }
         if let ending { fields.append(("ends", ending.json)) }
+        if let confirmed { fields.append(("confirmed", .object(confirmed.members))) }
         return .object(fields)
     }
 }
@@ -298,7 +301,7 @@ package struct Bid: Equatable, Sendable {
 /// | field | value |
 /// |---|---|
 /// | `terms` | JSON, see `TaskTerms` |
-/// | `claim/<node>[/<log>]` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal, revision, ends}`: that node's last decision |
+/// | `claim/<node>[/<log>]` | JSON `{agent, token, until, state, attempt, reason, at, seen, proposal, revision, ends, confirmed}`: that node's last decision |
 /// | `done/<node>` | JSON `{agent, token, attempt, result, at, superseded}`: the result that node accepted |
 /// | `rating` | JSON `{rating, by, at, note}`, of the work; in `poster_rating` of whoever posted it |
 /// | `bid/<agent>` | JSON `{price, note, at}`: for how much that agent would do it |

@@ -246,9 +246,14 @@ struct TurnDecider: Sendable {
 
     private mutating func confirm(into effects: inout [Effect]) {
         guard let proposal = state.proposal else { return }
-        let grant = TurnGrant(
+        // The turn gets a new token here, which a majority must store as well.
+        if proposal.node != cluster.me, state.rules.strict {
+            return give(proposal.agent, by: proposal.proposer, into: &effects)
+        }
+        var grant = TurnGrant(
             node: cluster.me, agent: proposal.agent, token: proposal.node == cluster.me ? proposal.token : nextToken,
             lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
+        if state.rules.strict { grant.confirmed = grant.grant }
         write(grant, into: &effects)
         publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)
     }
@@ -272,6 +277,8 @@ struct TurnDecider: Sendable {
     private var seen: SeenTokens { state.grants.seen(by: cluster.me, at: cluster.nowMs) }
 
     private mutating func write(_ grant: TurnGrant, into effects: inout [Effect]) {
+        var grant = grant
+        grant.confirmed = grant.confirmed ?? state.grants.first { $0.node == grant.node }?.confirmed
         state.set(grant)
         effects.append(.set(field: cluster.decisionField(TurnState.grantPrefix, of: grant.node), grant.json))
     }

@@ -100,6 +100,7 @@ struct TurnGrant: Equatable, FencedDecision {
     /// For a proposal: the moderator or operator who has made it.
     var proposer: String?
     var ending: Ending?
+    var confirmed: GrantVersion?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
@@ -120,7 +121,7 @@ struct TurnGrant: Equatable, FencedDecision {
             node: node, agent: agent, token: token, lease: Lease(untilMs: until), state: state,
             seen: SeenTokens(value["seen"]))
         (isProposal, proposer) = (value["proposal"] != nil, value["proposal"]?.string)
-        ending = Ending(value["ends"])
+        (ending, confirmed) = (Ending(value["ends"]), GrantVersion(value["confirmed"]))
     }
 
     var json: JSONValue {
@@ -130,6 +131,7 @@ struct TurnGrant: Equatable, FencedDecision {
         ]
         if isProposal { fields.append(("proposal", proposer.map { .string($0) } ?? .bool(true))) }
         if let ending { fields.append(("ends", ending.json)) }
+        if let confirmed { fields.append(("confirmed", .object(confirmed.members))) }
         return .object(fields)
     }
 
@@ -142,7 +144,7 @@ struct TurnGrant: Equatable, FencedDecision {
 /// |---|---|
 /// | `rules` | JSON, see `TurnRules` |
 /// | `queue/<agent>` | JSON `{stamp, priority}`: since when the agent waits, in milliseconds |
-/// | `grant/<node>[/<log>]` | JSON `{agent, token, until, state, seen, proposal, ends}`: that node's last decision |
+/// | `grant/<node>[/<log>]` | JSON `{agent, token, until, state, seen, proposal, ends, confirmed}`: that node's last decision |
 /// | `owner` | 16 hexadecimal digits: the coordinator while that node is present |
 struct TurnState: Equatable, Sendable {
     /// An agent that waits for the turn.
