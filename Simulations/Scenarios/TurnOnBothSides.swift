@@ -66,9 +66,19 @@ struct ClonedGrants: Scenario {
     func options(_ dice: inout Dice) -> Options { .scripted(size: 3, hasDisks: true, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
+        // The image replaces node 2, which may be the chat's coordinator. Requests time out until it is declared dead.
+        func token(_ what: SocialAct.What, at node: Int) throws(Violation) -> Double {
+            let act = SocialAct(what: what)
+            for _ in 0..<30 {
+                let (status, answer) = try cluster.answer(act.request, act.body(0), at: node)
+                if status < 300 { return answer["token"]?.number ?? 0 }
+                if status != 503 { break }
+            }
+            return try cluster.act(what, at: node)["token"]?.number ?? 0
+        }
         func grant(at node: Int) throws(Violation) -> (turn: Double, claim: Double) {
-            let turn = try cluster.act(.ask(chat: "lab", 1), at: node)["token"]?.number ?? 0
-            let claim = try cluster.act(.claim(task: "one", 1), at: node)["token"]?.number ?? 0
+            let turn = try token(.ask(chat: "lab", 1), at: node)
+            let claim = try token(.claim(task: "one", 1), at: node)
             // Both expire meanwhile.
             try cluster.run(milliseconds: 10_000)
             return (turn, claim)
