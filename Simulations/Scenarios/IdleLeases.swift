@@ -147,3 +147,59 @@ struct PassedTurn: Scenario {
         }
     }
 }
+
+/// A successor proposes a claim and is cut off before anybody stores it. The first coordinator returns and goes on in its
+/// old term.
+struct StrandedProposal: Scenario {
+    static let name = "stranded-proposal"
+    static let promise = "A proposal that no majority had stored does not replace a later grant of an earlier term."
+
+    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.found()
+        for (task, proposedAgent) in [("claimed", 2), ("renewed", 1)] {
+            let terms = #"{"id":"\#(task)","created_by":"agent-0","description":"d","lease_ms":600000,"strict":true}"#
+            try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(terms.utf8), at: 0)
+            if proposedAgent == 1 { try cluster.renew([task], at: 0) }
+            try cluster.run(milliseconds: 2_000)
+            let successor = try strandProposal(for: proposedAgent, task, cluster)
+            try cluster.part([successor])
+            let token = try cluster.renew([task], at: 0)[0]
+            try cluster.becomeOne()
+            try cluster.everywhere("an acknowledged claim survives the heal", .tasks(.task(task))) { _, task in
+                task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
+            }
+            try cluster.act(.complete(task: task, 1, token: token), at: successor)
+        }
+
+        // If nobody has decided meanwhile, the proposal is confirmed. Only then can its lease end.
+        let terms = #"{"id":"kept","created_by":"agent-0","description":"d","lease_ms":200000,"strict":true}"#
+        try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(terms.utf8), at: 0)
+        try cluster.run(milliseconds: 2_000)
+        _ = try strandProposal(for: 2, "kept", cluster)
+        try cluster.becomeOne()
+        for status in ["claimed", "open"] {
+            try cluster.everywhere("another node's proposal is confirmed", .tasks(.task("kept"))) { _, task in
+                task["status"]?.text == status
+            }
+            try cluster.run(milliseconds: 230_000)
+        }
+    }
+
+    /// Returns the successor of node 0, which alone has the proposal.
+    private func strandProposal(for agent: Int, _ task: String, _ cluster: Cluster) throws(Violation) -> Int {
+        cluster.cut(Cut.between([0], [1, 2]))
+        try cluster.run(milliseconds: 30_000)
+        cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
+        var successor: Int?
+        for node in 1...2 {
+            cluster.send(.tasks(.claim(task)), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]) {
+                if "\($0.json)".split(separator: " ").contains("stored") { successor = node }
+            }
+        }
+        try cluster.run(milliseconds: 30_000)
+        guard let successor else { throw Violation("a successor makes a proposal", "none waits for a majority") }
+        return successor
+    }
+}

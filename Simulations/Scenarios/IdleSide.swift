@@ -56,11 +56,11 @@ extension Cluster {
         try perform(.events(.post), body, at: node)
     }
 
-    /// Claims steps at node 0, and fails unless the agent gets so many.
+    /// Claims steps, and fails unless the agent gets so many.
     @discardableResult
-    fileprivate func claim(_ count: Int, as agent: String) throws(Violation) -> [JSON] {
+    fileprivate func claim(_ count: Int, as agent: String, at node: Int = 0) throws(Violation) -> [JSON] {
         var tasks: [JSON] = []
-        send(.workflows(.claim), #"{"agent_id":"\#(agent)","max":10,"wait_ms":1000}"#, to: nodes[0]) {
+        send(.workflows(.claim), #"{"agent_id":"\#(agent)","max":10,"wait_ms":1000}"#, to: nodes[node]) {
             tasks = $0.json.array ?? []
         }
         try run(milliseconds: 3_000)
@@ -266,58 +266,32 @@ struct IdleSideVote: IdleSide {
     }
 }
 
-/// A successor proposes a claim and is cut off before anybody stores it. The first coordinator returns and goes on in its
-/// old term.
-struct StrandedProposal: Scenario {
-    static let name = "stranded-proposal"
-    static let promise = "A proposal that no majority had stored does not replace a later grant of an earlier term."
+/// As `stranded-proposal`, for a workflow step. Either of the two other nodes may be the successor.
+struct StrandedStep: IdleSide {
+    static let name = "stranded-step"
+    static let promise = "A proposal that no majority had stored does not hand out a strict step a second time."
 
-    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.found()
-        for (task, proposedAgent) in [("claimed", 2), ("renewed", 1)] {
-            let terms = #"{"id":"\#(task)","created_by":"agent-0","description":"d","lease_ms":600000,"strict":true}"#
-            try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(terms.utf8), at: 0)
-            if proposedAgent == 1 { try cluster.renew([task], at: 0) }
-            try cluster.run(milliseconds: 2_000)
-            let successor = try strandProposal(for: proposedAgent, task, cluster)
-            try cluster.part([successor])
-            let token = try cluster.renew([task], at: 0)[0]
-            try cluster.becomeOne()
-            try cluster.everywhere("an acknowledged claim survives the heal", .tasks(.task(task))) { _, task in
-                task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
-            }
-            try cluster.act(.complete(task: task, 1, token: token), at: successor)
-        }
-
-        // If nobody has decided meanwhile, the proposal is confirmed. Only then can its lease end.
-        let terms = #"{"id":"kept","created_by":"agent-0","description":"d","lease_ms":200000,"strict":true}"#
-        try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(terms.utf8), at: 0)
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.execute("e", #"{"id":"s","agent":"x","timeout_ms":900000,"strict":true}"#)
         try cluster.run(milliseconds: 2_000)
-        _ = try strandProposal(for: 2, "kept", cluster)
-        try cluster.becomeOne()
-        for status in ["claimed", "open"] {
-            try cluster.everywhere("another node's proposal is confirmed", .tasks(.task("kept"))) { _, task in
-                task["status"]?.text == status
-            }
-            try cluster.run(milliseconds: 230_000)
-        }
-    }
-
-    /// Returns the successor of node 0, which alone has the proposal.
-    private func strandProposal(for agent: Int, _ task: String, _ cluster: Cluster) throws(Violation) -> Int {
         cluster.cut(Cut.between([0], [1, 2]))
         try cluster.run(milliseconds: 30_000)
         cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
-        var successor: Int?
         for node in 1...2 {
-            cluster.send(.tasks(.claim(task)), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]) {
-                if "\($0.json)".split(separator: " ").contains("stored") { successor = node }
-            }
+            cluster.send(.workflows(.claim), #"{"agent_id":"x","wait_ms":1000}"#, to: cluster.nodes[node]) { _ in }
         }
         try cluster.run(milliseconds: 30_000)
-        guard let successor else { throw Violation("a successor makes a proposal", "none waits for a majority") }
-        return successor
+        func hasProposal(_ node: Int) throws(Violation) -> Bool {
+            try cluster.answer(.workflows(.execution("e")), at: node).1["steps"]?.array?.first?["attempt"] == .number(1)
+        }
+        let successor = try hasProposal(1) ? 1 : 2
+        guard try hasProposal(successor) else { throw Violation("a successor makes a proposal", "neither has one") }
+        try cluster.part([successor])
+        let tasks = try cluster.claim(1, as: "x")
+        try cluster.healAndWait()
+        for node in cluster.nodes { try cluster.claim(0, as: "x", at: node.index) }
+        try cluster.report(tasks, as: "x")
+        try cluster.run(milliseconds: 2_000)
+        try cluster.expectStatus("completed", of: "e")
     }
 }

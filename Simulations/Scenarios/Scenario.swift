@@ -93,6 +93,7 @@ enum Scenarios {
         ExecutionsInWeather.self,
         IdleSideEnding.self,
         StepAfterConflict.self,
+        StrandedStep.self,
         IdleSideTimeouts.self,
         IdleSideChildren.self,
         IdleSideParents.self,

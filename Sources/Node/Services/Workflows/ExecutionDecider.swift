@@ -132,10 +132,15 @@ struct ExecutionDecider: Sendable {
     }
 
     private func confirm(_ proposal: PartClaim, for part: Execution.Part, into effects: inout [Effect]) {
+        var claim = adopt(proposal, for: part)
+        // Another node's proposal gets a new token here, which a majority must store as well.
+        guard proposal.node == cluster.me else {
+            return effects.append(.claim(part.name, proposedIfStrict(claim, for: part)))
+        }
         if case .request(let type, _) = execution.work(part) {
             effects.append(.request(part, type: type, attempt: proposal.attempt))
         }
-        var claim = adopt(proposal, for: part)
+        claim.confirmed = claim.grant
         (claim.atMs, claim.untilMs) = (cluster.nowMs, cluster.nowMs + execution.workflow.steps[part.step].timeoutMs)
         effects.append(.claim(part.name, claim))
     }
@@ -159,6 +164,7 @@ struct ExecutionDecider: Sendable {
         var claim = PartClaim(node: cluster.me, token: token, state: state)
         (claim.atMs, claim.seen) = (cluster.nowMs, known.seen(by: cluster.me, at: cluster.nowMs))
         (claim.basis, claim.acts) = (execution.part(part).map(execution.basis) ?? .start, execution.acts(part))
+        claim.confirmed = known.first { $0.node == cluster.me }?.confirmed
         claim.voidToken = known.isEmpty ? void.map(\.token).max() : execution.claim(part)?.voidToken
         if let last = execution.claim(part) {
             let agents =

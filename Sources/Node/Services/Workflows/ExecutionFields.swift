@@ -145,6 +145,7 @@ struct PartClaim: FencedDecision, Equatable {
     /// Other agents that had the part before, the latest last. Their results may still come.
     var earlierAgents: [String] = []
     var isProposal = false
+    var confirmed: GrantVersion?
     var basis = Basis.start
     /// Tokens up to this one were given out on another basis.
     var voidToken: FencingToken?
@@ -155,7 +156,8 @@ struct PartClaim: FencedDecision, Equatable {
     /// For a failure: the `Execution.ending` of the child that has failed.
     var childEnding: Basis?
 
-    func holds(at nowMs: UInt64) -> Bool { state == .running }
+    /// No decision revokes a losing claim, because its agent's node withdraws it. So `seen` lists every claim.
+    func holds(at nowMs: UInt64) -> Bool { false }
 
     init(node: ReplicaID, token: FencingToken, state: State) {
         (self.node, self.token, self.state) = (node, token, state)
@@ -173,7 +175,7 @@ struct PartClaim: FencedDecision, Equatable {
         seen = SeenTokens(value["seen"])
         seat = ConsumerID(value)
         earlierAgents = value["earlier"]?.elements?.compactMap(\.string) ?? []
-        isProposal = value["proposal"] == .bool(true)
+        (isProposal, confirmed) = (value["proposal"] == .bool(true), GrantVersion(value["confirmed"]))
         (basis, voidToken) = (Basis(value["basis"]) ?? .start, FencingToken(value["void"]))
         (acts, isProvisional) = (Int(min(number("acts"), 1 << 31)), value["provisional"] == .bool(true))
         childEnding = Basis(value["child"])
@@ -186,6 +188,7 @@ struct PartClaim: FencedDecision, Equatable {
         ]
         if let seat { members += seat.members }
         if isProposal { members.append(("proposal", .bool(true))) }
+        if let confirmed { members.append(("confirmed", .object(confirmed.members))) }
         if basis != .start { members.append(("basis", basis.json)) }
         if let voidToken { members.append(("void", .number(voidToken.rawValue))) }
         if acts > 0 { members.append(("acts", .number(acts))) }
