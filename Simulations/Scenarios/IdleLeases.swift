@@ -203,3 +203,39 @@ struct StrandedProposal: Scenario {
         return successor
     }
 }
+
+/// A cut-off node ends two auctions with the bids that it has, and gives a third task to an agent.
+struct IdleAuction: Scenario {
+    static let name = "idle-auction"
+    static let promise = "An award yields to a claim on the other side, and every claim yields to a cancellation."
+
+    func options(_ dice: inout Dice) -> Options { RenewedLeases().options(&dice) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func bid(_ task: String, by agent: Int, price: Int) throws(Violation) {
+            let body = #"{"agent_id":"\#(SocialAct.name(agent))","price":\#(price)}"#
+            try cluster.expect(200..<300, "an agent bids", .tasks(.bid(task)), Array(body.utf8), at: 0)
+        }
+        try cluster.found()
+        for task in ["cancelled", "won"] {
+            try cluster.postLeasedTask(task, #""choose":"bids","bid_ms":70000"#)
+            try bid(task, by: 2, price: 0)
+        }
+        try cluster.postLeasedTask("claimed", #""strict":false"#)
+        try cluster.run(milliseconds: 2_000)
+        try cluster.part([2])
+        for task in ["cancelled", "claimed"] {
+            try cluster.expect(200..<300, "a task is cancelled", .tasks(.cancel(task)), Array("{}".utf8), at: 0)
+        }
+        try cluster.run(milliseconds: 15_000)
+        try cluster.renew(["claimed"], at: 2)
+        let token = Int(try cluster.act(.claim(task: "won", 2), at: 0)["token"]?.number ?? 0)
+        try cluster.becomeOne()
+        for task in ["cancelled", "claimed"] {
+            try cluster.everywhere("a cancelled task stays cancelled", .tasks(.task(task))) { _, task in
+                task["status"]?.text == "cancelled"
+            }
+        }
+        try cluster.act(.complete(task: "won", 2, token: token), at: 2)
+    }
+}

@@ -94,6 +94,7 @@ enum Scenarios {
         IdleSideEnding.self,
         StepAfterConflict.self,
         StrandedStep.self,
+        IdleAuction.self,
         IdleSideTimeouts.self,
         IdleSideChildren.self,
         IdleSideParents.self,

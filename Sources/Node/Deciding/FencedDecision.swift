@@ -28,6 +28,8 @@ package protocol FencedDecision: Sendable {
     /// The last proposal that this node has confirmed, in this decision or an earlier one. A majority has stored it, so
     /// a coordinator that has not seen it decided before it.
     var confirmed: GrantVersion? { get }
+    /// Whether a client has ended the work for good. That outranks every concurrent grant.
+    var isCancellation: Bool { get }
     /// Whether somebody holds something by this decision.
     func holds(at nowMs: UInt64) -> Bool
 }
@@ -36,6 +38,7 @@ extension FencedDecision {
     package var revision: Int { 0 }
     package var ending: Ending? { nil }
     package var confirmed: GrantVersion? { nil }
+    package var isCancellation: Bool { false }
 
     /// The grant that this decision makes or ends; nil for an ending that no grant precedes.
     package var grant: GrantVersion? {
@@ -56,6 +59,7 @@ extension FencedDecision {
     }
 
     fileprivate func ranks(before other: Self) -> Bool {
+        guard isCancellation == other.isCancellation else { return other.isCancellation }
         guard grant != other.grant else { return (token, node) < (other.token, other.node) }
         guard let theirs = other.grant else { return false }
         return grant.map { $0 < theirs } ?? true

@@ -18,6 +18,8 @@ struct TaskDecider: Sendable {
         /// An agent with the required skills claims the task, or renews its claim; nil for the lease that the task
         /// names. An agent that waits for work gets it over this connection.
         case claim(String, leaseMs: UInt64?, at: ConsumerID? = nil)
+        /// The task is reserved for a bidder that is not connected.
+        case award(String)
         /// A majority has stored the proposed claim.
         case confirm
         /// The connection over which an agent was given the task is gone for good.
@@ -71,6 +73,7 @@ struct TaskDecider: Sendable {
         case .check(let hasRetired): check(hasRetired, into: &effects)
         case .due(let moment): due(moment, into: &effects)
         case .claim(let agent, let leaseMs, let seat): try claim(agent, leaseMs, seat, into: &effects)
+        case .award(let agent): try claim(agent, nil, nil, isAward: true, into: &effects)
         case .confirm: confirm(into: &effects)
         case .lost: if let agent = state.claimed?.agent { returnTask("\(agent.shown) is gone", into: &effects) }
         case .complete(let agent, let token, let result): try complete(agent, token, result, into: &effects)
@@ -84,7 +87,7 @@ struct TaskDecider: Sendable {
     // MARK: - Commands
 
     private mutating func claim(
-        _ agent: String, _ leaseMs: UInt64?, _ seat: ConsumerID?, into effects: inout [Effect]
+        _ agent: String, _ leaseMs: UInt64?, _ seat: ConsumerID?, isAward: Bool = false, into effects: inout [Effect]
     ) throws(NodeError) {
         try checkNotOver()
         let until = Lease(untilMs: cluster.nowMs + (leaseMs ?? state.terms.leaseMs))
@@ -114,6 +117,8 @@ struct TaskDecider: Sendable {
             attempt: (state.highest?.attempt ?? 0) + 1, atMs: cluster.nowMs, seen: seen)
         claim.seat = seat
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
+        // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.
+        if isAward { claim.ending = Ending(after: state.highest, lacksMajority: false) }
         write(claim, into: &effects)
         publish("TaskClaimed", claim, by: agent, untilMs: until.untilMs, into: &effects)
     }

@@ -180,13 +180,14 @@ package struct TaskClaim: Equatable, FencedDecision {
     /// Nil unless this claim of a strict task waits for its confirmation.
     var proposal: Proposal?
     package var revision = 0
-    /// Nil for a claim and for a cancellation.
+    /// Nil for a cancellation, and for a claim that an agent has made or received.
     package var ending: Ending?
     package var confirmed: GrantVersion?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
 
     package var isProposal: Bool { proposal != nil }
+    package var isCancellation: Bool { state == .cancelled }
 
     package func holds(at nowMs: UInt64) -> Bool { state == .claimed && lease.runs(at: nowMs) }
 

@@ -523,7 +523,9 @@ package struct Tasks: DecidingService {
     /// Gives a task to an agent that waits for work, or again to one that has connected elsewhere.
     package mutating func give(
         _ task: String, to agent: String, at seat: ConsumerID?, _ engine: inout Engine, _ reaction: inout Reaction
-    ) throws(NodeError) { try decide(.claim(agent, leaseMs: nil, at: seat), task, &engine, &reaction) }
+    ) throws(NodeError) {
+        try decide(seat == nil ? .award(agent) : .claim(agent, leaseMs: nil, at: seat), task, &engine, &reaction)
+    }
 
     /// The agent that was given a task has not come back.
     package mutating func takeBack(
