@@ -119,12 +119,13 @@ struct StepAfterConflict: IdleSide {
     static let promise = "A step that one side has done is not repeated because both sides did the step before it."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        try cluster.execute("e", singleAttempt(by: "x"), #"{"id":"t","agent":"later","input":"{{s.output}}"}"#)
+        let each = #"{"id":"t","agent":"later","forEach":"{{s.output.list}}","input":"{{s.output.side}}"}"#
+        try cluster.execute("e", singleAttempt(by: "x"), each)
         let tasks = try cluster.claim(1, as: "x")
         try cluster.part([2])
-        try cluster.report(tasks, as: "x", .complete, #""result":"earlier""#, at: 2)
+        try cluster.report(tasks, as: "x", .complete, #""result":{"list":[1],"side":2}"#, at: 2)
         try cluster.run(milliseconds: 1_000)
-        try cluster.report(tasks, as: "x", .complete, #""result":"later""#)
+        try cluster.report(tasks, as: "x", .complete, #""result":{"list":[1],"side":0}"#)
         try cluster.report(try cluster.claim(1, as: "later"), as: "later")
         try cluster.healAndWait()
         try cluster.claim(0, as: "later")

@@ -20,10 +20,8 @@ struct Basis: Hashable, Sendable {
         self.hash = hash
     }
 
-    init(digesting value: JSONValue) {
-        let text = value.encoded()
-        hash = XXH64.hash(text.span.bytes)
-    }
+    init(digesting value: JSONValue) { self.init(digesting: value.encoded()) }
+    init(digesting text: [UInt8]) { hash = XXH64.hash(text.span.bytes) }
 
     var text: String { String(hash, radix: 36) }
     var json: JSONValue { .string(text) }

@@ -22,7 +22,7 @@ package struct Execution: Sendable {
         var open: [Part] = []
         /// The list for whose elements it is done; nil without one.
         var items: [JSONValue]?
-        /// How the steps before it have ended, and the outputs from which it takes its list.
+        /// How the steps before it have ended, and its list.
         var basis = Basis.start
         /// A hash of its results.
         var digest = Basis.start
@@ -302,7 +302,7 @@ package struct Execution: Sendable {
         }
         var failures: [ExecutionEnd] = []
         for at in workflow.order {
-            let basis = basisFromDependencies(of: at)
+            let basis = basisFromDependencies(of: at, budget)
             for name in parts[at] { setAside(name, unless: basis, resultBasis: basis) }
             do throws(NodeError) { steps[at] = try view(of: at, budget) } catch {
                 steps[at] = StepView(status: .failed, error: error.message)
@@ -329,14 +329,17 @@ package struct Execution: Sendable {
         claim(part).flatMap { $0.state == .failed && result(part) == nil ? $0 : nil }
     }
 
-    /// An output counts only if it gives the step its list, because another list is other work. Otherwise a step that
-    /// one side has done would run again whenever both sides had done the step before it.
-    private func basisFromDependencies(of at: Int) -> Basis {
+    /// Outputs do not count, or a step that one side has done would run again whenever both sides had done the step
+    /// before it. The list of a `forEach` counts, because another list is other work.
+    private func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
         let step = workflow.steps[at]
-        return step.dependsOn.sorted().reduce(.start) { basis, other in
-            let course = basis.adding(steps[other].course)
-            return step.listSources.contains(other) ? course.adding(steps[other].digest) : course
-        }
+        let basis = step.dependsOn.sorted().reduce(Basis.start) { $0.adding(steps[$1].course) }
+        guard !step.dependsOn.isEmpty, step.dependsOn.allSatisfy({ steps[$0].isOver }),
+            let list = try? step.forEach?.value(in: scope(nil, budget)).encoded()
+        else { return basis }
+        // If this exhausts the budget, `view` fails the step.
+        try? budget.spend(steps: list.count / 32)
+        return basis.adding(Basis(digesting: list))
     }
 
     /// Moves the claims and results of a part that have another basis to the void ones.

@@ -78,8 +78,6 @@ struct Step: Sendable {
     /// The indices of the steps that have to be over before, and of those whose failure it mends.
     var dependsOn: Set<Int> = []
     var rescues: Set<Int> = []
-    /// The indices of the steps whose outputs `forEach` uses.
-    var listSources: Set<Int> = []
 
     private static let workFields = ["agent", "capability", "event", "workflow", "approve", "wait"]
     private static let retryFields = ["attempts", "delays_ms", "first_ms", "factor", "most_ms"]

@@ -73,7 +73,6 @@ struct Workflow: Sendable {
                 let other = try number(name, "steps[\(at)]: an expression")
                 guard other != at else { throw .invalid("steps[\(at)]: it uses its own result") }
                 steps[at].dependsOn.insert(other)
-                if steps[at].forEach?.names.contains(name) == true { steps[at].listSources.insert(other) }
             }
             if case .step(let id) = steps[at].onFailure {
                 let rescue = try number(id, "steps[\(at)].onFail")
