@@ -296,3 +296,39 @@ struct StrandedStep: IdleSide {
         try cluster.expectStatus("completed", of: "e")
     }
 }
+
+struct IdleSideCancellation: IdleSide {
+    static let name = "idle-side-cancellation"
+    static let promise = "A child that a cut-off node has started is cancelled if its parent was."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        try cluster.define("idle-child", #"{"id":"k","agent":"publisher"}"#)
+        try cluster.execute(
+            "e", #"{"id":"s","wait":{"for_ms":90000}}"#, #"{"id":"t","workflow":"idle-child","dependsOn":["s"]}"#)
+        try cluster.run(milliseconds: 1_000)
+        try cluster.part([2])
+        try cluster.perform(.workflows(.wish("e", .cancelled)), "{}")
+        try cluster.outlastTimers()
+        try cluster.expectStatus("cancelled", of: "e")
+        try cluster.claim(0, as: "publisher")
+    }
+}
+
+struct LateResult: IdleSide {
+    static let name = "late-result"
+    static let promise = "A result after the last timeout does not revive an execution that is being undone."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        let reserve = #"{"id":"r","agent":"hotel","undo":{"agent":"hotel"}}"#
+        try cluster.execute("e", reserve, singleAttempt(by: "x"))
+        try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
+        let task = try cluster.claim(1, as: "x")[0]
+        try cluster.run(milliseconds: 95_000)
+        let body = #"{"agent_id":"x","token":\#(Int(task["token"]?.number ?? 0)),"result":1}"#
+        let request = AnyRequest.workflows(.report(task["id"]?.text ?? "", .complete))
+        try cluster.expect(409..<410, "a late result is refused", request, Array(body.utf8), at: 0)
+        try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
+        try cluster.run(milliseconds: 2_000)
+        try cluster.expectStatus("failed", of: "e")
+    }
+}

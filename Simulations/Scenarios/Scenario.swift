@@ -94,6 +94,8 @@ enum Scenarios {
         IdleSideEnding.self,
         StepAfterConflict.self,
         StrandedStep.self,
+        IdleSideCancellation.self,
+        LateResult.self,
         IdleAuction.self,
         IdleSideTimeouts.self,
         IdleSideChildren.self,

@@ -191,7 +191,8 @@ package struct Execution: Sendable {
     /// Whether the execution still leads to a child that it has started.
     func needsChild(for part: String, basis: Basis) -> Bool {
         guard let (at, isUndo) = owner(of: part), self.basis(ofStep: at, isUndo: isUndo) == basis else { return false }
-        return isUndo ? cause != nil || cancellation != nil || isOrphan : !isOrphan
+        let isCancelled = cancellation != nil || isOrphan
+        return isUndo ? cause != nil || isCancelled : !isCancelled
     }
 
     /// The `ending` of the child from which a part has its outcome.
@@ -338,7 +339,7 @@ package struct Execution: Sendable {
             let list = try? step.forEach?.value(in: scope(nil, budget)).encoded()
         else { return basis }
         // If this exhausts the budget, `view` fails the step.
-        try? budget.spend(steps: list.count / 32)
+        try? budget.spend(bytes: list.count)
         return basis.adding(Basis(digesting: list))
     }
 

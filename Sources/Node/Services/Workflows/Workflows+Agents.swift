@@ -132,6 +132,10 @@ extension Workflows {
         guard known.end == nil else {
             throw .conflict("execution \(known.id.shown) is \(known.status.rawValue); nobody needs this any more")
         }
+        // Other steps, and undos, may have followed from the failure.
+        if verb == .complete, let claim = known.claim(part), claim.state == .failed {
+            throw .conflict("\(task.shown) has failed (\(claim.reason ?? "no reason")), and takes no result any more")
+        }
         var result = PartResult(token: token, agent: agent, value: nil)
         switch verb {
         case .complete: (result.value, result.usage) = (body["result"] ?? .null, body["usage"] ?? .null)

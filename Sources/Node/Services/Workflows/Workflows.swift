@@ -399,7 +399,8 @@ package struct Workflows: Service {
         ])
         if let said = known.result(part.name)?.value {
             guard said["approved"] == value["approved"] else {
-                throw .conflict("\(said["by"]?.plain ?? "somebody") has answered already, and otherwise")
+                let by = said["by"]?.string.map { $0.isEmpty ? "an operator" : $0.shown } ?? "the timeout"
+                throw .conflict("\(by) has answered already, and otherwise")
             }
         } else {
             guard known.open.contains(where: { $0.name == step }) else {
