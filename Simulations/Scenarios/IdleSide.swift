@@ -270,7 +270,7 @@ struct IdleSideVote: IdleSide {
 /// As `stranded-proposal`, for a workflow step. Either of the two other nodes may be the successor.
 struct StrandedStep: IdleSide {
     static let name = "stranded-step"
-    static let promise = "A proposal that no majority had stored does not hand out a strict step a second time."
+    static let promise = "A proposal that no majority had stored does not replace the claim of a strict step."
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("e", #"{"id":"s","agent":"x","timeout_ms":900000,"strict":true}"#)
@@ -289,7 +289,11 @@ struct StrandedStep: IdleSide {
         guard try hasProposal(successor) else { throw Violation("a successor makes a proposal", "neither has one") }
         try cluster.part([successor])
         let tasks = try cluster.claim(1, as: "x")
+        let granted = try cluster.answer(.workflows(.execution("e")), at: 0).1["steps"]
         try cluster.healAndWait()
+        try cluster.everywhere("an acknowledged claim survives the heal", .workflows(.execution("e"))) {
+            $1["steps"] == granted
+        }
         for node in cluster.nodes { try cluster.claim(0, as: "x", at: node.index) }
         try cluster.report(tasks, as: "x")
         try cluster.run(milliseconds: 2_000)
