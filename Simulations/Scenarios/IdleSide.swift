@@ -274,6 +274,8 @@ struct StrandedStep: IdleSide {
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("e", #"{"id":"s","agent":"x","timeout_ms":900000,"strict":true}"#)
+        // A first attempt uses the first term.
+        try cluster.report(try cluster.claim(1, as: "x"), as: "x", .fail, #""retry_after_ms":5000"#)
         try cluster.run(milliseconds: 2_000)
         cluster.cut(Cut.between([0], [1, 2]))
         try cluster.run(milliseconds: 30_000)
@@ -283,7 +285,7 @@ struct StrandedStep: IdleSide {
         }
         try cluster.run(milliseconds: 30_000)
         func hasProposal(_ node: Int) throws(Violation) -> Bool {
-            try cluster.answer(.workflows(.execution("e")), at: node).1["steps"]?.array?.first?["attempt"] == .number(1)
+            try cluster.answer(.workflows(.execution("e")), at: node).1["steps"]?.array?.first?["attempt"] == .number(2)
         }
         let successor = try hasProposal(1) ? 1 : 2
         guard try hasProposal(successor) else { throw Violation("a successor makes a proposal", "neither has one") }
