@@ -279,6 +279,18 @@ public struct Signal: Mergeable, Sendable {
         return operations[..<countInside(theirs)].contains { !context.covers($0.stamp) }
     }
 
+    /// Whether two signals differ at a packed time up to which both replicas have folded. Then one checkpoint includes an
+    /// operation that the other lacks, which no stamp reveals if it was not the last.
+    func hasOtherHistory(than other: Signal, through time: UInt64) -> Bool {
+        guard let own = checkpoint, let theirs = other.checkpoint, own < theirs || theirs < own,
+            max(own.stamp.time, theirs.stamp.time) <= time
+        else { return false }
+        var (a, b) = (self, other)
+        a.collapse(through: time)
+        b.collapse(through: time)
+        return a.checkpoint?.strength != b.checkpoint?.strength
+    }
+
     /// The stamps of the operations after a packed time that another replica has applied and then removed from its signal.
     /// `context` is that of the other replica.
     func stamps(removedFrom other: Signal, _ context: CausalContext, after time: UInt64) -> [HybridTimestamp] {

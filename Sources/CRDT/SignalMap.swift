@@ -271,6 +271,7 @@ public struct SignalMap: Sendable {
         }
         if join.hasContexts,
             joined.hasWrites(beside: signal, join.theirs) || signal.hasWrites(beside: joined, join.mine)
+                || joined.hasOtherHistory(than: signal, through: join.targets.map { min($0.mine, $0.theirs) } ?? 0)
         {
             approximations += 1
         }
