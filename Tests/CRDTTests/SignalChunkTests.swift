@@ -176,6 +176,22 @@ struct SignalChunkTests {
         #expect(stranger.contents["s/p"]?.checkpoint?.stamp == reward, "an unseen reward stays")
     }
 
+    @Test("a join counts an operation that only the losing checkpoint includes, although it is not the last one")
+    func hiddenInCheckpoint() throws {
+        let foreign = HybridTimestamp(time: stamp(start).time, replica: ReplicaID(0xf00))
+        let (shared, last) = (stamp(start + 1), stamp(start + 2))
+        var (here, there) = (SignalMap(lambda: 0.95), SignalMap(lambda: 0.95))
+        there.insert(MapStep("s", "p", .reward(gain: 0.25), foreign))
+        there.insert(MapStep("s", "p", .reward(gain: 0.5), shared))
+        here.insert(MapStep("s", "p", .reward(gain: 0.5), shared))
+        here.insert(MapStep("s", "p", .touch, last))
+        here.collapseAll(through: last.time)
+        there.collapseAll(through: last.time)
+        let theirs = CausalContext([foreign.replica: foreign.time, last.replica: last.time])
+        try here.join(there, mine: CausalContext([last.replica: last.time]), theirs: theirs)
+        #expect(here.approximations == 1)
+    }
+
     @Test("a map with another decay reads a chunk, so a restart can change --decay")
     func otherDecay() throws {
         var (old, new) = (SignalMap(lambda: 0.95), SignalMap(lambda: 0.5))
