@@ -185,7 +185,7 @@ package struct DocumentsToCheck: Sendable {
     /// Until when a finished document has to stay, as a time for `follow`; nil if `Engine.forgetFinished` may delete it now.
     ///
     /// `dueMs` is `keptMs` after its end, by the clock of the node that ended it. That clock may have been behind, so
-    /// the document's last stamp has to be as old. After that it waits for the roster (`HeldDocuments`), and `next` hands
+    /// the document's last write has to be as old. After that it waits for the roster (`HeldDocuments`), and `next` hands
     /// it out when the wait is over. Call this at every node, so that all apply the memory limit to the same documents.
     package mutating func keptUntilMs(
         _ key: [UInt8], dueMs: UInt64, keptMs: UInt64, _ engine: borrowing Engine, _ reaction: borrowing Reaction
@@ -194,7 +194,9 @@ package struct DocumentsToCheck: Sendable {
         guard dueMs <= nowMs else { return dueMs }
         let fields = engine.documents.fields(of: kind.name(String(decoding: key, as: UTF8.self)))
         let lastMs = fields.lastStampMs
-        let ageMs = stampMs - min(lastMs, stampMs)
+        // Stamps jump ahead when a node's clock does, so the wall clock has to agree on the age.
+        let lastWallMs = fields.max { $0.stamp < $1.stamp }?.wallMs ?? 0
+        let ageMs = min(stampMs - min(lastMs, stampMs), nowMs - min(lastWallMs, nowMs))
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = engine.clockDoubtMs(reaction) { return doubtMs }
         // The whole period has to be settled. Otherwise a node that is cut off would delete the document by itself, later
