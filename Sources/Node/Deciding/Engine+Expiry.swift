@@ -15,7 +15,7 @@ extension Engine {
     package mutating func forgetFinished(
         _ document: String, _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
-        let isEarly = cluster.awaitsAbsent && documents.fields(of: document).lastStampMs >= cluster.settledMs
+        let isEarly = cluster.awaitsAbsent && documents.fields(of: document).lastStampMs > cluster.settledMs
         let stamp = try put(document, [.remove], &reaction)
         if isEarly { counters.compactedEarly += 1 }
         return stamp
