@@ -1,116 +1,113 @@
 // swift-tools-version: 6.2
 import PackageDescription
 
-/// Every target is built alike: in Swift 6 mode, and a file names each module whose members it uses.
+/// All targets are built in Swift 6 mode, and a file must import each module whose members it uses.
 let strict: [SwiftSetting] = [
     .swiftLanguageMode(.v6), .enableUpcomingFeature("ExistentialAny"), .enableUpcomingFeature("MemberImportVisibility"),
-    // Tests check at run time that nobody changes what another one reads. In a release build the checks would take a
-    // twentieth of the time of a request.
+    // Debug builds check exclusive access at run time. In a release build the checks would cost 5 % of a request.
     .unsafeFlags(["-enforce-exclusivity=unchecked"], .when(configuration: .release)),
 ]
 
 /// The release build of a program runs on machines without Swift.
 let standalone: [LinkerSetting] = [.unsafeFlags(["-static-stdlib"], .when(configuration: .release))]
 
-/// A room of `Sources/Node`: a module that may use the rooms named, and nothing else. The compiler keeps the walls.
-func room(
-    _ name: String, _ path: String? = nil, uses: [Target.Dependency], embeds files: [String] = []
+/// A module in `Sources/Node`. It may import only the modules that it `uses`.
+func module(
+    _ name: String, _ path: String? = nil, uses: [Target.Dependency], excluding folders: [String] = [],
+    embeds files: [String] = [], settings: [SwiftSetting] = []
 ) -> Target {
     .target(
-        name: name, dependencies: uses, path: "Sources/Node/\(path ?? name)", resources: files.map { .embedInCode($0) },
-        swiftSettings: strict)
+        name: name, dependencies: uses, path: "Sources/Node/\(path ?? name)", exclude: folders,
+        resources: files.map { .embedInCode($0) }, swiftSettings: strict + settings)
 }
 
-/// A service: a view over the replicated log with requests of its own (docs/internals/services.md).
-func service(
-    _ name: String, _ path: String? = nil, uses others: [Target.Dependency] = [], embeds files: [String] = []
-) -> Target {
-    room(
-        name, "Services/\(path ?? name)", uses: ["CRDT", "Gossip", "JSON", "Engine", "Deciding", "API"] + others,
-        embeds: files)
+let kit: [Target.Dependency] = ["CRDT", "Gossip", "JSON", "Engine", "Kit"]
+
+/// A feature with routes of its own (docs/internals/services.md).
+func service(_ name: String, uses others: [Target.Dependency] = [], embeds files: [String] = []) -> Target {
+    module(name, "Services/\(name)", uses: kit + others, embeds: files)
 }
 
-let services: [Target] = [
+/// The protocol of another product. Only `NodeCore` and other adapters import it.
+func adapter(_ name: String, _ path: String? = nil, uses others: [Target.Dependency] = []) -> Target {
+    module(name, "Adapters/\(path ?? name)", uses: kit + others)
+}
+
+let features: [Target] = [
     service("Access"),
     service("Quarantine"),
     service("Events"),
+    service("Queues", uses: ["Events"]),
     service("Graph"),
     service("Context", uses: ["Search"]),
-    service("Batch", uses: ["Context", "Graph"]),
-    service("Replies"),
+    service("Batch", uses: ["Context", "Graph", "Events"]),
+    service("Replies", uses: ["Events"]),
     service("Console", embeds: ["Page/console.html", "Page/console.css", "Page/console.js"]),
     service("Mailboxes"),
-    service("Subjects"),
     service("Accounts"),
     service("Tasks", uses: ["Accounts"]),
     service("Votes", uses: ["Chats"]),
     service("Spending"),
-    service("Workflows", uses: ["Access", "Tasks", "Spending", "Soorma"]),
+    service("Workflows", uses: ["Access", "Tasks", "Spending"]),
     service("Chats"),
     service("Agents", uses: ["Chats", "Tasks", "Mailboxes"]),
-    service("Soorma", "Soorma/Shared"),
-    service("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
-    service("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
-    service("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
-    service("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "Search"]),
-    service("SoormaTracker", "Soorma/Tracker", uses: ["Soorma", "SoormaMemory"]),
+    adapter("MCP"),
+    adapter("A2A"),
+    adapter("NATS"),
+    adapter("Aethermind", uses: ["Workflows", "Tasks", "Spending"]),
+    adapter("Soorma", "Soorma/Shared"),
+    adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
+    adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
+    adapter("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
+    adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "Search"]),
+    adapter("SoormaTracker", "Soorma/Tracker", uses: ["Soorma", "SoormaMemory"]),
 ]
 
-/// Everything that a node consists of but sockets and files: what the simulator and most tests run.
-let parts: [Target.Dependency] =
-    ["CRDT", "Gossip", "JSON", "Search", "Engine", "Deciding", "Queues", "API"]
-    + services.map { .byName(name: $0.name) }
+/// A node without its sockets and files. The simulator and most tests run this.
+let parts = kit + ["Search"] + features.map { .byName(name: $0.name) }
 let node = parts + ["NodeCore"]
+
+/// The core imports all features, so that a new one needs only its line above and its line in `Services.swift`.
+let importingFeatures = SwiftSetting.unsafeFlags(
+    features.flatMap { ["-Xfrontend", "-import-module", "-Xfrontend", $0.name] })
+
+let system: [Target.Dependency] = ["JSON", "Transport", "CEpoll"]
 
 let package = Package(
     name: "hypha",
     products: [
-        .executable(name: "hypha", targets: ["Node"]),
+        .executable(name: "hypha", targets: ["Server"]),
         .executable(name: "simulate", targets: ["Simulate"]),
     ],
-    targets: services + [
+    targets: features + [
         .target(name: "CRDT", swiftSettings: strict),
         .target(name: "Gossip", dependencies: ["CRDT"], swiftSettings: strict),
         // Headers of glibc that Swift's Glibc module leaves out (epoll, signalfd); no C is compiled.
         .systemLibrary(name: "CEpoll", path: "Sources/Transport/CEpoll"),
         .target(name: "Transport", dependencies: ["CEpoll"], exclude: ["CEpoll"], swiftSettings: strict),
-        room("JSON", uses: ["CRDT"]),
-        room("Search", uses: ["CRDT", "Gossip"]),
-        room("Engine", uses: ["CRDT", "Gossip", "JSON"]),
-        room("Deciding", uses: ["CRDT", "Gossip", "JSON", "Engine"]),
-        room("Queues", uses: ["CRDT", "Gossip", "JSON", "Engine", "Deciding", "API"]),
-        room("API", uses: ["JSON"]),
-        room("NodeCore", "Core", uses: parts),
-        room("Doors", uses: ["CRDT", "JSON", "API"]),
-        room("Tools", uses: ["JSON", "Transport", "CEpoll"], embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
+        module("JSON", "Kit/JSON", uses: ["CRDT"]),
+        module("Search", "Kit/Search", uses: ["CRDT", "Gossip", "JSON"]),
+        module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
+        module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search"]),
+        module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
+        module("Commands", uses: system, embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
         .executableTarget(
-            name: "Node",
-            dependencies: [
-                "CRDT", "Gossip", "JSON", "Engine", "API", "NodeCore", "Doors", "Transport", "CEpoll", "Tools",
-                "Console",
-                "Access", "SoormaEvents", "SoormaIdentity", "Subjects",
-            ],
-            path: "Sources/Node/Shell", swiftSettings: strict, linkerSettings: standalone),
+            name: "Server", dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Commands", "Console", "Access"],
+            path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],
             swiftSettings: strict),
         .testTarget(name: "CRDTTests", dependencies: ["CRDT"], swiftSettings: strict),
         .testTarget(name: "GossipTests", dependencies: ["CRDT", "Gossip"], swiftSettings: strict),
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
-        .testTarget(name: "NodeCoreTests", dependencies: node, swiftSettings: strict),
         .testTarget(
-            name: "NodeTests", dependencies: node + ["Node", "Doors", "Tools", "Transport", "Fuzz"],
+            name: "NodeTests", dependencies: node + ["Server", "Commands", "Transport", "Fuzz", "PollsExample"],
             swiftSettings: strict),
         // The targets that .ci/soak links with libFuzzer.
         .target(name: "Fuzz", dependencies: node + ["Transport"], path: "Tests/Fuzz", swiftSettings: strict),
         .testTarget(name: "SimulationTests", dependencies: node + ["Simulate"], swiftSettings: strict),
         .testTarget(name: "TidyTests", swiftSettings: strict),
-        // The service that docs/internals/services.md shows how to write.
-        .target(
-            name: "PollsExample", dependencies: ["CRDT", "JSON", "Engine", "API"], path: "Tests/Examples/Polls",
-            swiftSettings: strict),
-        .testTarget(
-            name: "ExamplesTests", dependencies: ["PollsExample", "CRDT", "Gossip", "JSON", "Engine", "API"],
-            swiftSettings: strict),
+        // The service of docs/internals/services.md.
+        .target(name: "PollsExample", dependencies: kit, path: "Tests/Examples/Polls", swiftSettings: strict),
     ]
 )

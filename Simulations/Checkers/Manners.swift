@@ -1,7 +1,7 @@
 import CRDT
 import Chats
 import Context
-import Deciding
+import Kit
 import Engine
 import NodeCore
 

@@ -1,4 +1,4 @@
-import API
+import Kit
 import CRDT
 import Engine
 import Events

@@ -1,11 +1,11 @@
-import API
+import Kit
 import Access
 import CRDT
 import Engine
 import Gossip
 import JSON
 import NodeCore
-import Subjects
+import NATS
 import Transport
 
 /// The target for `NodeCore.handle`. An input is a script for the clients of two nodes, one action on each line.

@@ -1,7 +1,6 @@
 import CRDT
 import Engine
 import Gossip
-import Subjects
 
 extension NodeCore {
     /// One request of a burst, and where its body lies in the bytes of the input.
@@ -13,10 +12,10 @@ extension NodeCore {
         case tick
         /// A client asks; the bytes are the request's body. `after` is the client's causal token: the request is answered once
         /// this node has read as far, or cannot wait any longer. A write is answered once it has reached `ack`.
-        case request(RequestID, AnyRequest, by: Claim, after: CompactVector? = nil, ack: AckLevel = .local)
+        case request(RequestID, Request, by: Claim, after: CompactVector? = nil, ack: AckLevel = .local)
         /// Several clients ask for the same write at once, or one does so several times. Each gets the answer that a `request`
         /// without a token or a level would get, in order. The rest of an input's work is done once for all of them.
-        case burst(AnyRequest, by: Claim, [BurstItem])
+        case burst(Request, by: Claim, [BurstItem])
         /// The client that made a request is gone; ignored if it was answered.
         case requestAbandoned(RequestID)
         /// The client that made a request sends no more, and may be gone. It can still read.

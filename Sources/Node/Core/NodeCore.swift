@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Subjects
+import Kit
 
 /// A whole node as a value: the engine, and the services that follow its log.
 ///
@@ -10,7 +10,7 @@ import Subjects
 /// the effects in order. Time, dice, sockets and names come from outside.
 package struct NodeCore: ~Copyable, Sendable {
     package var engine: Engine
-    package var services: Services
+    var services: ServiceSet
     /// Requests that the engine lets wait for their causal tokens.
     private var waiting: [RequestID: Waiting] = [:]
     /// Streams that begin once this node has found its cluster, in the order in which they were asked for.
@@ -29,22 +29,22 @@ package struct NodeCore: ~Copyable, Sendable {
     private static let maximumEarly = 4_096
 
     private struct Waiting: Sendable {
-        let request: AnyRequest
+        let request: Request
         let claim: Claim
         let ack: AckLevel
         let body: [UInt8]
         var unmet = Engine.UnmetToken()
     }
 
-    private init(_ engine: consuming Engine) {
-        services = Services(me: engine.replica)
+    private init(_ engine: consuming Engine, _ router: Router) {
+        services = ServiceSet(router)
         self.engine = engine
     }
 
     /// A node in memory that starts now. `dice` must be seeded with 256 random bits: event ids come from it.
-    package init(_ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, dice: Dice) {
+    package init(_ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, dice: Dice, router: Router = .standard) {
         self.init(
-            Engine(settings, Services.declarations, wallMilliseconds: wallMilliseconds, now: now, dice: dice))
+            Engine(settings, router.declarations, wallMilliseconds: wallMilliseconds, now: now, dice: dice), router)
     }
 
     /// A durable node from what its data directory holds (`Engine.open`).
@@ -55,8 +55,19 @@ package struct NodeCore: ~Copyable, Sendable {
     ) throws(StoreError) -> NodeCore {
         NodeCore(
             try Engine.open(
-                settings, Services.declarations, &directory, opening, wallMilliseconds: wallMilliseconds, now: now(),
-                dice: dice, progress: progress))
+                settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds, now: now(),
+                dice: dice, progress: progress), .standard)
+    }
+
+    /// A copy of a service, for tests and the simulator to inspect.
+    package func service<Owner: Service>(_ type: Owner.Type) -> Owner { services.directory[type].service }
+
+    /// Lends the node to code that acts as a service would. For tests and the simulator.
+    package mutating func withTransaction<Result>(
+        _ reaction: inout Reaction, _ work: (inout Transaction) throws -> Result
+    ) throws -> Result {
+        defer { services.due = nil }
+        return try engine.withTransaction(services.directory, &reaction, work)
     }
 
     /// Where clients of NATS reach the nodes of the cluster, this one first.
@@ -64,7 +75,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let own = engine.settings.natsAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
         // Another machine's loopback is of no use here.
-        let others = services.subjects.addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
+        let others = service(Subjects.self).addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
         return [own] + others.sorted()
     }
 
@@ -177,7 +188,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if !engine.postponesClients { answerWaiters(&reaction) }
         if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
         engine.advance(&reaction)
-        services.schedule(&engine, &reaction)
+        services.schedule(&engine)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
         follow(&reaction)
         if !postponed.isEmpty { resumeClients(&reaction) }
@@ -185,7 +196,7 @@ package struct NodeCore: ~Copyable, Sendable {
         if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
         engine.advanceSessions(&reaction)
         follow(&reaction)
-        services.schedule(&engine, &reaction)
+        services.schedule(&engine)
         var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
         if !earlyLists.isEmpty || !postponed.isEmpty {
             wake = .earliest(wake, reaction.now.advanced(milliseconds: 1))
@@ -225,7 +236,7 @@ package struct NodeCore: ~Copyable, Sendable {
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
         while engine.hasNews {
-            services.schedule(&engine, &reaction)
+            services.schedule(&engine)
             engine.takeNews(&changes, &occurrences)
             var concernsServices = !occurrences.isEmpty
             for change in changes {
@@ -267,7 +278,7 @@ package struct NodeCore: ~Copyable, Sendable {
     // MARK: - Requests
 
     private mutating func admit(
-        _ id: RequestID, _ request: AnyRequest, _ claim: Claim, after token: CompactVector?, _ ack: AckLevel,
+        _ id: RequestID, _ request: Request, _ claim: Claim, after token: CompactVector?, _ ack: AckLevel,
         _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let traits = request.traits
@@ -281,7 +292,7 @@ package struct NodeCore: ~Copyable, Sendable {
             defer { engine.caller = .nobody }
             try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
         } catch {
-            return engine.refuse(id, error, isSoorma: traits.isSoorma, &reaction)
+            return refuse(id, request, error, &reaction)
         }
         switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
         case .answer(let unmet): answer(id, request, traits, claim, ack, unmet, .afterClock, bytes, &reaction)
@@ -291,7 +302,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func answer(
-        _ request: AnyRequest, by claim: Claim, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
+        _ request: Request, by claim: Claim, _ items: [BurstItem], _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
         engine.beginBurst()
@@ -328,7 +339,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private enum Stage { case new, afterClock, afterBacklog }
 
     private mutating func answer(
-        _ id: RequestID, _ request: AnyRequest, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
+        _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
         _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let before = engine.ownHead
@@ -350,13 +361,13 @@ package struct NodeCore: ~Copyable, Sendable {
             engine.isAnswering = !traits.frees
             defer { engine.isAnswering = false }
             do throws(NodeError) {
-                try services.answer(request, Call(id: id, caller: engine.caller), bytes, &engine, &reaction)
+                try run(request, for: .request(id), bytes, &reaction)
             } catch {
                 throw services.denied(error, engine, reaction)
             }
             if let error = engine.partialDenial.take() { _ = services.denied(error, engine, reaction) }
         } catch {
-            if traits.kind == .stream, error.status == 503, !traits.isSoorma {
+            if traits.kind == .stream, error.status == 503, request.dialect.streamsToBrowsers {
                 if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
                     earlyStreams.append(id)
                     waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
@@ -364,11 +375,40 @@ package struct NodeCore: ~Copyable, Sendable {
                     engine.postpone(id, error, &reaction)
                 }
             } else {
-                engine.refuse(id, traits.isSoorma ? error.asSoorma : error, isSoorma: traits.isSoorma, &reaction)
+                refuse(id, request, error, &reaction)
             }
         }
         engine.complete(id, traits, goal, unmet, after: before, &reaction)
         if isWrite { engine.endRequest(&reaction) }
+    }
+
+    /// Hands a request to the code that its route names.
+    private mutating func run(
+        _ request: Request, for client: Call.Client, _ body: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        var call = Call(client: client, startedAt: reaction.now)
+        call.attachment = request.attachment
+        switch request.route {
+        case .failure(let refusal): throw refusal.error
+        case .success(let endpoint):
+            switch endpoint.target {
+            case .service(let handler, _):
+                let parameters = request.parameters
+                try services.run(handler, parameters, .route(endpoint, parameters), call, body, &engine, &reaction)
+            case .node(let handler):
+                services.due = nil
+                let decision = try Decision(handler(&self, request, body, &reaction))
+                reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
+            case .server: throw NodeError(status: 501, message: "\(request.description.shown) is served over HTTP alone")
+            }
+        }
+    }
+
+    private mutating func refuse(_ id: RequestID, _ request: Request, _ error: NodeError, _ reaction: inout Reaction) {
+        let (head, body) = request.dialect.response(to: error)
+        engine.counters.refused += 1
+        engine.noteIfUnreadable(error)
+        reaction.reply(id, head) { $0 += body }
     }
 
     /// A client on `/ws` has proven who it is: from now on it may do what that allows.
@@ -409,18 +449,17 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// What a read shows at this moment, even what is not on the disk yet. For checkers and tests: nothing waits, and nothing
     /// else happens.
-    package mutating func look(_ request: AnyRequest, now: Instant) -> (status: UInt16, body: [UInt8]) {
+    package mutating func look(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
         guard !request.traits.isWrite, !request.traits.needsState || !engine.isCatchingUp else {
             return (503, [])
         }
         var effects = Effects()
         var reaction = Reaction(now: now, taking: &effects)
-        let call = Call(id: RequestID(.max), caller: .node)
         engine.caller = .node
         let work = engine.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
-            try services.answer(request, call, RawSpan(), &engine, &reaction)
+            try run(request, for: .none, RawSpan(), &reaction)
         } catch {
             return (error.status, [])
         }
@@ -434,8 +473,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func perform(_ session: SessionID, _ bytes: RawSpan, _ reaction: inout Reaction) {
         // A client can send frames before the shell has closed a session that the core refused or ended.
         guard let caller = engine.sessions[session]?.caller else { return }
-        var message = SessionMessage()
-        (engine.caller, engine.isAnswering) = (caller, true)
+        engine.caller = caller
         let work = engine.meter.beginRequest()
         defer {
             engine.isAnswering = false
@@ -443,25 +481,22 @@ package struct NodeCore: ~Copyable, Sendable {
         }
         engine.beginRequest()
         do throws(NodeError) {
-            // Read first, so that a refusal carries the command's `ref`.
-            try message.read(bytes)
             try services.charge(bytes: bytes.byteCount, engine, reaction)
-            let expected =
-                "subscribe, unsubscribe, publish, request, ack, nack, send, take, work, complete, fail, checkpoint, log, output, ask, channels, identify or ping"
-            guard let type = message.value("type", bytes), type.kind == .string else {
-                throw .invalid(field: "type", "required: \(expected)")
+            let command = try services.dispatcher.router.command(for: bytes)
+            // A direct handler finds the `ref` in its own pass over the message.
+            var ref: [UInt8]?
+            if case .parsed = command.handler {
+                ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
             }
-            let command = JSONText.text(type, bytes)
-            guard try services.perform(command, of: session, message, bytes, &engine, &reaction) else {
-                throw .invalid(field: "type", "expected \(expected), found \"\(command.prefix(64))\"")
-            }
+            try engine.check(command.signature.needs)
+            engine.isAnswering = !command.signature.traits.frees
+            let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
+            try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)
         } catch {
             engine.counters.refused += 1
-            let error = services.denied(error, engine, reaction)
-            engine.send("error", to: session, ref: message.ref, &reaction) { out in
-                out.append(constant: ",\"message\":")
-                out.append(json: error.message)
-            }
+            engine.noteIfUnreadable(error)
+            let ref = try? CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
+            engine.send(error: services.denied(error, engine, reaction).json.encoded(), to: session, ref: ref, &reaction)
         }
         engine.endRequest(&reaction)
     }

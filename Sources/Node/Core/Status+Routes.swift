@@ -1,4 +1,4 @@
-import API
+import Kit
 import Engine
 
 extension StatusRequest {

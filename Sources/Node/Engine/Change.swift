@@ -1,11 +1,12 @@
 import CRDT
 import JSON
 import Gossip
+import JSON
 
 /// What the engine has applied, in the order of the log. Services follow these changes; the engine never calls a service.
 package enum Change: Sendable {
     /// A document was written. `key` names it among its kind.
-    case document(DocumentKind, key: [UInt8])
+    case document(DocumentKind, key: Name)
     /// An event was read, or another copy of its id was: `EventIndex.isCanonical` may have changed since it was last
     /// listed.
     case event(AppliedEvent)
@@ -38,11 +39,11 @@ package enum Occurrence: Sendable {
     /// It may be: what waits for news is answered now, so that nothing is given to it that others could have.
     case closing(RequestID)
     /// A client connected, or said which agent it is.
-    case opened(SessionID, agent: String?)
+    case opened(SessionID, agent: Name?)
     /// A client's connection is gone.
-    case closed(SessionID, agent: String?)
+    case closed(SessionID, agent: Name?)
     /// An agent was connected to a node that is gone, and has not come back anywhere.
-    case departed(agent: String)
+    case departed(agent: Name)
     /// What was sent to a session has left this process (`Effect.notify` asked for that).
     case emptied(SessionID)
     /// A session read too slowly: what it was owed was dropped.
@@ -56,7 +57,7 @@ package enum Occurrence: Sendable {
     /// A member joined, left, was found dead, or is back.
     case membersChanged
     /// A majority has stored a field of this document, for which a service has asked (`Engine.isStoredByMajority`).
-    case stored(DocumentKind, [UInt8])
+    case stored(DocumentKind, Name)
     /// A key of the cluster was added or dropped.
     case keysChanged
     /// Clients of other nodes began or ceased to consume queue groups (`Presence.takeChanges`).
@@ -65,6 +66,8 @@ package enum Occurrence: Sendable {
     case caughtUp
     /// A peer's frame that the engine does not know: it is for the counterpart of the service that sent it.
     case frame(Frame.FrameType, from: ReplicaID, [UInt8])
+    /// A peer no longer waits for the outcome of a request that it has forwarded to this node.
+    case withdrawn(by: ReplicaID, number: UInt64)
     /// The operator wants this node to leave. A service that needs more time calls `Engine.postponeLeaving`.
     case leaving
     /// This node leaves now, or takes a new id: answer every client that waits.

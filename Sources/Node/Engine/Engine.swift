@@ -43,6 +43,8 @@ package struct Engine: ~Copyable, Sendable {
     /// Changes and occurrences that services have not followed yet.
     var changes: [Change] = []
     var occurrences: [Occurrence] = []
+    /// The conditions that services have announced with `Transaction.wake`, until the core takes them.
+    package var wakeups: [WaitKey] = []
     /// `changes` begins with `.everything`, so that only live events are still worth listing.
     private var hasReplacedState = false
 
@@ -170,6 +172,9 @@ package struct Engine: ~Copyable, Sendable {
     package var hasNews: Bool { !changes.isEmpty || !occurrences.isEmpty }
 
     package var hasOccurrences: Bool { !occurrences.isEmpty }
+
+    /// Lets the services learn of something that the core has found.
+    package mutating func note(_ occurrence: Occurrence) { occurrences.append(occurrence) }
 
     /// Hands out what was applied and what happened since the last call. The caller's buffers are used from then on, so
     /// that none is allocated anew.
@@ -544,15 +549,10 @@ package struct Engine: ~Copyable, Sendable {
         ]
     }
 
-    /// Answers a request with an error. Soorma's SDKs read it as `detail`.
-    package mutating func refuse(
-        _ id: RequestID, _ error: NodeError, isSoorma: Bool = false, _ reaction: inout Reaction
-    ) {
+    /// Answers a request with an error.
+    package mutating func refuse(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         counters.refused += 1
-        let said = [(key: "message", value: JSONValue.string(error.message))]
-        reaction.reply(
-            id, Reply(status: error.status, retrySeconds: error.retrySeconds),
-            .object(said + (isSoorma ? [(key: "detail", value: .string(error.message))] : [])))
+        reaction.reply(id, Reply(status: error.status, retrySeconds: error.retrySeconds), error.json)
     }
 
     /// Refuses writes while the node leaves, merges a state, or has no room for them.

@@ -102,3 +102,11 @@ package struct Reaction: ~Copyable, Sendable {
 
 /// How much a log line matters: the gossip layer's scale serves the whole node.
 package typealias LogLevel = Severity
+
+extension Instant {
+    /// The earlier of two moments at which something is due, if anything is.
+    package static func earliest(_ a: Instant?, _ b: Instant?) -> Instant? {
+        guard let a, let b else { return a ?? b }
+        return min(a, b)
+    }
+}

@@ -1,5 +1,5 @@
 import Engine
-import Tools
+import Commands
 
 /// `hypha completions`: the script that lets a shell complete commands and flags.
 struct CompletionsCommand: Command {

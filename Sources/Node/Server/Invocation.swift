@@ -1,5 +1,5 @@
 import Engine
-import Tools
+import Commands
 
 /// What one call of the program asks for.
 enum Invocation {

@@ -3,7 +3,7 @@ import Gossip
 import Glibc
 import JSON
 import Synchronization
-import Tools
+import Commands
 import Transport
 
 /// The log of the process: one line for each record, on standard error.

@@ -1,5 +1,5 @@
 import Glibc
-import Tools
+import Commands
 
 /// The program. Exit codes: 0 for success, 1 for a failure at run time, 2 for a mistake in how it was called.
 @main struct Hypha {

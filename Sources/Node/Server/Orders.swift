@@ -1,5 +1,5 @@
 import Glibc
-import Tools
+import Commands
 import Transport
 
 /// What `hypha cluster` tells a node over its standard input, of which it holds the other end.

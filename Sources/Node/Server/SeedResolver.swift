@@ -1,6 +1,6 @@
 import Glibc
 import Synchronization
-import Tools
+import Commands
 import Transport
 
 /// Looks up the names of `--join` on a thread of its own, because that may take seconds.

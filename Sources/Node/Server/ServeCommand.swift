@@ -1,7 +1,7 @@
 import JSON
 import Engine
 import Gossip
-import Tools
+import Commands
 
 /// `hypha serve`: runs one node.
 struct ServeCommand: Command, Equatable {

@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import NodeCore
-import Tools
+import Commands
 import Transport
 
 /// The cores of tenants start, stop, and share the sockets.

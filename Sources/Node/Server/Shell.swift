@@ -1,4 +1,4 @@
-import API
+import Kit
 import Access
 import CEpoll
 import CRDT
@@ -8,7 +8,7 @@ import Gossip
 import JSON
 import NodeCore
 import SoormaIdentity
-import Tools
+import Commands
 import Transport
 
 /// Runs one node until SIGTERM or until its disk fails, and returns the exit code.

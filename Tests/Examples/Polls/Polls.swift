@@ -1,58 +1,51 @@
-import API
-import CRDT
 import Engine
 import JSON
+import Kit
 
-/// Polls. A poll is a document that its first vote creates, and the vote of each agent is a field of it.
+/// Polls. A poll is a document with one ballot for each agent.
 package struct Polls: Service {
-    package enum Request: ServiceRequest {
-        case votes(poll: String)
-        case vote(poll: String)
+    private static let kind = DocumentKind(rawValue: "poll")
+    private static let ballots = Table(kind, "ballot", .name)
+    private static let tag = Tag("Polls")
 
-        package var traits: RequestTraits {
-            switch self {
-            case .votes: .read
-            case .vote: .write
-            }
-        }
-
-        package var needs: [Need] { [traits.kind == .write ? .write(.memory, "polls") : .read(.memory, "polls")] }
+    private struct Vote: JSONRecord {
+        var poll: Name = "", option: Name = ""
+        static let fields: [JSONField<Self>] = [
+            .required("poll", \.poll, .name, "The poll's name."),
+            .required("option", \.option, .name, "The option that the agent votes for."),
+        ]
     }
 
-    private static let tag = Tag(name: "Polls", label: "polls")
-    private static let poll = Operation.Parameter.path("poll", .name, "The poll's name.")
-    private static let counts = Operation.Answer.ok("How many agents chose each option.", .map(.count))
+    private struct Read: JSONRecord {
+        var poll: Name = "", quorum = 0, waitMs = 0
+        static let fields: [JSONField<Self>] = [
+            .required("poll", \.poll, .name, "The poll's name."),
+            .field("quorum", \.quorum, .count, "Wait until this many agents have voted."), .waitMs(\.waitMs),
+        ]
+    }
 
-    package static let routes: [Endpoint<Request>] = [
-        Endpoint(
-            method: .get, path: "/api/polls/{poll}", tag: tag, summary: "Count the votes", parameters: [poll],
-            answers: [counts], make: { path, _, _ in .votes(poll: path["poll"] ?? "") }),
-        Endpoint(
-            method: .put, path: "/api/polls/{poll}/vote", tag: tag, summary: "Vote, or change your vote",
-            parameters: [poll], body: Operation.Content(schema: .object([.required("option", .name)])),
-            answers: [counts], make: { path, _, _ in .vote(poll: path["poll"] ?? "") }),
+    private struct Tally: JSONView {
+        let counts: [Name: Int]
+        static let fields: [JSONField<Self>] = [.computed("counts", \.counts, .map(of: .count), "Votes by option.")]
+    }
+
+    package static let routes: [Route<Self>] = [
+        Route(.put, "/api/polls/{poll}/vote", "Vote", tag: tag, needs: [.write(.memory, "polls")]) {
+            (_, vote: Vote, tx) in
+            try tx.set(ballots[tx.agent()], in: vote.poll, to: vote.option)
+            return .ok(try tally(vote.poll, tx))
+        },
+        Route(.get, "/api/polls/{poll}", "Count the votes", tag: tag, needs: [.read(.memory, "polls")]) {
+            (_, read: Read, tx) -> Response<Tally> in
+            let tally = try tally(read.poll, tx)
+            guard tally.counts.values.reduce(0, +) < read.quorum else { return .ok(tally) }
+            return .wait(for: .document(kind, read.poll), ms: read.waitMs, else: .ok(tally))
+        },
     ]
 
     package init() {}
 
-    package func answer(
-        _ request: Request, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        switch request {
-        case .votes(let poll): reaction.reply(call.id, Self.counts(of: poll, engine.documents))
-        case .vote(let poll):
-            try engine.checkWritable()
-            guard let agent = call.caller.agent else { throw .invalid("Hypha-Agent: required, the agent that votes") }
-            let option = JSONValue.string(try RequestBody(body).requiredText("option"))
-            let vote = DocumentMap.Change.set(field: agent, value: option.encoded())
-            let stamp = try engine.putOrCreate("poll/" + poll, [vote], &reaction)
-            reaction.reply(call.id, Reply(status: 200, stamp: stamp), Self.counts(of: poll, engine.documents))
-        }
-    }
-
-    private static func counts(of poll: String, _ documents: DocumentMap) -> JSONValue {
-        let votes = Dictionary(grouping: documents.fields(of: "poll/" + poll), by: \.value)
-        let options = votes.keys.sorted { $0.lexicographicallyPrecedes($1) }
-        return .object(options.map { ((try? JSONValue($0))?.string ?? "", .number(votes[$0]?.count ?? 0)) })
+    private static func tally(_ poll: Name, _ tx: borrowing Transaction) throws -> Tally {
+        Tally(counts: Dictionary(try ballots.entries(of: poll, tx).map { ($0.value, 1) }, uniquingKeysWith: +))
     }
 }

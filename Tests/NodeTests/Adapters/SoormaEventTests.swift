@@ -3,12 +3,12 @@ import Foundation
 import Gossip
 import Testing
 @testable import Context
-@testable import Deciding
+@testable import Kit
 @testable import Graph
 @testable import Mailboxes
 @testable import Soorma
 
-@testable import API
+@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine

@@ -1,7 +1,7 @@
 import Gossip
 import Testing
 @testable import Context
-@testable import Deciding
+@testable import Kit
 @testable import Events
 @testable import Graph
 @testable import JSON
@@ -12,7 +12,7 @@ import Testing
 @testable import SoormaEvents
 @testable import Tasks
 
-@testable import API
+@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine

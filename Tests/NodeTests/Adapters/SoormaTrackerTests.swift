@@ -3,7 +3,7 @@ import Foundation
 import Gossip
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine

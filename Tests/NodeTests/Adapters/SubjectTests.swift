@@ -1,12 +1,12 @@
 import Foundation
 import Testing
 
-import API
+import Kit
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import NodeCore
-@testable import Subjects
+@testable import NATS
 
 extension NodeWorld {
     mutating func connect(_ session: UInt64, at i: Int, _ change: (inout SubjectClient) -> Void = { _ in }) {

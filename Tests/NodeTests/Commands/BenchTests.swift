@@ -1,8 +1,8 @@
 import Gossip
 import Testing
 
-@testable import Node
-@testable import Tools
+@testable import Server
+@testable import Commands
 
 @Suite("The tools of the benchmarks")
 struct BenchTests {

@@ -1,7 +1,7 @@
 import JSON
 import Testing
 
-@testable import Tools
+@testable import Commands
 
 @Suite("Events that cross a bridge")
 struct BridgedEventTests {

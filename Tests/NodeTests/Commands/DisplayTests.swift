@@ -2,7 +2,7 @@ import Foundation
 import JSON
 import Testing
 
-@testable import Tools
+@testable import Commands
 
 private func json(_ text: String) throws -> JSONValue { try JSONValue(Array(text.utf8)) }
 

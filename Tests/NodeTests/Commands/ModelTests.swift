@@ -1,7 +1,7 @@
 import JSON
 import Testing
 
-@testable import Tools
+@testable import Commands
 
 private func json(_ text: String) -> JSONValue { try! JSONValue(Array(text.utf8)) }
 private func text(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) }

@@ -1,7 +1,7 @@
 import Testing
 import Transport
 
-@testable import Tools
+@testable import Commands
 
 @Suite("Durations, sizes, numbers and near misses")
 struct QuantityTests {

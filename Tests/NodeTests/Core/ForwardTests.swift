@@ -2,10 +2,10 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Agents
 @testable import Chats
-@testable import Deciding
+@testable import Kit
 @testable import Engine
 @testable import Events
 @testable import JSON

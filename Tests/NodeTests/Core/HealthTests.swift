@@ -1,8 +1,8 @@
 import CRDT
 import Testing
 
-@testable import API
-@testable import Deciding
+@testable import Kit
+@testable import Kit
 @testable import Engine
 @testable import Events
 @testable import Gossip

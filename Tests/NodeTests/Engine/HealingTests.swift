@@ -4,7 +4,7 @@ import Gossip
 import Testing
 @testable import Graph
 
-@testable import API
+@testable import Kit
 @testable import Access
 @testable import Chats
 @testable import Engine

@@ -2,7 +2,7 @@ import CRDT
 import Testing
 
 @testable import Gossip
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Events

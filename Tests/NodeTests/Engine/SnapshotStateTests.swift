@@ -4,7 +4,7 @@ import Testing
 @testable import Graph
 
 @testable import Gossip
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON

@@ -4,7 +4,7 @@ import Testing
 @testable import Events
 @testable import Graph
 
-@testable import API
+@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import NodeCore

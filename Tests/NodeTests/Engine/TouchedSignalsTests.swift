@@ -3,7 +3,7 @@ import Testing
 @testable import Events
 @testable import NodeCore
 
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON

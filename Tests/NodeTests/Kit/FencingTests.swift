@@ -2,9 +2,9 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Chats
-@testable import Deciding
+@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import SoormaMemory

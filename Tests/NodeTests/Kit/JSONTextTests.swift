@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Graph

@@ -2,7 +2,7 @@ import Foundation
 import Testing
 
 @testable import Gossip
-@testable import API
+@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine

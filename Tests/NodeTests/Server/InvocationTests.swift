@@ -3,8 +3,8 @@ import Foundation
 import JSON
 import Testing
 
-@testable import Node
-@testable import Tools
+@testable import Server
+@testable import Commands
 
 private func parse(_ arguments: [String], _ environment: [String: String] = [:]) throws(UsageError) -> Invocation {
     var surroundings = Surroundings()

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Testing
 
-@testable import Node
+@testable import Server
 
 private func text(_ bytes: [UInt8]) -> String { String(decoding: bytes, as: UTF8.self) }
 

@@ -1,9 +1,9 @@
 import Engine
 import Gossip
 import Testing
-import Tools
+import Commands
 
-@testable import Node
+@testable import Server
 
 /// Reads the settings. `files` are texts by their paths.
 private func parse(

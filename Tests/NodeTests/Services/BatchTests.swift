@@ -4,7 +4,7 @@ import Gossip
 import Testing
 @testable import Events
 
-@testable import API
+@testable import Kit
 @testable import Batch
 @testable import Context
 @testable import Engine

@@ -3,7 +3,7 @@ import Gossip
 import Testing
 @testable import Events
 
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Context
 @testable import Engine

@@ -1,7 +1,7 @@
 import Gossip
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Graph

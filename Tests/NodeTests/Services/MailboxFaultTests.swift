@@ -1,10 +1,10 @@
 import CRDT
 import Foundation
 import Testing
-@testable import Deciding
+@testable import Kit
 
 @testable import Gossip
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Mailboxes

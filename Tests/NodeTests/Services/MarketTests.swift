@@ -1,7 +1,7 @@
 import CRDT
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Accounts
 @testable import Agents
 @testable import Chats

@@ -1,9 +1,9 @@
 import Testing
 
 @testable import CRDT
-@testable import API
+@testable import Kit
 @testable import Chats
-@testable import Deciding
+@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import Mailboxes

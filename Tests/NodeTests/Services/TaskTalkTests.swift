@@ -1,7 +1,7 @@
 import Foundation
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import Mailboxes

@@ -2,8 +2,8 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import API
-@testable import Deciding
+@testable import Kit
+@testable import Kit
 @testable import Engine
 @testable import Events
 @testable import JSON

@@ -1,6 +1,6 @@
 import Access
 import CRDT
-import Deciding
+import Kit
 import Gossip
 import Testing
 

@@ -1,4 +1,4 @@
-@testable import API
+@testable import Kit
 @testable import NodeCore
 @testable import Gossip
 @testable import Agents

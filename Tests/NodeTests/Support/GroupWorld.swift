@@ -2,7 +2,7 @@ import Foundation
 import Gossip
 import Testing
 
-@testable import API
+@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import NodeCore

@@ -4,9 +4,9 @@ import Testing
 @testable import Events
 
 @testable import Gossip
-@testable import API
+@testable import Kit
 @testable import Chats
-@testable import Deciding
+@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import Mailboxes

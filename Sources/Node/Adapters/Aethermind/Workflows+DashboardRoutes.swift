@@ -1,6 +1,6 @@
-import API
 import Engine
 import JSON
+import Kit
 import Spending
 
 /// The routes that dashboards read, with the shapes of Aethermind's (docs/guides/workflows.md).

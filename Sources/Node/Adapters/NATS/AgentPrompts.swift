@@ -1,5 +1,7 @@
 import CRDT
+import Engine
 import JSON
+import Kit
 
 /// All agents of the cluster for those who speak Synadia's agent protocol over NATS (core protocol 0.3): they are found as services, and a
 /// prompt to one of them becomes a task.

@@ -1,6 +1,6 @@
-import API
 import CRDT
 import JSON
+import Kit
 
 /// What clients of NATS ask of the node itself (docs/guides/nats.md): its whole API, SEMP events, messages to agents, and shared context
 /// as key-value buckets. Besides that it lets those who speak Synadia's agent protocol and all other agents ask each other.

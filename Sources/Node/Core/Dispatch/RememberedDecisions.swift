@@ -2,14 +2,16 @@ import CRDT
 import Engine
 import JSON
 import Gossip
+import JSON
+import Kit
 
 /// What this node has decided for clients of its peers: who asks again, since the answer was lost with a link, is told
 /// the same and nothing is decided twice.
-package struct RememberedDecisions: Sendable {
+struct RememberedDecisions: Sendable {
     /// The most that are remembered.
-    package static let maximum = 4_096
+    static let maximum = 4_096
     /// The most bytes of their bodies.
-    package static let maximumBytes = 32 << 20
+    static let maximumBytes = 32 << 20
 
     private struct Key: Hashable {
         let caller: ReplicaID
@@ -26,13 +28,24 @@ package struct RememberedDecisions: Sendable {
     private var order: [Key] = []
     private var bytes = 0
 
-    package var count: Int { known.count }
+    var count: Int { known.count }
 
-    package func decision(for number: UInt64, of caller: ReplicaID) -> (Decision, head: EntryName?)? {
+    func decision(for number: UInt64, of caller: ReplicaID) -> (Decision, head: EntryName?)? {
         known[Key(caller: caller, number: number)].map { ($0.decision, $0.head) }
     }
 
-    package mutating func add(
+    /// Forgets a proposal that its peer has withdrawn, so that a late copy of the request cannot revive it. Returns whether
+    /// there was one.
+    mutating func removeProposal(for number: UInt64, of caller: ReplicaID) -> Bool {
+        let key = Key(caller: caller, number: number)
+        guard let old = known[key], old.decision.isProposal else { return false }
+        let withdrawn = Decision(.unavailable("the request was withdrawn; send it again"), .standard)
+        bytes += withdrawn.body.count - old.decision.body.count
+        known[key] = Known(decision: withdrawn, head: nil, until: old.until)
+        return true
+    }
+
+    mutating func add(
         _ decision: Decision, head: EntryName?, for number: UInt64, of caller: ReplicaID, now: Instant, until: Instant
     ) {
         let key = Key(caller: caller, number: number)

@@ -1,179 +1,207 @@
-import API
-import NodeCore
-import Transport
+import Engine
+import JSON
+import Kit
 
-/// Finds the endpoint for a path and a method. The path templates form a tree of segments, which is made once.
+/// The table of all routes and commands of a list of services. It is immutable, so the server's threads share it.
 ///
-/// A written-out segment is preferred to `{name}`, and that to `{name...}`. The first template that fits is used, even
-/// if another one would serve the method.
-struct Router: Sendable {
-    /// All routes of a node.
-    static let whole = Router(Route.endpoints)
-    /// All routes, and the echo for conformance tests.
-    static let withEcho = Router(Route.endpoints + [Route.echoEndpoint])
+/// The path templates form a tree of segments. A literal segment is preferred to `{name}`, and that to `{name...}`. The
+/// first template that fits is used, even if only another one would serve the method.
+package final class Router: Sendable {
+    package static let standard = Router(Services.all)
 
-    /// An endpoint, with what is worked out once for all of its requests.
-    struct Entry: Sendable {
-        let endpoint: Endpoint<Route>
-        /// The names in the path template, in order.
-        let names: [String]
-        /// The index in `labels` under which requests are counted.
-        let label: UInt8
-        /// The parameters that the query may have, and those of them that take several values; nil where what is not known is
-        /// ignored.
-        let parameters: (known: [String], lists: [String])?
-        /// The members that the body may have; nil if it may have others.
-        let members: [String]?
+    /// A command on `/ws`.
+    struct CommandEntry: Sendable {
+        let signature: CommandSignature
+        let handler: Handler
 
-        init(_ endpoint: Endpoint<Route>, label: UInt8) {
-            let operation = endpoint.operation
-            (self.endpoint, self.label, names) = (endpoint, label, operation.pathNames)
-            guard !operation.tag.isSoorma else {
-                (parameters, members) = (nil, nil)
-                return
+        /// Names it in frames between nodes.
+        var key: String { "\(signature.type) \(signature.selector.map { "\($0)" } ?? "")" }
+    }
+
+    let services: [any Service.Type]
+    /// All routes, in the order of the reference.
+    package let endpoints: [Endpoint]
+    /// The values of the metrics label `route`. The first is for requests that reach no route.
+    package let labels: [String]
+    package static let preflightLabel: UInt8 = 1
+    /// Commands on the hot path come first, and then those with a selector.
+    let commands: [CommandEntry]
+    private let tree: PathTree
+
+    /// - Parameter extra: Routes that only some servers have.
+    package init(_ services: [any Service.Type], extra: [(Operation, Endpoint.Target)] = []) {
+        func routes<Owner: Service>(of type: Owner.Type) -> [(Operation, Endpoint.Target)] {
+            Owner.routes.map { ($0.operation, .service($0.handler, owner: ObjectIdentifier(type))) }
+        }
+        func commands<Owner: Service>(of type: Owner.Type) -> [CommandEntry] {
+            Owner.commands.map { CommandEntry(signature: $0.signature, handler: $0.handler) }
+        }
+        func rank(_ command: CommandEntry) -> Int {
+            if case .direct = command.handler { 0 } else { command.signature.selector == nil ? 2 : 1 }
+        }
+        var labels = ["other", "preflight"]
+        endpoints = (services.flatMap { routes(of: $0) } + Services.coreRoutes + extra).map { operation, target in
+            if !labels.contains(operation.tag.label) { labels.append(operation.tag.label) }
+            return Endpoint(operation, target, label: UInt8(labels.firstIndex(of: operation.tag.label) ?? 0))
+        }
+        self.commands = services.flatMap { commands(of: $0) }.sorted { rank($0) < rank($1) }
+        (self.services, self.labels, tree) = (services, labels, PathTree(endpoints))
+    }
+
+    var declarations: Declarations { services.reduce(into: Declarations()) { $0.add($1.declarations) } }
+
+    // MARK: - Routing
+
+    package func request(_ method: Method, _ url: URLText, headers: [String: String] = [:]) -> Request {
+        request(method.rawValue, url.text) { name in headers.first { $0.key.lowercased() == name.lowercased() }?.value }
+    }
+
+    /// Matches a request with its route, or with the reason why it has none.
+    ///
+    /// - Parameters:
+    ///   - target: The path and the query, percent-encoded. A slash at the end of the path is ignored.
+    ///   - header: Returns the values of a header, joined with commas.
+    package func request(_ method: String, _ target: String, header: (String) -> String?) -> Request {
+        var parameters = RequestParameters()
+        let found = Result { () throws(Request.Refusal) in try route(method, target, header, into: &parameters) }
+        return Request(found, parameters, "\(method) \(target)")
+    }
+
+    private func route(
+        _ method: String, _ target: String, _ header: (String) -> String?, into parameters: inout RequestParameters
+    ) throws(Request.Refusal) -> Endpoint {
+        let parts = target.utf8.split(separator: UInt8(ascii: "?"), maxSplits: 1, omittingEmptySubsequences: false)
+        var segments = try parts[0].split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).dropFirst()
+            .map { (segment) throws(Request.Refusal) in try Self.decode(segment, isInQuery: false) }
+        if segments.last == "" { segments.removeLast() }
+        var repeated: [String] = []
+        for pair in parts.dropFirst().flatMap({ $0.split(separator: UInt8(ascii: "&")) }) {
+            let sides = pair.split(separator: UInt8(ascii: "="), maxSplits: 1, omittingEmptySubsequences: false)
+            let name = try Self.decode(sides[0], isInQuery: true)
+            let value = sides.count == 2 ? try Self.decode(sides[1], isInQuery: true) : ""
+            if parameters.query[name] == nil {
+                parameters.query[name] = value
+            } else {
+                parameters.query[name]? += "," + value
+                repeated.append(name)
             }
-            let common = operation.commonParameters.compactMap { key in
-                Reference.parameters.first { $0.key == key }?.parameter
-            }
-            let all = (operation.parameters + common).filter { $0.place == .query }
-            parameters = (all.map(\.name), all.filter(\.isList).map(\.name))
-            members = operation.body.map { $0.schema.closedMembers(NodeCore.schemas) } ?? []
         }
-    }
-
-    /// A path that is served.
-    struct Match {
-        fileprivate let entries: [Entry]
-        /// Where the values of the path template are, still percent-encoded.
-        fileprivate let values: [Range<Int>]
-
-        /// The value of the header `Allow`.
-        var allow: String {
-            let order: [Method] = [.get, .post, .put, .patch, .delete]
-            let methods = order.filter { method in entries.contains { $0.endpoint.operation.method == method } }
-            return (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
+        var path: Substring { ("/" + segments.joined(separator: "/")).prefix(128) }
+        guard let (candidates, values) = tree.find(segments) else {
+            throw Request.Refusal(error: .notFound("no route \(path); see /docs for the API"))
         }
-
-        /// Whether Soorma's SDKs use this path.
-        var isSoorma: Bool { entries.contains { $0.endpoint.operation.tag.isSoorma } }
-
-        /// The endpoint for a method, and the decoded values of the path by their names.
-        func entry(_ method: Method, _ bytes: RawSpan) -> (entry: Entry, values: [String: String])? {
-            guard let entry = entries.first(where: { $0.endpoint.operation.method == method }) else { return nil }
-            var named: [String: String] = [:]
-            for (name, range) in zip(entry.names, values) { named[name] = PercentEncoding.decode(bytes, range) }
-            return (entry, named)
+        let wanted = method == "HEAD" ? Method.get : Method(rawValue: method)
+        guard let endpoint = candidates.first(where: { $0.operation.method == wanted }) else {
+            let methods = Method.allCases.filter { method in candidates.contains { $0.operation.method == method } }
+            let allow = (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
+            throw Request.Refusal(
+                error: NodeError(status: 405, message: "\(method.prefix(32)) is not served at \(path); use \(allow)"),
+                dialect: candidates[0].operation.tag.dialect, allow: allow)
         }
-    }
-
-    /// What may follow the first segments of a path.
-    private struct Node: Sendable {
-        var words: [(text: [UInt8], node: Int)] = []
-        /// The node behind `{name}`.
-        var one: Int?
-        /// Templates that go on with `{name...}`: the words behind it, the longest list first, and the index in
-        /// `places`.
-        var several: [(tail: [[UInt8]], place: Int)] = []
-        /// The index in `places` of a template that ends here.
-        var place: Int?
-    }
-
-    private var nodes = [Node()]
-    /// The endpoints of each path template, one for each method.
-    private var places: [[Entry]] = []
-    /// The values of the metrics label `route`. 0 is for requests that reach no route.
-    private(set) var labels = ["other", "preflight"]
-    static let preflightLabel: UInt8 = 1
-    /// `POST /api/events`, which most requests of a busy node are.
-    private(set) var postEvent: (request: AnyRequest, label: UInt8)?
-
-    init(_ endpoints: [Endpoint<Route>]) {
-        for endpoint in endpoints { add(endpoint) }
-    }
-
-    private mutating func add(_ endpoint: Endpoint<Route>) {
         let operation = endpoint.operation
-        if !labels.contains(operation.tag.label) { labels.append(operation.tag.label) }
-        let label = UInt8(labels.firstIndex(of: operation.tag.label)!)
-        let entry = Entry(endpoint, label: label)
-        // The request is always the same, as it does not depend on the query and the headers.
-        if operation.method == .post, operation.path == "/api/events", !operation.tag.asksWho,
-            case .ask(let request)? = try? endpoint.make([:], Query([:]), RequestHead())
-        {
-            postEvent = (request, label)
+        for (name, value) in zip(endpoint.pathNames, values) { parameters.path[name] = value }
+        for declared in operation.parameters where declared.place == .header {
+            parameters.headers[declared.name] = header(declared.name)
         }
-        let parts = operation.path.split(separator: "/")
-        var node = 0
-        for (i, part) in parts.enumerated() {
-            if part.hasSuffix("...}") {
-                let tail = parts[(i + 1)...].map { Array($0.utf8) }
-                if let known = nodes[node].several.first(where: { $0.tail == tail }) {
-                    return places[known.place].append(entry)
-                }
-                nodes[node].several.append((tail, places.count))
-                nodes[node].several.sort { $0.tail.count > $1.tail.count }
-                return places.append([entry])
+        if operation.body?.otherTypes.isEmpty == false { parameters.headers["Content-Type"] = header("Content-Type") }
+        do throws(NodeError) {
+            try Self.check(parameters.query.keys, repeated: repeated, endpoint)
+            if !operation.takesConditions, let name = ["If-Match", "If-None-Match"].first(where: { header($0) != nil }) {
+                throw NodeError(
+                    status: 501,
+                    message: "\(name.lowercased()): conditions work on the keys of shared context alone; leave it out")
             }
-            let word = Array(part.utf8)
-            let next = part.first == "{" ? nodes[node].one : nodes[node].words.first { $0.text == word }?.node
-            if let next {
-                node = next
-                continue
-            }
-            nodes.append(Node())
-            let new = nodes.count - 1
-            if part.first == "{" { nodes[node].one = new } else { nodes[node].words.append((word, new)) }
-            node = new
+        } catch {
+            throw Request.Refusal(error: error, dialect: operation.tag.dialect)
         }
-        if let place = nodes[node].place { return places[place].append(entry) }
-        nodes[node].place = places.count
-        places.append([entry])
+        return endpoint
     }
 
-    /// Finds the endpoints of a path, which has to be valid percent-encoded UTF-8. A slash at its end is ignored.
-    func find(_ bytes: RawSpan, _ path: Range<Int>) -> Match? {
-        var segments: [Range<Int>] = []
-        segments.reserveCapacity(8)
-        PercentEncoding.forEachSegment(bytes, path) { segments.append($0) }
-        if segments.last?.isEmpty == true { segments.removeLast() }
-        var values: [Range<Int>] = []
-        guard let place = find(bytes, segments[...], from: 0, &values) else { return nil }
-        return Match(entries: places[place], values: values)
+    private static func decode(_ text: Substring.UTF8View, isInQuery: Bool) throws(Request.Refusal) -> String {
+        if let decoded = String(percentEncoded: text, isInQuery: isInQuery), CombiningMarks.areFew(in: decoded) {
+            return decoded
+        }
+        let part = isInQuery ? "query" : "path"
+        let message = "the \(part) is not valid percent-encoded UTF-8, or has too many combining marks"
+        throw Request.Refusal(error: NodeError(status: 400, message: message))
     }
 
-    private func find(
-        _ bytes: RawSpan, _ path: ArraySlice<Range<Int>>, from node: Int, _ values: inout [Range<Int>]
-    ) -> Int? {
-        guard let segment = path.first else { return nodes[node].place }
-        for (text, next) in nodes[node].words where Self.matches(bytes, segment, text) {
-            if let place = find(bytes, path.dropFirst(), from: next, &values) { return place }
+    /// Refuses query parameters that the route does not know, so that a misspelt one is not ignored.
+    private static func check(_ names: some Sequence<String>, repeated: [String], _ endpoint: Endpoint) throws(NodeError) {
+        guard endpoint.operation.tag.dialect.strictness == .strict else { return }
+        let known = endpoint.queryParameters
+        if let unknown = names.filter({ name in !known.contains { $0.name == name } }).min() {
+            let list = known.map(\.name).joined(separator: ", ")
+            throw .badQuery(
+                unknown.shown, "unknown parameter; \(known.isEmpty ? "this route takes none" : "the known ones are \(list)")")
         }
-        if let next = nodes[node].one, !segment.isEmpty {
-            let known = values.count
-            values.append(segment)
-            if let place = find(bytes, path.dropFirst(), from: next, &values) { return place }
-            values.removeLast(values.count - known)
+        if let twice = repeated.first(where: { name in !known.contains { $0.name == name && $0.isList } }) {
+            throw .badQuery(twice, "appears twice; send one value")
         }
-        for (tail, place) in nodes[node].several where path.count > tail.count {
-            let end = path.endIndex - tail.count
-            let value = segment.lowerBound..<path[end - 1].upperBound
-            if !value.isEmpty, zip(path[end...], tail).allSatisfy({ Self.matches(bytes, $0, $1) }) {
-                values.append(value)
-                return place
+    }
+
+    /// Finds the command that a message on `/ws` names.
+    func command(for message: RawSpan) throws(NodeError) -> CommandEntry {
+        let type = CommandEnvelope.field("type", in: message)
+        if let type, type.kind == .string {
+            for command in commands where JSONText.matches(type, command.signature.type, message) {
+                let selector = command.signature.selector
+                if selector.map({ CommandEnvelope.field($0, in: message) != nil }) ?? true { return command }
             }
+        }
+        let json = try JSONValue(request: message)
+        guard case .object = json else { throw .invalid("a message must be one JSON object, not \(json.phrase)") }
+        let known = "one of " + Set(commands.map { "\($0.signature.type)" }).sorted().joined(separator: ", ")
+        throw json["type"].map { NodeError.expected(known, found: $0).located(at: "type") }
+            ?? .invalid(field: "type", "required, \(known)")
+    }
+}
+
+/// The path templates of all routes as a tree of segments.
+private struct PathTree: Sendable {
+    private var literals: [Name: PathTree] = [:]
+    /// The subtree after `{name}`, if there is one.
+    private var variable: [PathTree] = []
+    /// Templates that continue with `{name...}`, by the literal segments after that; the longest list first.
+    private var rests: [(tail: [String], endpoints: [Endpoint])] = []
+    /// The routes of a template that ends here, one for each method.
+    private var endpoints: [Endpoint] = []
+
+    private init() {}
+
+    init(_ all: [Endpoint]) {
+        for endpoint in all { add(endpoint, endpoint.operation.path.split(separator: "/").map { String($0) }[...]) }
+    }
+
+    private mutating func add(_ endpoint: Endpoint, _ template: ArraySlice<String>) {
+        guard let segment = template.first else {
+            precondition(!endpoints.contains { $0.operation.method == endpoint.operation.method }, "\(endpoint.key) twice")
+            return endpoints.append(endpoint)
+        }
+        let rest = template.dropFirst()
+        if segment.hasSuffix("...}") {
+            if let at = rests.firstIndex(where: { $0.tail[...] == rest }) { return rests[at].endpoints.append(endpoint) }
+            rests.append((Array(rest), [endpoint]))
+            rests.sort { $0.tail.count > $1.tail.count }
+        } else if segment.hasPrefix("{") {
+            if variable.isEmpty { variable = [PathTree()] }
+            variable[0].add(endpoint, rest)
+        } else {
+            literals[Name(segment), default: PathTree()].add(endpoint, rest)
+        }
+    }
+
+    /// The routes of a path, and the values of its parameters.
+    func find(_ path: [String], from start: Int = 0) -> (endpoints: [Endpoint], values: [String])? {
+        guard start < path.count else { return endpoints.isEmpty ? nil : (endpoints, []) }
+        if let found = literals[Name(path[start])]?.find(path, from: start + 1) { return found }
+        if !path[start].isEmpty, let found = variable.first?.find(path, from: start + 1) {
+            return (found.endpoints, [path[start]] + found.values)
+        }
+        for (tail, endpoints) in rests where path.count - start > tail.count && path.suffix(tail.count) == tail[...] {
+            let value = path[start..<path.count - tail.count].joined(separator: "/")
+            if !value.isEmpty { return (endpoints, [value]) }
         }
         return nil
-    }
-
-    /// Whether a segment is this word, percent-encoded or not.
-    private static func matches(_ bytes: RawSpan, _ segment: Range<Int>, _ word: [UInt8]) -> Bool {
-        for (i, at) in segment.enumerated() {
-            let byte = bytes.unsafeLoad(fromByteOffset: at, as: UInt8.self)
-            if byte == UInt8(ascii: "%") {
-                return PercentEncoding.decode(bytes, segment).map { $0.utf8.elementsEqual(word) } ?? false
-            }
-            guard i < word.count, word[i] == byte else { return false }
-        }
-        return segment.count == word.count
     }
 }

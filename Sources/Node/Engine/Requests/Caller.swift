@@ -7,19 +7,19 @@ import JSON
 /// own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so a misplaced check fails.
 package struct Caller: Equatable, Sendable {
     /// The agent that it acts as; nil for an operator who names none, and for a caller who may act as no agent.
-    package var agent: String?
+    package var agent: Name?
     /// The credential, for checking the caller again later. Nil if no client of this node presented one.
     package let credential: Credential?
     package let rights: Rights
 
-    package init(_ agent: String?, credential: Credential?, rights: Rights) {
+    package init(_ agent: Name?, credential: Credential?, rights: Rights) {
         (self.agent, self.credential, self.rights) = (agent, credential, rights)
     }
 
     /// The node itself, which may do everything. Use it for indexes and decisions, never for data that a client gets.
     package static var node: Caller { node(as: nil) }
     /// The node itself, acting as an agent.
-    package static func node(as agent: String?) -> Caller { Caller(agent, credential: nil, rights: .unrestricted) }
+    package static func node(as agent: Name?) -> Caller { Caller(agent, credential: nil, rights: .unrestricted) }
     /// A caller without any grant.
     package static var nobody: Caller { Caller(nil, credential: nil, rights: .empty) }
 
@@ -32,7 +32,7 @@ package struct Caller: Equatable, Sendable {
     package var isProven: Bool { rights.isProven }
     /// Its name in chats: nil for an operator who names no agent, and the empty name, which no agent has, for a caller
     /// who may act as no agent.
-    package var participant: String? { agent ?? (isOperator ? nil : "") }
+    package var participant: Name? { agent ?? (isOperator ? nil : "") }
 
     /// The same caller with further grants. Its `not` grants still prevail.
     package func granted(_ more: [Grant]) -> Caller {
@@ -47,8 +47,8 @@ package struct Caller: Equatable, Sendable {
     }
 
     /// Whether it has a grant for a name.
-    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
-        isOperator || may(verb, kind, JSONText.canonical(name).span.bytes)
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) -> Bool {
+        isOperator || may(verb, kind, name.canonical.span.bytes)
     }
 }
 
@@ -109,24 +109,24 @@ package final class Rights: Equatable, Sendable {
 
 extension Caller {
     /// Who asks, where the body may say so too: one agent, or a mistake.
-    package func agent(or said: String?, _ field: StaticString) throws(NodeError) -> String? {
+    package func agent(or said: Name?, _ field: StaticString) throws(NodeError) -> Name? {
         guard let said else { return agent }
         guard let agent else {
             guard may(.act, .agent, said) else {
                 throw NodeError(
                     status: isProven ? 403 : 401,
-                    message: "\(field) is \(said.prefix(64)), and \(rights.subject.prefix(64)) lacks the grant "
-                        + "`act agent \(said.prefix(64))`; an operator can give it")
+                    message: "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant "
+                        + "`act agent \(said.shown)`; an operator can give it")
             }
             return said
         }
-        guard said.utf8.elementsEqual(agent.utf8) else {
+        guard said == agent else {
             throw NodeError(
                 status: 403,
                 message: isOperator
-                    ? "\(field) is \(said.prefix(64)), but the request comes from \(agent.prefix(64)) (Hypha-Agent or "
+                    ? "\(field) is \(said.shown), but the request comes from \(agent.shown) (Hypha-Agent or "
                         + "?agent=); leave one of them out"
-                    : "\(field) is \(said.prefix(64)), but the request comes from \(agent.prefix(64)); name the other one in "
+                    : "\(field) is \(said.shown), but the request comes from \(agent.shown); name the other one in "
                         + "Hypha-Agent, too, if you may act as that agent")
         }
         return agent
@@ -138,7 +138,7 @@ extension Caller {
     /// stays at this node.
     package func encode(into out: inout [UInt8]) {
         out.append((agent == nil ? 0 : 1) | (isProven ? 2 : 0) | (isOperator ? 4 : 0))
-        if let agent { out.append(text: agent) }
+        if let agent { out.append(text: agent.text) }
         out.append(text: rights.subject)
         guard let grants else { return }
         out.append(varint: UInt64(rights.limits.documentsBytes ?? 0))
@@ -150,7 +150,7 @@ extension Caller {
     package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         let flags = try cursor.u8(bytes)
         guard flags < 8 else { throw .badValue(field: "caller") }
-        let agent = flags & 1 != 0 ? try cursor.text(bytes, limit: DocumentMap.maximumNameBytes) : nil
+        let agent = flags & 1 != 0 ? Name(try cursor.text(bytes, limit: DocumentMap.maximumNameBytes)) : nil
         let (subject, isProven) = (try cursor.text(bytes, limit: DocumentMap.maximumNameBytes), flags & 2 != 0)
         guard flags & 4 == 0 else {
             self.init(agent, credential: nil, rights: Rights(operator: subject, isProven: isProven))

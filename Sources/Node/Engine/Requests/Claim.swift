@@ -1,16 +1,17 @@
 import Gossip
+import JSON
 
 /// The identity that a client presents with an input. It carries no rights: the service `Access` verifies it and makes
 /// a `Caller` of it.
 package struct Claim: Hashable, Sendable {
     /// The agent that the client wants to act as, from `Hypha-Agent` or `?agent=`.
-    package var agent: String?
+    package var agent: Name?
     package var credential: Credential
 
     /// A client on the node's own machine that names no agent and has no credential.
     package static var local: Claim { Claim(nil, .loopback) }
 
-    package init(_ agent: String?, _ credential: Credential) { (self.agent, self.credential) = (agent, credential) }
+    package init(_ agent: Name?, _ credential: Credential) { (self.agent, self.credential) = (agent, credential) }
 }
 
 /// A client's credential after the shell has checked its form and signature. The core never sees a secret.

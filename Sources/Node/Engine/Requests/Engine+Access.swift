@@ -15,7 +15,7 @@ extension Engine {
     }
 
     /// Whether the caller may do something to a thing.
-    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool { caller.may(verb, kind, name) }
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool { caller.may(verb, kind, Name(name)) }
 
     /// Refuses what the caller has no grant for.
     package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) throws(NodeError) {
@@ -61,7 +61,7 @@ extension Engine {
             if let pattern = need.pattern {
                 try check(need.verb, need.kind, all: pattern)
             } else if let name = need.name {
-                try check(need.verb, need.kind, name)
+                try check(need.verb, need.kind, name.text)
             } else if !grants.allowsSome(need.verb, need.kind) {
                 throw lacking("\(need.verb) \(need.kind)")
             }
@@ -107,7 +107,7 @@ extension Engine {
             return try checkIsNotDenied(.act, .agent, JSONText.text(canonical: agent.span.bytes))
         }
         guard grants.allows(.write, kind, name.span.bytes) else { throw lacking("write \(kind) \(show(name))") }
-        let isOwn = caller.agent.map { agent.elementsEqual(JSONText.canonical($0)) } ?? false
+        let isOwn = caller.agent.map { agent.elementsEqual($0.canonical) } ?? false
         guard isOwn || grants.allows(.act, .agent, agent.span.bytes) else { throw lacking("act agent \(show(agent))") }
     }
 

@@ -40,6 +40,42 @@ extension Engine {
     /// The caller of a session with its current rights; `Caller.nobody` if the session has ended.
     package func caller(of session: SessionID) -> Caller { sessions[session]?.caller ?? .nobody }
 
+    /// The current rights of a client that waits.
+    package func caller(of client: Call.Client) -> Caller {
+        switch client {
+        case .request(let id): caller(of: id)
+        case .command(let session, _): caller(of: session)
+        case .none, .peer: .nobody
+        }
+    }
+
+    /// Does one unit of work for a caller outside its request. Its writes reach the peers together.
+    package mutating func work(
+        for caller: Caller, _ reaction: inout Reaction, _ work: (inout Engine, inout Reaction) -> Void
+    ) {
+        let before = exchange(&self.caller, with: caller)
+        meter.beginUnit()
+        beginRequest()
+        work(&self, &reaction)
+        endRequest(&reaction)
+        self.caller = before
+    }
+
+    /// The last entry of this node's current log; nil if it has written none.
+    package var lastOwnEntry: EntryName? { ownHead == 0 ? nil : EntryName(log: cluster.log.me, sequence: ownHead) }
+
+    /// Counts an error that a client receives if it is about an unreadable stored value.
+    package mutating func noteIfUnreadable(_ error: NodeError) {
+        if error.isUnreadableValue { counters.unreadableValues += 1 }
+    }
+
+    /// Sends the body of an error response to a client on `/ws`, as a message of the type `error`.
+    package func send(error body: [UInt8], to session: SessionID, ref: [UInt8]?, _ reaction: inout Reaction) {
+        send("error", to: session, ref: ref, &reaction) { out in
+            if body.count > 2 { out += [UInt8(ascii: ",")] + body.dropFirst().dropLast() }
+        }
+    }
+
     /// Refuses a request that waits, and lets its service forget it.
     package mutating func dismiss(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         refuseDeferred(id, error, &reaction)
@@ -52,14 +88,8 @@ extension Engine {
         completeRefusal(id, &reaction)
     }
 
-    /// Adds to the reply that was just given, after a wait, what every reply carries. `isWritten`: the last entry of the
-    /// own log is what it tells of.
-    package mutating func complete(_ id: RequestID, isWritten: Bool, _ reaction: inout Reaction) {
-        let head = cluster.log.head(of: cluster.log.mine)
-        complete(id, at: isWritten ? (cluster.log.me, head) : nil, &reaction)
-    }
-
-    /// The same for a reply that tells of this entry, whoever wrote it; nil for one that tells of what was read here.
+    /// Adds the headers of every response to one that was just given after a wait. `entry` is the write that it reports,
+    /// whoever made it; nil if it reports what this node has read.
     package mutating func complete(
         _ id: RequestID, at entry: (log: ReplicaID, sequence: UInt64)?, _ reaction: inout Reaction
     ) {

@@ -6,20 +6,29 @@ package struct Need: Sendable {
     package let kind: Grant.Kind
     /// The thing that it is about. Nil where the answer shows what the caller may see, or the body says what it is about: then
     /// the service checks each thing, and the caller needs some grant of that sort.
-    package let name: String?
+    package let name: Name?
     /// Where it is about many things: what their names have in common.
     package let pattern: AddressPattern?
 
-    private init(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?, all pattern: AddressPattern? = nil) {
+    private init(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?, all pattern: AddressPattern? = nil) {
         (self.verb, self.kind, self.name, self.pattern) = (verb, kind, name, pattern)
     }
+
+    /// The same need, with a name like `{id}` replaced by the value of that parameter; nil if the request has none.
+    package func resolved(_ parameters: RequestParameters) -> Need? {
+        guard let parameter else { return self }
+        return (parameters.path[parameter] ?? parameters.query[parameter]).map { Need(verb, kind, Name($0)) }
+    }
+
+    /// The parameter that the name refers to, in the needs of a route.
+    package var parameter: String? { name?.text.dropping(prefix: "{").map { String($0.dropLast()) } }
 
     package static func all(_ verb: Grant.Verb, _ kind: Grant.Kind, _ pattern: String) -> Need {
         Need(verb, kind, nil, all: AddressPattern(JSONText.canonical(pattern)) ?? .everything)
     }
 
-    package static func read(_ kind: Grant.Kind, _ name: String? = nil) -> Need { Need(.read, kind, name) }
-    package static func write(_ kind: Grant.Kind, _ name: String? = nil) -> Need { Need(.write, kind, name) }
-    package static func act(as agent: String) -> Need { Need(.act, .agent, agent) }
-    package static func manage(_ part: String) -> Need { Need(.manage, .cluster, part) }
+    package static func read(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.read, kind, name) }
+    package static func write(_ kind: Grant.Kind, _ name: Name? = nil) -> Need { Need(.write, kind, name) }
+    package static func act(as agent: Name) -> Need { Need(.act, .agent, agent) }
+    package static func manage(_ part: Name) -> Need { Need(.manage, .cluster, part) }
 }

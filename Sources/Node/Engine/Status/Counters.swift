@@ -9,6 +9,7 @@ extension Engine {
         package var delivered = 0
         package var malformedEvents = 0
         package var malformedPuts = 0
+        package var unreadableValues = 0
         /// Requests that had to wait for their clock; of them, those whose time was up.
         package var clockWaits = 0
         package var clockTimeouts = 0

@@ -78,6 +78,9 @@ extension Engine {
         out.gauge("joined", "1 if the node is in touch with the cluster that it is to join.", hasJoined ? 1 : 0)
         out.gauge("clock_skews", "Linked peers whose clocks differ by more than --max-skew.", cluster.skews.count)
         out.counter("documents_malformed_total", "Puts of peers that could not be read.", counters.malformedPuts)
+        out.counter(
+            "stored_values_unreadable_total", "Reads of stored values that did not have their declared shape.",
+            counters.unreadableValues)
         out.gauge("tombstones", "Removed documents and fields remembered.", documents.tombstoneCount)
         out.counter("tombstones_collected_total", "Removals forgotten.", counters.collectedTombstones)
     }

@@ -94,7 +94,7 @@ extension Engine {
             case (.webSocket, true):
                 bytes = frames.withCursor ?? appendFrame(json, .webSocket, position, &reaction)
                 frames.withCursor = bytes
-            case (.eventStream, _), (.soormaStream, _):
+            case (.eventStream, _), (.adapterStream, _):
                 bytes = frames.stream ?? appendFrame(json, .eventStream, position, &reaction)
                 frames.stream = bytes
             }
@@ -169,7 +169,7 @@ extension Engine {
         guard let state = sessions[session] else { return }
         occurrences.append(.overran(session))
         counters.overrun += 1
-        guard state.form != .soormaStream else { return end(session, code: 1_006, "connect again", &reaction) }
+        guard state.form != .adapterStream else { return end(session, code: 1_006, "connect again", &reaction) }
         // If the client got nothing of its channel, it is not known how much it got of what came before; and a position
         // that is no longer held has no cursor.
         let isKnown = state.resume == nil && state.channel != nil && mark ?? 0 >= UInt64(cluster.log.start)
@@ -238,7 +238,7 @@ extension Engine {
     mutating func endSessions(code: UInt16, reason: String, _ reaction: inout Reaction) {
         for session in sessions.ids {
             // An SDK that sees its stream end well connects again at once, for ever; after a lost connection it waits.
-            let isSDK = sessions[session]?.form == .soormaStream
+            let isSDK = sessions[session]?.form == .adapterStream
             end(session, code: isSDK ? 1_006 : code, reason, &reaction)
         }
     }

@@ -33,7 +33,7 @@ extension Engine {
 
     package func listPresence(_ request: RequestID, _ reaction: inout Reaction) {
         var (names, sessions) = agents(now: reaction.now)
-        names.removeAll { !may(.read, .agent, $0) }
+        names.removeAll { !may(.read, .agent, $0.text) }
         let start = reaction.bytes.count
         reaction.bytes.append(constant: "{\"agents\":[")
         for (i, agent) in names.prefix(Self.maximumAgents).enumerated() {
@@ -49,10 +49,10 @@ extension Engine {
     }
 
     package func showPresence(
-        _ request: RequestID, _ agent: String, _ reaction: inout Reaction
+        _ request: RequestID, _ agent: Name, _ reaction: inout Reaction
     ) throws(NodeError) {
         guard let found = agents(now: reaction.now).sessions[agent] else {
-            throw .notFound("no agent \(agent.prefix(64)) is connected to any node that this one hears of")
+            throw .notFound("no agent \(agent.shown) is connected to any node that this one hears of")
         }
         let start = reaction.bytes.count
         append(agent, found, into: &reaction.bytes)
@@ -61,17 +61,17 @@ extension Engine {
 
     private typealias Shown = (seat: ConsumerID, session: Presence.Session, isGone: Bool)
 
-    private func agents(now: Instant) -> (names: [String], sessions: [String: [Shown]]) {
-        var found: [String: [Shown]] = [:]
+    private func agents(now: Instant) -> (names: [Name], sessions: [Name: [Shown]]) {
+        var found: [Name: [Shown]] = [:]
         for it in presence.sessions(now: now) {
             if let agent = it.session.agent { found[agent, default: []].append(it) }
         }
         return (found.keys.sorted(), found)
     }
 
-    private func append(_ agent: String, _ sessions: [Shown], into bytes: inout [UInt8]) {
+    private func append(_ agent: Name, _ sessions: [Shown], into bytes: inout [UInt8]) {
         var out = JSONObjectWriter(&bytes)
-        out.add("agent", agent, into: &bytes)
+        out.add("agent", agent.text, into: &bytes)
         out.key("sessions", into: &bytes)
         bytes.append(UInt8(ascii: "["))
         for (i, it) in sessions.enumerated() {

@@ -8,7 +8,7 @@ extension Engine {
 
     /// The caller connected to `/ws`, or to an event stream.
     package mutating func opened(
-        _ session: SessionID, _ form: Sessions.Form, agent: String?, _ reaction: inout Reaction
+        _ session: SessionID, _ form: Sessions.Form, agent: Name?, _ reaction: inout Reaction
     ) {
         let agent = agent ?? (caller.isOperator ? nil : caller.agent)
         sessions.open(session, form, agent: agent, by: caller, into: &reaction.effects)
@@ -74,10 +74,10 @@ extension Engine {
         case "unsubscribe": try unsubscribe(session, message, bytes, &reaction)
         case "identify":
             try message.checkMembers(["agent"], bytes)
-            guard let agent = try message.text("agent", bytes) else {
+            guard let agent = try message.text("agent", bytes).map({ Name($0) }) else {
                 throw .invalid(field: "agent", "required, the name of the agent that is connected here")
             }
-            try check(.act, .agent, agent)
+            try check(.act, .agent, agent.text)
             sessions.identify(session, agent)
             presence.identify(session, agent)
             // Which messages of chats a client may see depends on who it is.
@@ -146,7 +146,7 @@ extension Engine {
     }
 
     /// Refuses to show the messages of chats to a client that has not said which agent it is.
-    func checkMayListen(_ filters: [Filter], _ agent: String?) throws(NodeError) {
+    func checkMayListen(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
         guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
         throw NodeError(
             status: 403,

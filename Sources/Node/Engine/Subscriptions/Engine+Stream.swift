@@ -6,7 +6,7 @@ import JSON
 extension Engine {
     /// Answers with a stream of the events that a filter wants: from now on, or from `cursor` on.
     package mutating func openStream(
-        _ request: RequestID, _ filter: Filter, cursor: String?, agent: String?, _ reaction: inout Reaction
+        _ request: RequestID, _ filter: Filter, cursor: String?, agent: Name?, _ reaction: inout Reaction
     ) throws(NodeError) {
         try checkOpen()
         try checkMayListen([filter], agent)

@@ -12,7 +12,7 @@ package enum EventFrame {
         switch form {
         case .webSocket: out.append(constant: opening)
         // Clients of queue groups alone get no event by any other way.
-        case .eventStream, .soormaStream:
+        case .eventStream, .adapterStream:
             out.append(constant: "id: ")
             out += cursor()
             out.append(constant: "\nevent: message\ndata: ")
@@ -31,7 +31,7 @@ package enum EventFrame {
                 out.append(UInt8(ascii: "\""))
             }
             out.append(UInt8(ascii: "}"))
-        case .eventStream, .soormaStream:
+        case .eventStream, .adapterStream:
             escapeSeparators(from: start, into: &out)
             out.append(constant: "\n\n")
         }
@@ -84,7 +84,7 @@ package enum EventFrame {
             out.append(constant: "{\"type\":\"cursor\",\"cursor\":\"")
             out += cursor
             out.append(constant: "\"}")
-        case .eventStream, .soormaStream:
+        case .eventStream, .adapterStream:
             out.append(constant: ": heartbeat\nid: ")
             out += cursor
             out.append(constant: "\n\n")

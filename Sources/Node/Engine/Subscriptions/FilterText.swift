@@ -100,7 +100,7 @@ extension Filter {
                 field: "filter", "scope is for SEMP events, topic for bus events; subscribe twice to hear both")
         }
         if let text = scope ?? topic {
-            address = text.count <= RequestBody.maximumTextBytes ? AddressPattern(text) : nil
+            address = text.count <= Name.maximumBytes ? AddressPattern(text) : nil
             guard address != nil else {
                 throw .invalid(field: topic == nil ? "filter.scope" : "filter.topic", Self.expectedPattern)
             }
@@ -145,8 +145,8 @@ extension Filter {
         guard (1...maximumChoices).contains(choices.count) else {
             throw .invalid(field: field, "expected an array of 1 to \(maximumChoices) \(noun)")
         }
-        guard choices.allSatisfy({ $0.count <= RequestBody.maximumTextBytes }) else {
-            throw .invalid(field: field, "expected \(noun) of at most \(RequestBody.maximumTextBytes) bytes")
+        guard choices.allSatisfy({ $0.count <= Name.maximumBytes }) else {
+            throw .invalid(field: field, "expected \(noun) of at most \(Name.maximumBytes) bytes")
         }
         return choices
     }

@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import JSON
 
 /// One session at one node.
 package struct ConsumerID: Hashable, Comparable, Sendable {
@@ -30,7 +31,7 @@ package struct Presence: Sendable {
 
     /// What there is to know of a session.
     package struct Session: Equatable, Sendable {
-        package var agent: String?
+        package var agent: Name?
         /// It listens to an event stream; else it is on `/ws`.
         package var isStream = false
         /// Since when, in milliseconds since the Unix epoch by its node's clock.
@@ -80,11 +81,11 @@ package struct Presence: Sendable {
     package private(set) var peers: [ReplicaID: Peer] = [:]
     private var lingering: [Lingering] = []
     /// Until when agents are shown though their nodes are gone.
-    private var lingeringAgents: [[UInt8]: Instant] = [:]
+    private var lingeringAgents: [Name: Instant] = [:]
     /// The sessions of each agent, its own node's and those of peers, shown or not.
-    private var seats: [[UInt8]: [ConsumerID]] = [:]
+    private var seats: [Name: [ConsumerID]] = [:]
     /// Agents that are shown no more since somebody asked, because their nodes are gone.
-    private var departed: Set<[UInt8]> = []
+    private var departed: Set<Name> = []
     /// Own sessions of which the peers are to be told again.
     private var changed: Set<SessionID> = []
     /// What the groups were not told yet.
@@ -119,13 +120,13 @@ package struct Presence: Sendable {
 
     // MARK: - Own sessions
 
-    package mutating func open(_ id: SessionID, agent: String?, isStream: Bool, nowMs: UInt64) {
+    package mutating func open(_ id: SessionID, agent: Name?, isStream: Bool, nowMs: UInt64) {
         mine[id] = Session(isStream: isStream, sinceMs: nowMs)
         if let agent { identify(id, agent) }
     }
 
-    package mutating func identify(_ id: SessionID, _ agent: String) {
-        guard mine[id] != nil, agent.utf8.count <= Self.maximumAgentBytes, mine[id]?.agent != agent else { return }
+    package mutating func identify(_ id: SessionID, _ agent: Name) {
+        guard mine[id] != nil, agent.text.utf8.count <= Self.maximumAgentBytes, mine[id]?.agent != agent else { return }
         let seat = ConsumerID(node: me, session: id)
         unseat(seat, mine[id]?.agent)
         mine[id]?.agent = agent
@@ -294,7 +295,7 @@ package struct Presence: Sendable {
         let named = peer.sessions.filter { $0.value.agent != nil }.sorted { $0.key < $1.key }
         for (session, it) in named.prefix(Self.maximumLingering - min(lingering.count, Self.maximumLingering)) {
             lingering.append(Lingering(seat: ConsumerID(node: id, session: session), session: it, until: until))
-            guard let agent = it.agent.map({ Array($0.utf8) }) else { continue }
+            guard let agent = it.agent else { continue }
             lingeringAgents[agent] = max(lingeringAgents[agent] ?? until, until)
         }
         counters.lingered += named.count
@@ -321,19 +322,19 @@ package struct Presence: Sendable {
         }
         for (id, peer) in peers where !peer.isLinked {
             guard let since = peer.goneSince, since.advanced(milliseconds: graceMs) <= now else { continue }
-            for session in peer.sessions.values { if let agent = session.agent { departed.insert(Array(agent.utf8)) } }
+            for session in peer.sessions.values { if let agent = session.agent { departed.insert(agent) } }
             remove(id)
         }
     }
 
     // MARK: - By agent
 
-    private mutating func seat(_ seat: ConsumerID, _ agent: String) {
-        seats[Array(agent.utf8), default: []].append(seat)
+    private mutating func seat(_ seat: ConsumerID, _ agent: Name) {
+        seats[agent, default: []].append(seat)
     }
 
-    private mutating func unseat(_ seat: ConsumerID, _ agent: String?) {
-        guard let key = agent.map({ Array($0.utf8) }), var rest = seats.removeValue(forKey: key) else { return }
+    private mutating func unseat(_ seat: ConsumerID, _ agent: Name?) {
+        guard let key = agent, var rest = seats.removeValue(forKey: key) else { return }
         if let at = rest.firstIndex(of: seat) {
             rest.swapAt(at, rest.count - 1)
             rest.removeLast()
@@ -346,21 +347,21 @@ package struct Presence: Sendable {
         peers[peer] = nil
     }
 
-    private mutating func stopLingering(_ agent: String) {
-        lingeringAgents[Array(agent.utf8)] = nil
+    private mutating func stopLingering(_ agent: Name) {
+        lingeringAgents[agent] = nil
         lingering.removeAll { $0.session.agent == agent }
     }
 
     /// Agents that are shown no more since this was asked last, because their nodes are gone; in order.
-    package mutating func takeDeparted() -> [String] {
+    package mutating func takeDeparted() -> [Name] {
         guard !departed.isEmpty else { return [] }
         defer { departed.removeAll() }
-        return departed.sorted { $0.lexicographicallyPrecedes($1) }.map { String(decoding: $0, as: UTF8.self) }
+        return departed.sorted()
     }
 
     /// Whether `sessions` would show one of this agent; costs no more than its own sessions.
-    package func isOnline(_ agent: String, now: Instant) -> Bool {
-        let key = Array(agent.utf8)
+    package func isOnline(_ agent: Name, now: Instant) -> Bool {
+        let key = agent
         if let until = lingeringAgents[key], until > now { return true }
         return seats[key]?.contains { seat in
             guard seat.node != me, let since = peers[seat.node]?.goneSince else { return true }

@@ -1,4 +1,5 @@
 import CRDT
+import JSON
 
 /// The body of a presence frame: which sessions its sender has.
 ///
@@ -37,7 +38,7 @@ package enum SessionList {
                 continue
             }
             frame.append(session.isStream ? 2 : 1)
-            frame.append(text: session.agent ?? "")
+            frame.append(text: session.agent?.text ?? "")
             frame.append(varint: session.sinceMs)
             frame.append(varint: UInt64(session.groups.count))
             for (group, limit) in session.groups.sorted(by: { $0.key < $1.key }) {
@@ -70,7 +71,7 @@ package enum SessionList {
             guard state <= 2 else { throw .badValue(field: "state of a session") }
             var session = Presence.Session(isStream: state == 2)
             let agent = try cursor.text(bytes, limit: Presence.maximumAgentBytes)
-            session.agent = agent.isEmpty ? nil : agent
+            session.agent = agent.isEmpty ? nil : Name(agent)
             session.sinceMs = try cursor.varint(bytes)
             guard session.sinceMs < 1 << 48 else { throw .badValue(field: "since") }
             for _ in 0..<(try cursor.count(bytes, limit: Presence.maximumGroups)) {

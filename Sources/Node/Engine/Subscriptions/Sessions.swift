@@ -16,8 +16,9 @@ package struct Sessions: Sendable {
         case webSocket
         /// Server-Sent Events (HTML standard, section 9.2).
         case eventStream
-        /// Server-Sent Events as Soorma's event service sends them, from queue groups alone.
-        case soormaStream
+        /// Server-Sent Events in the format of an adapter, from queue groups alone. The client knows no cursors, and
+        /// reconnects only after a lost connection.
+        case adapterStream
     }
 
     /// What sessions of one channel have in common.
@@ -27,7 +28,7 @@ package struct Sessions: Sendable {
         /// Whether each event comes with a cursor to resume from.
         package var wantsCursors = false
         /// Whose messages in chats it wants, if it wants any: what one agent may read is another's secret.
-        package var agent: [UInt8]?
+        package var agent: Name?
         /// What they may see; nil for all events.
         package var grants: Grants?
 
@@ -38,7 +39,7 @@ package struct Sessions: Sendable {
     package struct Session: Sendable {
         package let form: Form
         /// Who it is, if it said so.
-        package var agent: String?
+        package var agent: Name?
         /// For whom its commands are carried out.
         package var caller: Caller
         /// What it subscribed to; nil until it first does: until then it gets every SEMP event, and no bus event.
@@ -69,9 +70,9 @@ package struct Sessions: Sendable {
     var readyToResume = UniqueQueue<SessionID>()
     /// Sessions that want to hear of signals.
     package private(set) var watchers: Set<SessionID> = []
-    private var agents: [String: Set<SessionID>] = [:]
+    private var agents: [Name: Set<SessionID>] = [:]
     /// The channels on which an agent gets the messages of its chats, by the bytes of its name.
-    package private(set) var chatChannels: [[UInt8]: Set<ChannelID>] = [:]
+    package private(set) var chatChannels: [Name: Set<ChannelID>] = [:]
     /// How many channels show only some events, as their callers may not see all.
     package private(set) var restrictedChannels = 0
     /// The channels whose sessions get cursors, so that a quiet stream is told how far it has come.
@@ -99,10 +100,10 @@ package struct Sessions: Sendable {
     /// Whether some client has said who it is.
     package var hasAgents: Bool { !agents.isEmpty }
     /// The agents that are connected here, in order.
-    package var agentNames: [String] { agents.keys.sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) } }
+    package var agentNames: [Name] { agents.keys.sorted() }
 
     /// The sessions of an agent here, in order.
-    package func ids(of agent: String) -> [SessionID] { agents[agent]?.sorted() ?? [] }
+    package func ids(of agent: Name) -> [SessionID] { agents[agent]?.sorted() ?? [] }
 
     /// What a channel's sessions have in common.
     package func subscription(of channel: ChannelID) -> Subscription {
@@ -119,7 +120,7 @@ package struct Sessions: Sendable {
 
     /// A client connected; on `/ws` it gets every SEMP event until it subscribes.
     package mutating func open(
-        _ id: SessionID, _ form: Form, agent: String?, by caller: Caller, into effects: inout [Effect]
+        _ id: SessionID, _ form: Form, agent: Name?, by caller: Caller, into effects: inout [Effect]
     ) {
         sessions[id] = Session(form: form, agent: nil, caller: caller, filters: form == .webSocket ? nil : [])
         identify(id, agent)
@@ -127,7 +128,7 @@ package struct Sessions: Sendable {
     }
 
     /// A client says who it is; nil for nobody.
-    package mutating func identify(_ id: SessionID, _ agent: String?) {
+    package mutating func identify(_ id: SessionID, _ agent: Name?) {
         if let old = sessions[id]?.agent {
             agents[old]?.remove(id)
             if agents[old]?.isEmpty ?? false { agents[old] = nil }
@@ -224,7 +225,7 @@ package struct Sessions: Sendable {
         let reading = session.caller.rights.reading
         let subscription = Subscription(
             filters: filters, form: session.form, wantsCursors: session.wantsCursors,
-            agent: wantsChats ? session.agent.map { Array($0.utf8) } : nil,
+            agent: wantsChats ? session.agent : nil,
             grants: wantsPrivate ? reading : reading?.withoutAgentNamespaces)
         let old = session.channel
         let new = session.resume != nil || subscription.filters.isEmpty ? nil : channel(for: subscription)

@@ -1,5 +1,4 @@
 import CRDT
-import Engine
 import Gossip
 
 /// Who decides about what only one node may decide: who gets a message, who speaks, who does a task.
@@ -8,7 +7,7 @@ extension Engine {
     /// Otherwise all nodes that see the same members choose the
     /// same one by rendezvous hashing (Thaler, Ravishankar, 1998). So a node that joins takes nothing over, and one that is
     /// found dead is followed at once.
-    package func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
+    func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
         if let node = preferred.map(cluster.log.node(of:)), let member = cluster.membership.member(node),
             node == settings.replica || member.isPresent, !member.isImpaired
         {
@@ -28,7 +27,7 @@ extension Engine {
     package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
 
     /// This node and the members that are present.
-    package var presentNodes: Set<ReplicaID> {
+    var presentNodes: Set<ReplicaID> {
         Set(cluster.membership.members.filter(\.isPresent).map(\.replica)).union([settings.replica])
     }
 

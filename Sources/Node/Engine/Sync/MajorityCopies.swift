@@ -1,5 +1,6 @@
 import CRDT
 import Gossip
+import JSON
 
 /// Tracks which writes a majority of the roster has stored, for the proposals of strict work (`FencedDecision`).
 ///
@@ -8,7 +9,7 @@ import Gossip
 struct MajorityCopies: Sendable {
     struct Wait: Sendable {
         let kind: DocumentKind
-        let key: [UInt8]
+        let key: Name
         let entries: VersionVector
     }
 
@@ -24,7 +25,7 @@ extension Engine {
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once, and
     /// `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
     package mutating func isStoredByMajority(
-        _ field: String, of kind: DocumentKind, _ key: String, _ reaction: inout Reaction
+        _ field: String, of kind: DocumentKind, _ key: Name, _ reaction: inout Reaction
     ) -> Bool {
         guard let stamp = documents.field(field, of: kind.name(key))?.stamp else { return false }
         if let time = lease.copies.stored[stamp.replica], time >= stamp.time { return true }
@@ -32,7 +33,7 @@ extension Engine {
         var entries = VersionVector()
         entries.advance(stamp.replica, to: cluster.log.head(of: stamp.replica))
         if isStoredByMajority(entries) { return true }
-        lease.copies.awaited[stamp] = MajorityCopies.Wait(kind: kind, key: Array(key.utf8), entries: entries)
+        lease.copies.awaited[stamp] = MajorityCopies.Wait(kind: kind, key: key, entries: entries)
         cluster.ask(
             for: entries, durableOnly: false, copies: cluster.roster.members.count, now: reaction.now,
             into: &clusterEffects, &reaction.bytes)

@@ -42,6 +42,19 @@ package enum JSONValue: Equatable, Sendable {
         }
     }
 
+    /// Reads the JSON text of a client, which may be nested less deeply than a stored value.
+    ///
+    /// - Throws: 400, with the line and column at fault.
+    package init(request bytes: RawSpan) throws(NodeError) {
+        do throws(JSONError) {
+            var scanner = JSONScanner(bytes)
+            self = try Self.read(&scanner, bytes)
+            try scanner.finish(bytes)
+        } catch {
+            throw .invalid(error, in: bytes)
+        }
+    }
+
     private static func read(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError) -> JSONValue {
         switch try scanner.peek(bytes) {
         case .object:
@@ -68,7 +81,7 @@ package enum JSONValue: Equatable, Sendable {
 
     /// The value of a key, the last one's if it stands twice; nil if there is none or this is not an object.
     package subscript(_ key: String) -> JSONValue? {
-        if case .object(let fields) = self { fields.last { $0.key == key }?.value } else { nil }
+        if case .object(let fields) = self { fields.last { $0.key.isSame(as: key) }?.value } else { nil }
     }
 
     /// The text of a string.
@@ -91,7 +104,8 @@ package enum JSONValue: Equatable, Sendable {
         return out
     }
 
-    private func write(into out: inout [UInt8]) {
+    /// Appends the value as compact JSON.
+    package func write(into out: inout [UInt8]) {
         switch self {
         case .null: out += "null".utf8
         case .bool(let value): out += (value ? "true" : "false").utf8
@@ -166,9 +180,9 @@ package enum JSONValue: Equatable, Sendable {
         switch (a, b) {
         case (.null, .null): true
         case (.bool(let a), .bool(let b)): a == b
-        case (.number(let a), .number(let b)), (.string(let a), .string(let b)): a == b
+        case (.number(let a), .number(let b)), (.string(let a), .string(let b)): a.isSame(as: b)
         case (.array(let a), .array(let b)): a == b
-        case (.object(let a), .object(let b)): a.elementsEqual(b) { $0.key == $1.key && $0.value == $1.value }
+        case (.object(let a), .object(let b)): a.elementsEqual(b) { $0.key.isSame(as: $1.key) && $0.value == $1.value }
         case (.null, _), (.bool, _), (.number, _), (.string, _), (.array, _), (.object, _): false
         }
     }
@@ -190,4 +204,30 @@ extension JSONValue: ExpressibleByStringLiteral, ExpressibleByArrayLiteral, Expr
     package init(arrayLiteral elements: JSONValue...) { self = .array(elements) }
     package init(stringLiteral value: String) { self = .string(value) }
     package init(dictionaryLiteral members: (String, JSONValue)...) { self = .object(members.map { ($0, $1) }) }
+}
+
+extension JSONValue {
+    /// A short description of the value, for error messages.
+    package var phrase: String {
+        switch self {
+        case .object: "an object"
+        case .array(let elements): elements.count == 1 ? "an array of 1 value" : "an array of \(elements.count) values"
+        case .string(let text): text.utf8.count <= 64 ? "\"\(text)\"" : "a string of \(text.utf8.count) bytes"
+        case .number(let text): "the number \(text.prefix(32))"
+        case .bool(let value): value ? "true" : "false"
+        case .null: "null"
+        }
+    }
+
+    /// A time in milliseconds since the Unix epoch, as RFC 3339 text.
+    package static func time(_ milliseconds: UInt64) -> JSONValue { .string(ISOTime.text(milliseconds: milliseconds)) }
+
+    package static func number(_ value: Int) -> JSONValue { .number("\(value)") }
+
+    package static func name(_ name: Name) -> JSONValue { .string(name.text) }
+
+    package static func texts(_ values: [String]) -> JSONValue { .array(values.map { .string($0) }) }
+
+    /// The string, or null.
+    package static func optional(_ value: String?) -> JSONValue { value.map { .string($0) } ?? .null }
 }

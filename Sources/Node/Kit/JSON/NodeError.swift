@@ -34,9 +34,6 @@ public struct NodeError: Error, Equatable, Sendable {
         NodeError(
             status: 503, message: "this node is reading what its peers have; ask another node, or again in a moment")
     }
-    /// The same as Soorma's services say it: what they cannot make sense of is 422 there.
-    package var asSoorma: NodeError { status == 400 ? NodeError(status: 422, message: message) : self }
-
     /// The moment asked for lies before what is kept.
     package static func gone(_ message: String) -> NodeError { NodeError(status: 410, message: message) }
 
@@ -55,13 +52,49 @@ public struct NodeError: Error, Equatable, Sendable {
 }
 
 extension NodeError {
-    /// The same refusal, with the location of what it is about in a list.
+    private static let validationPrefix = NodeError.invalid("").message
+
+    /// The error that a closure has thrown. Swift does not infer the error type of a closure.
+    package init(_ error: any Error) { self = error as? NodeError ?? NodeError(status: 500, message: "\(error)") }
+
+    /// The caller may not do this.
+    package static func forbidden(_ message: String) -> NodeError { NodeError(status: 403, message: message) }
+
+    /// This node cannot handle the request now; another one may.
+    package static func unavailable(_ message: String) -> NodeError { NodeError(status: 503, message: message) }
+
+    package static func expected(_ expected: String, found: JSONValue) -> NodeError {
+        .invalid("expected \(expected), found \(found.phrase)")
+    }
+
+    package static func unknown(field: String, known: [String]) -> NodeError {
+        let hint = known.isEmpty ? "no fields are expected" : "the known ones are \(known.joined(separator: ", "))"
+        return .invalid("\(field.shown): unknown field; \(hint)")
+    }
+
+    static func duplicate(field: String) -> NodeError { .invalid("\(field.shown): appears twice; send it once") }
+
+    /// A stored value does not have its declared shape, which means a bug or an incompatible version.
+    package static func unreadable(_ location: String, _ problem: String) -> NodeError {
+        NodeError(status: 500, message: "\(unreadablePrefix)\(location.shown): \(problem); please report this")
+    }
+
+    private static let unreadablePrefix = "cannot read the stored value "
+
+    package var isUnreadableValue: Bool { status == 500 && message.hasPrefix(Self.unreadablePrefix) }
+
+    /// The body of the response.
+    package var json: JSONValue { ["message": .string(message)] }
+
+    /// The message without the prefix of validation errors.
+    package var problem: String { message.dropping(prefix: Self.validationPrefix) ?? message }
+
+    /// The same error, with the path of the field or element that contains the value at fault.
     package func located(at location: String) -> NodeError {
-        let prefix = NodeError.invalid("").message
-        guard message.hasPrefix(prefix) else { return NodeError(status: status, message: "\(location): \(message)") }
-        let rest = message.dropFirst(prefix.count)
-        // What is wrong begins with the name of a member, unless it is about the whole.
-        let isWhole = ["expected ", "invalid JSON "].contains { rest.hasPrefix($0) }
-        return .invalid("\(location)\(isWhole ? ": " : ".")\(rest)")
+        guard let rest = message.dropping(prefix: Self.validationPrefix) else {
+            return NodeError(status: status, message: "\(location): \(message)")
+        }
+        let startsWithPath = rest.utf8.prefix { $0 != UInt8(ascii: " ") }.last == UInt8(ascii: ":")
+        return .invalid(location + (startsWithPath ? rest.hasPrefix("[") ? "" : "." : ": ") + rest)
     }
 }

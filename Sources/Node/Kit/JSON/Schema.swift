@@ -1,101 +1,92 @@
-/// The shape of a JSON value: the part of JSON Schema 2020-12 that the reference needs.
+/// The shape of a JSON value: the part of JSON Schema 2020-12 that the API reference needs.
+///
+/// Schemas are derived from `JSONType`s, so they describe the code that reads and writes the values.
 package indirect enum Schema: Sendable {
-    /// A text; `format` as JSON Schema has it, for example `date-time` or `uuid`.
-    /// Its length in characters, a regular expression that it matches.
-    case text(
-        format: String? = nil, choices: [String] = [], length: ClosedRange<Int>? = nil, pattern: String? = nil,
-        about: String = "")
-    /// A whole number.
-    case integer(ClosedRange<Int>? = nil, about: String = "")
-    /// A number.
-    case number(ClosedRange<Double>? = nil, about: String = "")
-    case boolean(about: String = "")
-    /// Values of one shape; so many of them.
-    case array(Schema, length: ClosedRange<Int>? = nil)
-    /// An object; what is not named may be there too where it `isOpen`, under names of these lengths.
-    case object([Property], isOpen: Bool = true, names: ClosedRange<Int>? = nil)
-    /// An object all of whose members are of one shape.
-    case map(Schema)
-    /// One of the named schemas of the reference.
-    case named(String)
-    /// One of these, or several at once.
-    case anyOf([Schema])
-    /// This, or null.
-    case optional(Schema)
-    /// Any JSON value.
-    case any
+    /// A record has one schema in requests, where fields with a default may be missing and unknown ones are refused,
+    /// and another in responses, where later versions may add fields.
+    package enum Direction: Sendable { case request, response }
 
-    /// The names of all members that an object of this shape may have; nil if it may have others.
-    package func closedMembers(_ schemas: [NamedSchema]) -> [String]? {
-        switch self {
-        case .object(let properties, isOpen: false, _): return properties.map(\.name)
-        case .named(let name): return schemas.first { $0.name == name }?.schema.closedMembers(schemas)
-        case .anyOf(let choices):
-            var names: [String] = []
-            for choice in choices {
-                guard let some = choice.closedMembers(schemas) else { return nil }
-                names += some.filter { !names.contains($0) }
-            }
-            return names
-        default: return nil
-        }
-    }
+    /// `format` is one of JSON Schema's, such as `date-time`. `pattern` is a regular expression.
+    case text(format: String? = nil, choices: [String] = [], length: ClosedRange<Int>? = nil, pattern: String? = nil)
+    case integer(ClosedRange<Int>? = nil)
+    case number(ClosedRange<Double>? = nil)
+    case boolean
+    case array(Schema, length: ClosedRange<Int>? = nil)
+    /// An object that may have further fields if it `isOpen`.
+    case object([Property], isOpen: Bool)
+    /// An object whose values all have one shape. `keys` limits the length of their names.
+    case map(Schema, keys: ClosedRange<Int>? = nil)
+    /// A schema that the reference lists once. It is built on demand, because it may refer to itself.
+    case named(String, @Sendable () -> Schema)
+    case anyOf([Schema])
+    case nullable(Schema)
+    case any
 
     package struct Property: Sendable {
         package let name: String
         package let schema: Schema
-        package var isRequired = false
-        package var about = ""
-
-        package init(name: String, schema: Schema, isRequired: Bool = false, about: String = "") {
-            (self.name, self.schema, self.isRequired, self.about) = (name, schema, isRequired, about)
-        }
-
-        /// A member that is always there.
-        package static func required(_ name: String, _ schema: Schema, _ about: String = "") -> Property {
-            Property(name: name, schema: schema, isRequired: true, about: about)
-        }
-        /// A member that may be missing.
-        package static func maybe(_ name: String, _ schema: Schema, _ about: String = "") -> Property {
-            Property(name: name, schema: schema, about: about)
-        }
-        /// A member that may be missing, or null.
-        package static func orNull(_ name: String, _ schema: Schema, _ about: String = "") -> Property {
-            Property(name: name, schema: .optional(schema), about: about)
-        }
+        package let isRequired: Bool
+        package let about: String
     }
-
-    /// A short text that is not empty: a name, an id, a scope.
-    package static let name = Schema.text(length: 1...1_024)
-    /// A text that is not empty; where it is longer than a name may be, there is nothing of that name.
-    package static let wanted = Schema.text(length: 1...Int.max)
-    /// A universally unique identifier.
-    package static let uuid = Schema.text(format: "uuid")
-    /// A moment as ISO 8601 text.
-    package static let time = Schema.text(format: "date-time")
-    /// A moment as a client may write it: text, or milliseconds since the Unix epoch.
-    package static let moment = Schema.anyOf([.time, .integer(0...(1 << 47) - 1)])
-    /// How many there are of something.
-    package static let count = Schema.integer(0...Int.max)
-
-    /// What the accepting node adds to every event and message.
-    package static let accepted: [Property] = [
-        .required("timestamp", .time, "When it was accepted."),
-        .required("origin", .text(), "The name of the node that accepted it."),
-        .required("replica", .text(pattern: "^[0-9a-f]{16}$"), "The log that it stands in."),
-        .required("seq", .integer(1...Int.max), "Its number there."),
-        .required(
-            "stamp", .text(pattern: "^[0-9a-f]{16}-[0-9a-f]{16}$"),
-            "Sorting these texts sorts what happened, at every node."),
-    ]
 }
 
-/// A schema that several routes share.
-package struct NamedSchema: Sendable {
-    package let name: String
-    package let schema: Schema
+extension Schema {
+    /// The schema as JSON. `reference` renders the named schemas in it.
+    package func json(reference: (_ name: String, _ schema: () -> Schema) -> JSONValue) -> JSONValue {
+        var fields: Fields
+        switch self {
+        case .text(let format, let choices, let length, let pattern):
+            fields = [("type", "string")]
+            if let format { fields.append(("format", .string(format))) }
+            if !choices.isEmpty { fields.append(("enum", .texts(choices))) }
+            fields += Self.limits(length, "minLength", "maxLength")
+            if let pattern { fields.append(("pattern", .string(pattern))) }
+        case .integer(let range): fields = [("type", "integer")] + Self.limits(range, "minimum", "maximum")
+        case .number(let range):
+            fields = [("type", "number")]
+            if let range {
+                fields += [("minimum", .number("\(range.lowerBound)")), ("maximum", .number("\(range.upperBound)"))]
+            }
+        case .boolean: fields = [("type", "boolean")]
+        case .array(let element, let length):
+            fields = [("type", "array"), ("items", element.json(reference: reference))]
+            fields += Self.limits(length, "minItems", "maxItems")
+        case .object(let properties, let isOpen):
+            fields = [("type", "object")]
+            let described = properties.map { (key: $0.name, value: $0.json(reference: reference)) }
+            if !described.isEmpty { fields.append(("properties", .object(described))) }
+            let required = properties.filter(\.isRequired).map(\.name)
+            if !required.isEmpty { fields.append(("required", .texts(required))) }
+            if !isOpen { fields.append(("additionalProperties", .bool(false))) }
+        case .map(let value, let keys):
+            fields = [("type", "object"), ("additionalProperties", value.json(reference: reference))]
+            if keys != nil { fields.append(("propertyNames", .object(Self.limits(keys, "minLength", "maxLength")))) }
+        case .named(let name, let schema): return reference(name, schema)
+        case .anyOf(let schemas): fields = [("anyOf", .array(schemas.map { $0.json(reference: reference) }))]
+        case .nullable(let schema): fields = [("anyOf", [schema.json(reference: reference), ["type": "null"]])]
+        case .any: fields = []
+        }
+        return .object(fields)
+    }
 
-    package init(name: String, schema: Schema) {
-        (self.name, self.schema) = (name, schema)
+    /// The schema as JSON without references. It must not refer to itself.
+    package var inlined: JSONValue { json { _, schema in schema().inlined } }
+
+    private typealias Fields = [(key: String, value: JSONValue)]
+
+    private static func limits(_ range: ClosedRange<Int>?, _ least: String, _ most: String) -> Fields {
+        guard let range else { return [] }
+        // `Int.max` means that a length is unlimited. For a number it is the largest that can be read.
+        if range.upperBound == .max, most != "maximum" { return [(least, .number(range.lowerBound))] }
+        return [(least, .number(range.lowerBound)), (most, .number(range.upperBound))]
+    }
+}
+
+extension Schema.Property {
+    /// OpenAPI 3.1 allows a description beside a reference.
+    fileprivate func json(reference: (String, () -> Schema) -> JSONValue) -> JSONValue {
+        let json = schema.json(reference: reference)
+        guard !about.isEmpty, case .object(let fields) = json else { return json }
+        return .object(fields + [("description", .string(about))])
     }
 }

@@ -13,7 +13,8 @@ package struct URLText: ExpressibleByStringInterpolation, Sendable {
         package init(literalCapacity: Int, interpolationCount: Int) {}
         package mutating func appendLiteral(_ literal: String) { text += literal }
         package mutating func appendInterpolation(_ value: String) { text += value.percentEncoded }
-        package mutating func appendInterpolation(_ value: Int) { text += "\(value)" }
+        package mutating func appendInterpolation(_ value: Name) { text += value.text.percentEncoded }
+        package mutating func appendInterpolation(_ value: some BinaryInteger) { text += "\(value)" }
         /// A part of another URL, which is encoded already.
         package mutating func appendInterpolation(encoded value: String) { text += value }
     }
@@ -40,4 +41,29 @@ extension String {
         }
         return String(decoding: out, as: UTF8.self)
     }
+
+    /// Decodes one segment of a path, or one name or value of a query, where `+` means a space. Returns nil unless the
+    /// result is valid UTF-8.
+    package init?(percentEncoded text: some Collection<UInt8>, isInQuery: Bool = false) {
+        var (out, rest) = ([UInt8](), text[...])
+        while let byte = rest.popFirst() {
+            guard byte == UInt8(ascii: "%") else {
+                out.append(isInQuery && byte == UInt8(ascii: "+") ? UInt8(ascii: " ") : byte)
+                continue
+            }
+            let digits = [rest.popFirst(), rest.popFirst()].compactMap { $0.flatMap { Character(.init($0)).hexDigitValue } }
+            guard digits.count == 2 else { return nil }
+            out.append(UInt8(digits[0] << 4 | digits[1]))
+        }
+        self.init(validating: out, as: UTF8.self)
+    }
+}
+
+/// An HTTP method that routes are served under.
+package enum Method: String, CaseIterable, Sendable {
+    case get = "GET"
+    case post = "POST"
+    case put = "PUT"
+    case patch = "PATCH"
+    case delete = "DELETE"
 }

@@ -15,7 +15,7 @@ package struct ClusterView: Sendable {
     package let majority: Majority
     /// In milliseconds since the Unix epoch.
     package let nowMs: UInt64
-    /// See `Engine.mayBePartitioned`.
+    /// See `ClusterState.mayBePartitioned`.
     package var mayBePartitioned = false
 
     package init(me: ReplicaID, decides: Bool, present: Set<ReplicaID>, majority: Majority, nowMs: UInt64) {
@@ -24,22 +24,11 @@ package struct ClusterView: Sendable {
     }
 
     /// `dueMs` is a time that has come, though the clock may be a little behind it.
-    package init(
-        _ engine: inout Engine, decides: Bool, isStrict: Bool, dueMs: UInt64? = nil, _ reaction: borrowing Reaction
-    ) {
+    package init(_ tx: inout Transaction, decides: Bool, isStrict: Bool, dueMs: UInt64? = nil) {
         self.init(
-            me: engine.replica, decides: decides, present: engine.presentNodes,
-            majority: decides && isStrict ? engine.leasedMajority(at: reaction.now) : Majority(reachable: 0, needed: 1),
-            nowMs: max(dueMs ?? 0, engine.nowMs(reaction)))
-        (log, mayBePartitioned) = (engine.cluster.log.me, decides && engine.mayBePartitioned)
-    }
-}
-
-extension Engine {
-    /// Whether a member may be serving clients without this node knowing of it: it was lost, and has been neither
-    /// removed nor read since.
-    package var mayBePartitioned: Bool {
-        partitions.isWatching
-            || cluster.membership.absentMembers.contains { $0.state == .dead && cluster.roster.contains($0.replica) }
+            me: tx.cluster.me, decides: decides, present: tx.cluster.presentNodes,
+            majority: decides && isStrict ? tx.cluster.leasedMajority() : Majority(reachable: 0, needed: 1),
+            nowMs: max(dueMs ?? 0, tx.nowMs))
+        (log, mayBePartitioned) = (tx.cluster.myLog, decides && tx.cluster.mayBePartitioned)
     }
 }

@@ -2,25 +2,23 @@ import CRDT
 import JSON
 
 /// One version of a grant. Each renewal under the same token is a new revision.
-package struct GrantVersion: Comparable, Sendable {
-    package let token: FencingToken
-    let node: ReplicaID
-    let revision: Int
+package struct GrantVersion: JSONRecord, Comparable {
+    package private(set) var token = FencingToken.lowest
+    private(set) var node = ReplicaID(0)
+    private(set) var revision = 0
+
+    package static let fields: [JSONField<Self>] = [
+        .required("token", \.token, .record), .required("node", \.node, .replica),
+        .field("revision", \.revision, .revision),
+    ]
+
+    package init() {}
+
+    init(token: FencingToken, node: ReplicaID, revision: Int) {
+        (self.token, self.node, self.revision) = (token, node, revision)
+    }
 
     package static func < (a: Self, b: Self) -> Bool { (a.token, a.node, a.revision) < (b.token, b.node, b.revision) }
-}
-
-extension GrantVersion {
-    package init?(_ value: JSONValue?) {
-        guard let value, let token = FencingToken(value["token"]),
-            let node = value["node"]?.string.flatMap({ ReplicaID(text: $0) })
-        else { return nil }
-        self.init(token: token, node: node, revision: value.revision)
-    }
-
-    package var members: [(key: String, value: JSONValue)] {
-        [("token", .number(token.rawValue)), ("node", .string(node.description)), ("revision", .number(revision))]
-    }
 }
 
 /// Marks a decision that grants nothing: an expiry, a release, a failure, or the end of a pause.
@@ -38,21 +36,38 @@ package struct Ending: Equatable, Sendable {
         (grant, self.lacksMajority) = (decision?.grant, lacksMajority)
     }
 
-    /// Reads the field `ends` of a decision.
-    package init?(_ value: JSONValue?) {
-        guard let value, case .object = value else { return nil }
-        lacksMajority = value["minority"] == .bool(true)
-        grant = GrantVersion(value)
-    }
-
-    package var json: JSONValue {
-        var fields: [(key: String, value: JSONValue)] = lacksMajority ? [("minority", .bool(true))] : []
-        if let grant { fields += grant.members }
-        return .object(fields)
+    fileprivate init(grant: GrantVersion?, lacksMajority: Bool) {
+        (self.grant, self.lacksMajority) = (grant, lacksMajority)
     }
 }
 
-extension JSONValue {
-    /// The field `revision` of a stored decision; 0 if it has none.
-    package var revision: Int { Int(min(self["revision"]?.whole ?? 0, 1 << 52)) }
+extension Ending: JSONRepresentable {
+    private struct Shape: JSONRecord {
+        var lacksMajority = false
+        var token: FencingToken?
+        var node: ReplicaID?
+        var revision: Int?
+
+        static let fields: [JSONField<Self>] = [
+            .field("minority", \.lacksMajority, .bool).omitting(json: "false"),
+            .field("token", \.token, .optional(.record)).omittingNull,
+            .field("node", \.node, .optional(.replica)).omittingNull,
+            .field("revision", \.revision, .optional(.revision)).omittingNull,
+        ]
+    }
+
+    package static let jsonType = Shape.jsonType.converting { shape in
+        var grant: GrantVersion?
+        if let token = shape.token, let node = shape.node {
+            grant = GrantVersion(token: token, node: node, revision: shape.revision ?? 0)
+        }
+        return Ending(grant: grant, lacksMajority: shape.lacksMajority)
+    } write: {
+        Shape(lacksMajority: $0.lacksMajority, token: $0.grant?.token, node: $0.grant?.node, revision: $0.grant?.revision)
+    }
+}
+
+extension JSONType<Int> {
+    /// The revision of a stored decision.
+    package static let revision = integer(0...1 << 52)
 }

@@ -15,7 +15,7 @@ package protocol FencedDecision: Sendable {
     var node: ReplicaID { get }
     var token: FencingToken { get }
     /// Who holds the grant, or held it last.
-    var agent: String { get }
+    var agent: Name { get }
     /// Rises with each renewal under the same token.
     var revision: Int { get }
     /// Nil for a decision that ranks by its own token.
@@ -74,45 +74,33 @@ extension ClusterView {
     }
 }
 
-/// A node's last decision, as a document has it.
-package struct StoredDecision: Sendable {
-    package let node: ReplicaID
-    package let field: DocumentMap.Field
-    package let value: JSONValue
-    fileprivate let token: FencingToken
-
-    fileprivate var order: (FencingToken, Int, HybridTimestamp) { (token, value.revision, field.stamp) }
-}
-
-extension [DocumentMap.Field] {
+extension Table where Value: FencedDecision {
     /// The last decision of each node in the fields that `decisionField` names. It has the highest token, and among those
-    /// the highest revision and the latest stamp.
-    package func decisions(_ prefix: String) -> [StoredDecision] {
-        var found: [StoredDecision] = []
-        for field in self where field.name.utf8.starts(with: prefix.utf8) {
-            let id = field.name.utf8.dropFirst(prefix.utf8.count).prefix { $0 != UInt8(ascii: "/") }
-            guard let node = ReplicaID(text: String(decoding: id, as: UTF8.self)),
-                let value = try? JSONValue(field.value), let token = FencingToken(value["token"])
-            else { continue }
-            let decision = StoredDecision(node: node, field: field, value: value, token: token)
+    /// the highest revision and the latest stamp. `node` comes from the name of the field.
+    package func decisions(in fields: [DocumentMap.Field]) throws(NodeError) -> [(node: ReplicaID, entry: Entry)] {
+        func rank(_ entry: Entry) -> (FencingToken, Int, HybridTimestamp) {
+            (entry.value.token, entry.value.revision, entry.field.stamp)
+        }
+        var found: [(node: ReplicaID, entry: Entry)] = []
+        for entry in try entries(in: fields) {
+            let id = Name(bytes: entry.key.text.utf8.prefix { $0 != UInt8(ascii: "/") })
+            guard let node = ReplicaID(text: id.text) else { continue }
             if let at = found.firstIndex(where: { $0.node == node }) {
-                if found[at].order < decision.order { found[at] = decision }
+                if rank(found[at].entry) < rank(entry) { found[at].entry = entry }
             } else {
-                found.append(decision)
+                found.append((node, entry))
             }
         }
         return found
     }
-}
 
-extension Engine {
-    /// Whether a majority has stored the last decision of a node.
-    package mutating func isStoredByMajority(
-        decisionOf node: ReplicaID, _ prefix: String, of kind: DocumentKind, _ key: String, _ reaction: inout Reaction
-    ) -> Bool {
-        let fields = documents.fields(of: kind.name(key), prefix: prefix + node.description)
-        guard let decision = fields.decisions(prefix).first else { return false }
-        return isStoredByMajority(decision.field.name, of: kind, key, &reaction)
+    /// Whether a majority has stored the last decision of a node in a document.
+    package func isStoredByMajority(
+        decisionOf node: ReplicaID, in id: Name, _ tx: inout Transaction
+    ) throws(NodeError) -> Bool {
+        let fields = tx.documents.fields(of: kind.name(id), prefix: prefix + node.description)
+        guard let decision = try decisions(in: fields).first else { return false }
+        return tx.cluster.isStoredByMajority(decision.entry.field.name, of: kind, id)
     }
 }
 
@@ -124,28 +112,39 @@ package struct SeenTokens: Equatable, Sendable {
 
     package init() {}
 
-    /// Reads an object that has, for each node, a token or `{token, revision}`.
-    package init(_ value: JSONValue?) {
-        guard case .object(let members)? = value else { return }
-        for (key, value) in members {
-            guard let node = ReplicaID(text: key), let token = FencingToken(value["token"] ?? value) else { continue }
-            tokens[node] = token
-            if value.revision > 0 { revisions[node] = value.revision }
-        }
-    }
-
     package subscript(node: ReplicaID) -> FencingToken? {
         get { tokens[node] }
         set { tokens[node] = newValue }
     }
+}
 
-    package var json: JSONValue {
-        func value(_ token: FencingToken, _ revision: Int?) -> JSONValue {
-            guard let revision else { return .number(token.rawValue) }
-            return .object([("token", .number(token.rawValue)), ("revision", .number(revision))])
+extension SeenTokens: JSONRepresentable {
+    private struct Revised: JSONRecord {
+        var token = FencingToken.lowest
+        var revision = 0
+
+        static let fields: [JSONField<Self>] = [
+            .required("token", \.token, .record), .field("revision", \.revision, .revision),
+        ]
+    }
+
+    /// An object that has, for each node, a token or `{token, revision}`.
+    package static let jsonType = JSONType<[Name: Either<FencingToken, Revised>]>.map(of: .record).converting { all in
+        var seen = SeenTokens()
+        for (key, value) in all {
+            guard let node = ReplicaID(text: key.text) else { throw NodeError.invalid("expected ids of nodes as keys") }
+            switch value {
+            case .first(let token): seen[node] = token
+            case .second(let revised):
+                (seen[node], seen.revisions[node]) = (revised.token, revised.revision > 0 ? revised.revision : nil)
+            }
         }
-        return .object(
-            tokens.sorted { $0.key < $1.key }.map { ($0.key.description, value($0.value, revisions[$0.key])) })
+        return seen
+    } write: { (seen: SeenTokens) in
+        seen.tokens.reduce(into: [:]) { all, entry in
+            let revised = seen.revisions[entry.key].map { Revised(token: entry.value, revision: $0) }
+            all["\(entry.key)"] = revised.map { .second($0) } ?? .first(entry.value)
+        }
     }
 }
 
@@ -185,7 +184,7 @@ extension Array where Element: FencedDecision {
             guard decision.node != highest.node, !decision.isProposal, decision.holds(at: nowMs) else { return false }
             guard let seen = highest.seen[decision.node], seen >= decision.token else { return true }
             // An agent that has renewed its grant at two nodes has lost nothing.
-            if highest.ending == nil, highest.agent.isSame(as: decision.agent) { return false }
+            if highest.ending == nil, highest.agent == decision.agent { return false }
             return seen == decision.token && highest.seen.revisions[decision.node] ?? 0 < decision.revision
         }
     }

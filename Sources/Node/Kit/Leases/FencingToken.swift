@@ -23,12 +23,6 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
         self.rawValue = rawValue
     }
 
-    /// The number that a JSON value says; nil if it says none.
-    package init?(_ value: JSONValue?) {
-        guard let number = value?.double.flatMap({ Int(exactly: $0) }) else { return nil }
-        self.init(rawValue: number)
-    }
-
     /// The token after the highest that is known, which `node` gave out, when `me` decides.
     package static func next(after highest: (token: FencingToken, node: ReplicaID)?, by me: ReplicaID) -> FencingToken {
         let first = FencingToken(clamping: 1 << counterBits | 1)
@@ -47,6 +41,14 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
     package var counter: Int { rawValue & (1 << Self.counterBits - 1) }
 
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
+}
+
+extension FencingToken: JSONRepresentable {
+    /// The initial value of a record's property, before it is read.
+    package static let lowest = FencingToken(clamping: 1)
+
+    package static let jsonType = JSONType<Int>.integer(1...maximum)
+        .converting(read: { FencingToken(clamping: $0) }, write: { $0.rawValue })
 }
 
 /// Until when something was granted. The node that decides measures it on its monotonic clock (`LeaseTimers`); all

@@ -1,4 +1,5 @@
 import CRDT
+import JSON
 
 /// What lists have to know of a document.
 package protocol DocumentEntry: Sendable {
@@ -7,22 +8,22 @@ package protocol DocumentEntry: Sendable {
     var status: Status { get }
 }
 
-/// Documents of one kind by their age, for lists, and how many there are of each status. Keys are the bytes of their names.
+/// Documents of one kind by their age, for lists, and how many there are of each status.
 package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
-    private var entries: [[UInt8]: Entry] = [:]
+    private var entries: [Name: Entry] = [:]
     /// By rising stamp. Those before `start` are gone: most documents are removed in the order in which they came.
-    private var order: [(created: HybridTimestamp, key: [UInt8])] = []
+    private var order: [(created: HybridTimestamp, key: Name)] = []
     private var start = 0
     private var byStatus: [Entry.Status: Int] = [:]
 
     package init() {}
 
     package var count: Int { entries.count }
-    package subscript(key: [UInt8]) -> Entry? { entries[key] }
+    package subscript(key: Name) -> Entry? { entries[key] }
     package func count(of status: Entry.Status) -> Int { byStatus[status] ?? 0 }
 
     /// Notes what has become of a document; nil if it is gone. Returns what was known of it.
-    package mutating func note(_ key: [UInt8], _ entry: Entry?) -> Entry? {
+    package mutating func note(_ key: Name, _ entry: Entry?) -> Entry? {
         let before = entries[key]
         if let before { byStatus[before.status, default: 0] -= 1 }
         if let entry { byStatus[entry.status, default: 0] += 1 }
@@ -35,13 +36,13 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     }
 
     /// At most so many that are wanted, the newest first, made before a stamp.
-    package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Entry) -> Bool) -> [[UInt8]] {
+    package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Entry) -> Bool) -> [Name] {
         newest(most, before: before) { _, entry in isWanted(entry) }
     }
 
     /// The same for a condition on the key, too.
-    package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: ([UInt8], Entry) -> Bool) -> [[UInt8]] {
-        var found: [[UInt8]] = []
+    package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Name, Entry) -> Bool) -> [Name] {
+        var found: [Name] = []
         var at = before.map { position(of: $0) } ?? order.count
         while at > start, found.count < most {
             at -= 1
@@ -51,8 +52,8 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     }
 
     /// The oldest that are wanted, until `isEnough`.
-    package func oldest(where isWanted: (Entry) -> Bool, until isEnough: (Entry) -> Bool) -> [[UInt8]] {
-        var found: [[UInt8]] = []
+    package func oldest(where isWanted: (Entry) -> Bool, until isEnough: (Entry) -> Bool) -> [Name] {
+        var found: [Name] = []
         for (_, key) in order[start...] {
             guard let entry = entries[key], isWanted(entry) else { continue }
             found.append(key)
@@ -66,7 +67,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
             order.remove(at: position)
             return
         }
-        order[start].key = []
+        order[start].key = ""
         start += 1
         guard start > 64, start > order.count / 2 else { return }
         order.removeFirst(start)

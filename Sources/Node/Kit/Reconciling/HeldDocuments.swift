@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 
 /// Finished documents of one kind that are old enough to be deleted, and wait for a member of the roster.
 ///
@@ -14,7 +15,7 @@ struct HeldDocuments: Sendable {
     private let maximumCount: Int
     /// The documents in the order of their times. Its instants are times on the stamp clock.
     private var queue = LeaseTimers()
-    private var sizes: [[UInt8]: Int] = [:]
+    private var sizes: [Name: Int] = [:]
     private var bytes = 0
     /// Documents with a time up to this one were released at the memory limit.
     private var evictedMs: UInt64 = 0
@@ -24,26 +25,26 @@ struct HeldDocuments: Sendable {
     var isEmpty: Bool { sizes.isEmpty }
 
     /// Holds a document until the cluster has settled past `untilMs`. Returns false if it need not be held.
-    mutating func hold(_ key: [UInt8], untilMs: UInt64, bytes size: Int, _ engine: borrowing Engine) -> Bool {
+    mutating func hold(_ key: Name, untilMs: UInt64, bytes size: Int, _ cluster: ClusterState.Stability) -> Bool {
         remove(key)
-        if !engine.cluster.awaitsAbsent { evictedMs = 0 }
-        guard untilMs > max(engine.cluster.settledMs, evictedMs) else { return false }
+        if !cluster.awaitsAbsent { evictedMs = 0 }
+        guard untilMs > max(cluster.settledMs, evictedMs) else { return false }
         queue.set(key, dueMs: untilMs, nowMs: 0, now: Instant(microseconds: 0))
         sizes[key] = size + Self.overheadBytes
         bytes += size + Self.overheadBytes
         return true
     }
 
-    mutating func remove(_ key: [UInt8]) {
+    mutating func remove(_ key: Name) {
         guard !isEmpty, let size = sizes.removeValue(forKey: key) else { return }
         bytes -= size
         queue.set(key, dueMs: nil, nowMs: 0, now: Instant(microseconds: 0))
     }
 
     /// Releases the oldest document, if it may be deleted now.
-    mutating func release(_ engine: borrowing Engine) -> [UInt8]? {
-        let isFull = engine.cluster.awaitsAbsent && (bytes > engine.bytesForAbsent || sizes.count > maximumCount)
-        let through = Instant(microseconds: isFull ? .max : engine.cluster.settledMs * 1_000)
+    mutating func release(_ cluster: ClusterState.Stability) -> Name? {
+        let isFull = cluster.awaitsAbsent && (bytes > cluster.bytesForAbsent || sizes.count > maximumCount)
+        let through = Instant(microseconds: isFull ? .max : cluster.settledMs * 1_000)
         guard let (key, untilMs) = queue.pop(through) else { return nil }
         if isFull { evictedMs = max(evictedMs, untilMs) }
         remove(key)

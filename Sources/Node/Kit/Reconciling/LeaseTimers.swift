@@ -1,4 +1,5 @@
 import Gossip
+import JSON
 
 /// When leases, pauses and deadlines end about which this node decides, on the monotonic clock: a clock that is set, or
 /// a peer's that runs ahead, ends none of them early.
@@ -8,26 +9,24 @@ import Gossip
 package struct LeaseTimers: Sendable {
     private struct Due: Comparable {
         let at: Instant
-        let key: [UInt8]
-        static func == (a: Self, b: Self) -> Bool { a.at == b.at && a.key == b.key }
-        static func < (a: Self, b: Self) -> Bool {
-            a.at != b.at ? a.at < b.at : a.key.lexicographicallyPrecedes(b.key)
-        }
+        let key: Name
+
+        static func < (a: Self, b: Self) -> Bool { a.at != b.at ? a.at < b.at : a.key < b.key }
     }
 
     /// What is due by a document's word, and when that is here.
-    private var timers: [[UInt8]: (dueMs: UInt64, at: Instant)] = [:]
+    private var timers: [Name: (dueMs: UInt64, at: Instant)] = [:]
     private var heap: [Due] = []
 
     package var count: Int { timers.count }
     /// The documents with which something is due some time.
-    package var keys: [[UInt8]] { Array(timers.keys) }
+    package var keys: [Name] { Array(timers.keys) }
 
     /// When the first is due; nil for none.
     package var wake: Instant? { heap.first?.at }
 
     /// Notes what is due next with a document; nil for nothing.
-    package mutating func set(_ key: [UInt8], dueMs: UInt64?, nowMs: UInt64, now: Instant) {
+    package mutating func set(_ key: Name, dueMs: UInt64?, nowMs: UInt64, now: Instant) {
         guard let dueMs else {
             timers[key] = nil
             return skip()
@@ -43,7 +42,7 @@ package struct LeaseTimers: Sendable {
     private static let longestMs: UInt64 = 100 * 366 * 86_400_000
 
     /// Takes out the next that is due by now, with what its document says of when.
-    package mutating func pop(_ now: Instant) -> (key: [UInt8], dueMs: UInt64)? {
+    package mutating func pop(_ now: Instant) -> (key: Name, dueMs: UInt64)? {
         guard let first = heap.first, first.at <= now, let timer = timers.removeValue(forKey: first.key) else {
             return nil
         }

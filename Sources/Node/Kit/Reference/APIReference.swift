@@ -5,10 +5,25 @@ package struct APIReference: Sendable {
     /// The version of the node.
     package let version: String
     package let operations: [Operation]
-    package let schemas: [NamedSchema]
+    /// The named schemas that the operations refer to, in the order in which they first do.
+    package private(set) var schemas: [(name: String, schema: Schema)] = []
 
-    package init(version: String, operations: [Operation], schemas: [NamedSchema]) {
-        (self.version, self.operations, self.schemas) = (version, operations, schemas)
+    package init(version: String, operations: [Operation]) {
+        (self.version, self.operations) = (version, operations)
+        var open = operations.flatMap { operation in
+            operation.parameters.map(\.schema) + [operation.body?.schema].compactMap(\.self)
+                + operation.allStatuses.compactMap(\.schema)
+        }[...]
+        var found: [(name: String, schema: Schema)] = []
+        while let schema = open.popFirst() {
+            _ = schema.json { name, build in
+                guard !found.contains(where: { $0.name == name }) else { return .null }
+                found.append((name, build()))
+                open.append(found[found.count - 1].schema)
+                return .null
+            }
+        }
+        schemas = found
     }
 
     /// The parts of the reference, in the order of the routes.

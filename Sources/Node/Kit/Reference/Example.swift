@@ -14,7 +14,7 @@ extension APIReference {
         }
         let target = path + (query.isEmpty ? "" : "?" + query.joined(separator: "&"))
         let method = endpoint.method == .get ? "" : " -X \(endpoint.method.rawValue)"
-        let stream = endpoint.answers.contains { $0.type == "text/event-stream" } ? " -N" : ""
+        let stream = endpoint.statuses.contains { $0.mediaType == "text/event-stream" } ? " -N" : ""
         var line = "curl -s\(stream)\(method) 'http://127.0.0.1:5000\(target)'"
         if let body = endpoint.body {
             let json = String(decoding: shown(body.schema, "").encoded(), as: UTF8.self)
@@ -26,26 +26,24 @@ extension APIReference {
     /// A value of a schema, with the members that have to be there; `name` is what it is called where it stands.
     package func shown(_ schema: Schema, _ name: String, depth: Int = 0) -> JSONValue {
         switch schema {
-        case .text(let format, let choices, _, let pattern, _):
+        case .text(let format, let choices, _, let pattern):
             if let first = choices.first { return .string(first) }
             switch format {
             case "uuid": return .string("0190b5e2-7c1a-4d3e-9f00-1234567890ab")
             case "date-time": return .string("2026-01-31T12:00:00.000Z")
             default: return .string(Self.exampleTexts[name] ?? (pattern == nil ? name : "x"))
             }
-        case .integer(let range, _): return .number("\(range.map { max(1, $0.lowerBound) } ?? 1)")
-        case .number(let range, _): return .number("\(range?.upperBound ?? 0.25)")
+        case .integer(let range): return .number("\(range.map { max(1, $0.lowerBound) } ?? 1)")
+        case .number(let range): return .number("\(range?.upperBound ?? 0.25)")
         case .boolean: return .bool(true)
         case .array(let element, _): return .array([shown(element, name, depth: depth + 1)])
-        case .object(let properties, _, _):
+        case .object(let properties, _):
             return .object(
                 properties.filter(\.isRequired).map { ($0.name, shown($0.schema, $0.name, depth: depth + 1)) })
-        case .map(let value): return .object([("key", shown(value, "value", depth: depth + 1))])
-        case .named(let wanted):
-            guard depth < 6, let found = schemas.first(where: { $0.name == wanted }) else { return .null }
-            return shown(found.schema, name, depth: depth + 1)
+        case .map(let value, _): return .object([("key", shown(value, "value", depth: depth + 1))])
+        case .named(_, let schema): return depth < 6 ? shown(schema(), name, depth: depth + 1) : .null
         case .anyOf(let schemas): return schemas.first.map { shown($0, name, depth: depth + 1) } ?? .null
-        case .optional(let schema): return shown(schema, name, depth: depth + 1)
+        case .nullable(let schema): return shown(schema, name, depth: depth + 1)
         case .any: return .object([])
         }
     }

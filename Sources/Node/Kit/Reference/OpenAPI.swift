@@ -67,19 +67,24 @@ extension APIReference {
                     .object([("required", .bool(body.isRequired)), ("content", .object(types.map { ($0, content) }))])
                 ))
         }
-        members.append(("responses", .object(endpoint.allAnswers.map { ("\($0.status)", answer($0, of: endpoint)) })))
+        let statuses = Dictionary(grouping: endpoint.allStatuses, by: \.code).sorted { $0.key < $1.key }
+        members.append(("responses", .object(statuses.map { ("\($0.key)", response($0.value, of: endpoint)) })))
         return .object(members)
     }
 
-    private func answer(_ answer: Operation.Answer, of endpoint: Operation) -> JSONValue {
-        var members: [(key: String, value: JSONValue)] = [("description", .string(answer.about))]
-        let headers = endpoint.headers(of: answer)
+    /// The response with one status code, in each of its media types.
+    private func response(_ forms: [Operation.Status], of endpoint: Operation) -> JSONValue {
+        var members: [(key: String, value: JSONValue)] = [
+            ("description", .string(forms.map(\.about).joined(separator: " ")))
+        ]
+        let headers = endpoint.headers(of: forms[0])
         if !headers.isEmpty {
             members.append(("headers", .object(headers.map { ($0, Self.reference("headers", $0)) })))
         }
-        if let schema = answer.schema {
-            members.append(("content", .object([(answer.type, .object([("schema", schema.json)]))])))
+        let content = forms.compactMap { form in
+            form.schema.map { (key: form.mediaType, value: JSONValue.object([("schema", $0.json)])) }
         }
+        if !content.isEmpty { members.append(("content", .object(content))) }
         return .object(members)
     }
 
@@ -88,7 +93,7 @@ extension APIReference {
             ("name", .string(parameter.name)), ("in", .string(parameter.place.rawValue)),
             ("description", .string(parameter.about)), ("required", .bool(parameter.isRequired)),
             ("schema", parameter.schema.json),
-        ])
+        ] + (parameter.isList ? [("explode", .bool(false))] : []))
     }
 
     private func header(_ header: Reference.Header) -> JSONValue {
@@ -101,69 +106,5 @@ extension APIReference {
 }
 
 extension Schema {
-    /// As JSON Schema 2020-12.
-    package var json: JSONValue {
-        switch self {
-        case .text(let format, let choices, let length, let pattern, let about):
-            .object(
-                [("type", .string("string"))] + (format.map { [("format", .string($0))] } ?? [])
-                    + (choices.isEmpty ? [] : [("enum", .array(choices.map { .string($0) }))])
-                    + Self.bounds(length, "minLength", "maxLength")
-                    + (pattern.map { [("pattern", .string($0))] } ?? []) + Self.described(about))
-        case .integer(let range, let about):
-            .object([("type", .string("integer"))] + Self.bounds(range, "minimum", "maximum") + Self.described(about))
-        case .number(let range, let about):
-            .object(
-                [("type", .string("number"))]
-                    + (range.map {
-                        [("minimum", .number("\($0.lowerBound)")), ("maximum", .number("\($0.upperBound)"))]
-                    } ?? []) + Self.described(about))
-        case .boolean(let about): .object([("type", .string("boolean"))] + Self.described(about))
-        case .array(let element, let length):
-            .object(
-                [("type", .string("array")), ("items", element.json)] + Self.bounds(length, "minItems", "maxItems"))
-        case .object(let properties, let isOpen, let names): Self.object(properties, isOpen: isOpen, names)
-        case .map(let value): .object([("type", .string("object")), ("additionalProperties", value.json)])
-        case .named(let name): APIReference.reference("schemas", name)
-        case .anyOf(let schemas): .object([("anyOf", .array(schemas.map(\.json)))])
-        case .optional(let schema): .object([("anyOf", .array([schema.json, .object([("type", .string("null"))])]))])
-        case .any: .object([])
-        }
-    }
-
-    private typealias Members = [(key: String, value: JSONValue)]
-
-    private static func object(
-        _ properties: [Property], isOpen: Bool, _ names: ClosedRange<Int>?
-    ) -> JSONValue {
-        var members: Members = [("type", .string("object"))]
-        if !properties.isEmpty {
-            members.append(("properties", .object(properties.map { ($0.name, $0.json) })))
-        }
-        let required = properties.filter(\.isRequired).map { JSONValue.string($0.name) }
-        if !required.isEmpty { members.append(("required", .array(required))) }
-        let lengths = Self.bounds(names, "minLength", "maxLength")
-        if !lengths.isEmpty { members.append(("propertyNames", .object(lengths))) }
-        if !isOpen { members.append(("additionalProperties", .bool(false))) }
-        return .object(members)
-    }
-
-    private static func bounds(_ range: ClosedRange<Int>?, _ least: String, _ most: String) -> Members {
-        guard let range else { return [] }
-        // A length without a bound is not one with a great one; of numbers it is the greatest that can be read.
-        if range.upperBound == Int.max, most != "maximum" { return [(least, .number("\(range.lowerBound)"))] }
-        return [(least, .number("\(range.lowerBound)")), (most, .number("\(range.upperBound)"))]
-    }
-
-    private static func described(_ about: String) -> Members {
-        about.isEmpty ? [] : [("description", .string(about))]
-    }
-}
-
-extension Schema.Property {
-    /// The schema with what is said of this member; beside a reference that is allowed since OpenAPI 3.1.
-    fileprivate var json: JSONValue {
-        guard !about.isEmpty, case .object(let members) = schema.json else { return schema.json }
-        return .object(members.filter { $0.key != "description" } + [("description", .string(about))])
-    }
+    fileprivate var json: JSONValue { json { name, _ in APIReference.reference("schemas", name) } }
 }

@@ -1,3 +1,4 @@
+import Engine
 import JSON
 
 /// Headers and parameters that all routes of a kind have in common.
@@ -83,10 +84,10 @@ package enum Reference {
         (
             "Ticket",
             .query(
-                "ticket", .name,
+                "ticket", .text(length: 1...Name.maximumBytes),
                 "Proves who asks where a page can send no headers: see `POST /api/access/tickets`.")
         ),
-        ("AgentQuery", .query("agent", .name, "The same as `Hypha-Agent`, which goes before it.")),
+        ("AgentQuery", .query("agent", .text(length: 1...Name.maximumBytes), "The same as `Hypha-Agent`, which goes before it.")),
     ]
 
     private static let ackLevel = Schema.text(
@@ -98,20 +99,20 @@ extension Operation {
     package enum Kind { case read, write, status }
 
     package var kind: Kind {
-        if tag.isStatus || isEndless { return .status }
+        if traits.kind == .status || isEndless { return .status }
         return method == .get ? .read : .write
     }
 
     /// Whether it answers with something that does not end.
-    package var isEndless: Bool { answers.contains { $0.status == 101 || $0.type == "text/event-stream" } }
+    package var isEndless: Bool { statuses.contains { $0.code == 101 || $0.mediaType == "text/event-stream" } }
 
     /// The parameters that all routes of its kind take: keys of `Reference.parameters`.
     package var commonParameters: [String] {
         var found: [String] = []
         if kind != .status { found.append("Clock") }
         if kind == .write { found += ["Ack", "AckHeader"] }
-        if isEndless, !tag.isSoorma { found.append("Ticket") }
-        if tag.asksWho {
+        if isEndless, tag.dialect.streamsToBrowsers { found.append("Ticket") }
+        if tag.readsAgent {
             found.append("Agent")
             if !parameters.contains(where: { $0.name == "agent" && $0.place == .query }) { found.append("AgentQuery") }
         }
@@ -119,8 +120,8 @@ extension Operation {
     }
 
     /// The headers of an answer: names of `Reference.headers`.
-    package func headers(of answer: Answer) -> [String] {
-        guard answer.status < 300 else { return [] }
+    package func headers(of answer: Status) -> [String] {
+        guard answer.code < 300 else { return [] }
         var found: [String] = []
         if kind != .status { found += ["Hypha-Clock", "Hypha-Clock-Behind", "Hypha-Clock-Lost"] }
         if kind == .write { found += ["Hypha-Ack", "Hypha-Stamp"] }
@@ -129,35 +130,35 @@ extension Operation {
     }
 
     /// Its answers, and the refusals that any route of its kind may give.
-    package var allAnswers: [Answer] {
-        var common: [Answer] = [
-            .refusal(400, "Something in the request is not what it should be."),
-            .refusal(431, "The request's path and headers are longer than 16 KiB."),
+    package var allStatuses: [Status] {
+        var common: [Status] = [
+            .error(400, "Something in the request is not what it should be."),
+            .error(431, "The request's path and headers are longer than 16 KiB."),
         ]
         if body != nil {
             common += [
-                .refusal(413, "The body, or what would be written, is too large."),
-                .refusal(415, "The body's `Content-Type` is not JSON."),
+                .error(413, "The body, or what would be written, is too large."),
+                .error(415, "The body's `Content-Type` is not JSON."),
             ]
         }
-        if tag.isSoorma {
-            common.append(.refusal(422, "A header, a parameter or a member is missing or not what it should be."))
+        if tag.dialect.invalidStatus == 422 {
+            common.append(.error(422, "A header, a parameter or a member is missing or not what it should be."))
         }
-        if tag.asksWho { common.append(.refusal(403, "The agent who asks may not do this.")) }
+        if tag.readsAgent { common.append(.error(403, "The agent who asks may not do this.")) }
         if kind == .write {
             common += [
-                .refusal(409, "It contradicts what is here, or `ack` asks for more nodes than there are."),
-                .refusal(504, "It is written here, and was not confirmed by as many nodes as `ack` asks for in time."),
-                .refusal(507, "This node's disk is full, so it takes no writes."),
+                .error(409, "It contradicts what is here, or `ack` asks for more nodes than there are."),
+                .error(504, "It is written here, and was not confirmed by as many nodes as `ack` asks for in time."),
+                .error(507, "This node's disk is full, so it takes no writes."),
             ]
         }
-        if kind != .status || !tag.isStatus {
+        if traits.kind != .status {
             common.append(
-                .refusal(
+                .error(
                     503, "This node cannot answer now: it catches up, leaves, or has not read what the clock names."))
         }
-        let own = Set(answers.map(\.status))
-        return (answers + common.filter { !own.contains($0.status) }).sorted { $0.status < $1.status }
+        let own = Set(statuses.map(\.code))
+        return (statuses + common.filter { !own.contains($0.code) }).sorted { $0.code < $1.code }
     }
 
     /// Its path as OpenAPI writes it.
@@ -170,7 +171,7 @@ extension Operation {
 
     /// A name for it, unique among all.
     package var operationID: String {
-        let words = path.split(separator: "/").filter { $0 != "api" || tag.isStatus }.map { part in
+        let words = path.split(separator: "/").filter { $0 != "api" || traits.kind == .status }.map { part in
             String(part.filter { $0.isLetter || $0.isNumber || $0 == "_" || $0 == "-" })
         }
         return ([method.rawValue.lowercased()] + words).joined(separator: "_")
@@ -178,16 +179,14 @@ extension Operation {
 }
 
 extension Operation {
-    /// Names of the type of its body besides `application/json`.
+    /// The media types of its body besides `application/json`.
     package var otherTypes: [String] {
-        guard let body else { return [] }
-        return body.otherTypes + (method == .patch ? ["application/merge-patch+json"] : [])
+        body.map { $0.otherTypes + (method == .patch ? ["application/merge-patch+json"] : []) } ?? []
     }
+}
 
-    /// The names in its template, in order.
-    package var pathNames: [String] {
-        path.split(separator: "/").filter { $0.first == "{" }.map { part in
-            String(part.dropFirst().prefix { $0 != "}" && $0 != "." })
-        }
+extension Operation.Parameter {
+    fileprivate static func query(_ name: String, _ schema: Schema, _ about: String) -> Self {
+        Self(name: name, place: .query, schema: schema, about: about)
     }
 }

@@ -77,12 +77,12 @@ extension APIReference {
                 separator: ", ")
             parts.append("<h4>Body\(body.isRequired ? "" : ", optional"): \(types)</h4>\(shape(body.schema))")
         }
-        let answers = endpoint.allAnswers.map { answer in
+        let answers = endpoint.allStatuses.map { answer in
             let shown = answer.schema.map { $0.isError ? "" : shape($0) } ?? ""
-            let type = answer.schema == nil || answer.type == "application/json" ? "" : " (<code>\(answer.type)</code>)"
+            let type = answer.schema == nil || answer.mediaType == "application/json" ? "" : " (<code>\(answer.mediaType)</code>)"
             let headers = endpoint.headers(of: answer).map { "<a href=\"#headers\"><code>\($0)</code></a>" }
             let carried = headers.isEmpty ? "" : "<p class=\"quiet\">\(headers.joined(separator: " "))</p>"
-            return "<tr><td>\(answer.status)</td><td>\(prose(answer.about))\(type)\(shown)\(carried)</td></tr>"
+            return "<tr><td>\(answer.code)</td><td>\(prose(answer.about))\(type)\(shown)\(carried)</td></tr>"
         }
         parts.append("<h4>Answers</h4><table>\(answers.joined())</table>")
         parts.append("<pre>\(escaped(example(endpoint)))</pre></article>\n")
@@ -112,7 +112,7 @@ extension APIReference {
         return "<section id=\"headers\"><h2>Headers of answers</h2><table>\(rows.joined())</table></section>"
     }
 
-    private func schema(_ schema: NamedSchema) -> String {
+    private func schema(_ schema: (name: String, schema: Schema)) -> String {
         "<article id=\"schema-\(schema.name)\"><h3>\(escaped(schema.name))</h3>\(shape(schema.schema))</article>\n"
     }
 
@@ -121,26 +121,26 @@ extension APIReference {
     /// A schema in a few words, or a table of its members.
     private func shape(_ schema: Schema) -> String {
         switch schema {
-        case .text(let format, let choices, let length, let pattern, let about):
+        case .text(let format, let choices, let length, let pattern):
             guard choices.isEmpty else {
-                return choices.map { "<code>\(escaped($0))</code>" }.joined(separator: " | ") + note(about)
+                return choices.map { "<code>\(escaped($0))</code>" }.joined(separator: " | ")
             }
             var words = "text"
             if let format { words += ", " + format }
             if let length { words += bounds(length) + " characters" }
             if let pattern { words += ", like <code>\(escaped(pattern))</code>" }
-            return words + note(about)
-        case .integer(let range, let about): return "whole number" + (range.map { bounds($0) } ?? "") + note(about)
-        case .number(let range, let about):
-            return "number" + (range.map { ", \($0.lowerBound) to \($0.upperBound)" } ?? "") + note(about)
-        case .boolean(let about): return "true or false" + note(about)
+            return words
+        case .integer(let range): return "whole number" + (range.map { bounds($0) } ?? "")
+        case .number(let range):
+            return "number" + (range.map { ", \($0.lowerBound) to \($0.upperBound)" } ?? "")
+        case .boolean: return "true or false"
         case .array(let element, let length):
             return "array\(length.map { " (\($0.lowerBound) to \($0.upperBound))" } ?? "") of " + shape(element)
-        case .object(let properties, _, _): return properties.isEmpty ? "object" : table(properties)
-        case .map(let value): return "object, each member " + shape(value)
-        case .named(let name): return "<a href=\"#schema-\(name)\">\(escaped(name))</a>"
+        case .object(let properties, _): return properties.isEmpty ? "object" : table(properties)
+        case .map(let value, _): return "object, each member " + shape(value)
+        case .named(let name, _): return "<a href=\"#schema-\(name)\">\(escaped(name))</a>"
         case .anyOf(let schemas): return schemas.map(shape).joined(separator: " or ")
-        case .optional(let schema): return shape(schema) + " or null"
+        case .nullable(let schema): return shape(schema) + " or null"
         case .any: return "anything"
         }
     }
@@ -148,8 +148,6 @@ extension APIReference {
     private func bounds(_ range: ClosedRange<Int>) -> String {
         range.upperBound == Int.max ? ", at least \(range.lowerBound)" : ", \(range.lowerBound) to \(range.upperBound)"
     }
-
-    private func note(_ about: String) -> String { about.isEmpty ? "" : ": " + prose(about) }
 
     private func table(_ properties: [Schema.Property]) -> String {
         let rows = properties.map { property in
@@ -207,5 +205,5 @@ extension APIReference {
 
 extension Schema {
     /// Whether it says only what every refusal does.
-    fileprivate var isError: Bool { if case .named("Error") = self { true } else { false } }
+    fileprivate var isError: Bool { if case .named("Error", _) = self { true } else { false } }
 }

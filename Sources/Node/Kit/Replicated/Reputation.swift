@@ -92,40 +92,54 @@ package struct Reputation: Equatable, Sendable {
 
     /// Counts one more in this node's slots.
     fileprivate static func changes(
-        _ merit: Merit, _ reason: JSONValue, of document: String, _ engine: borrowing Engine
+        _ merit: Merit, _ reason: JSONValue, of document: String, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {
-        let slot = "\(merit.rawValue)/\(engine.cluster.log.me)"
-        let before = engine.documents.value(of: slot, in: document).flatMap { count($0) } ?? 0
+        let slot = "\(merit.rawValue)/\(tx.cluster.myLog)"
+        let before = tx.documents.value(of: slot, in: document).flatMap { count($0) } ?? 0
         var number: Int64 = 0
-        for field in Merit.allCases.flatMap({ engine.documents.fields(of: document, prefix: $0.rawValue + "/") }) {
+        for field in Merit.allCases.flatMap({ tx.documents.fields(of: document, prefix: $0.rawValue + "/") }) {
             guard let log = ReplicaID(text: String(field.name.suffix(16))),
-                engine.cluster.log.node(of: log) == engine.replica
+                tx.cluster.node(of: log) == tx.cluster.me
             else { continue }
             number = (number + (count(field.value) ?? 0)) % Int64(maximumReasons)
         }
         return [
             .set(field: slot, value: Array("\(before + 1)".utf8)),
-            .set(field: "\(reasonPrefix)\(engine.replica)/\(number)", value: reason.encoded()),
+            .set(field: "\(reasonPrefix)\(tx.cluster.me)/\(number)", value: reason.encoded()),
         ]
     }
 }
 
-extension Engine {
-    /// How well an agent behaves.
-    package func reputation(of agent: String) -> Reputation {
-        Reputation(documents.fields(of: DocumentKind.reputation.name(agent)))
+extension Reputation {
+    package init(of agent: Name, _ tx: borrowing Transaction) {
+        self.init(tx.documents.fields(of: DocumentKind.reputation.name(agent)))
     }
 
-    /// Counts something for an agent's reputation. `about` is the task or chat, `by` who says so.
-    package mutating func count(
-        _ merit: Merit, of agent: String, about: String, by: String? = nil, note: String? = nil,
-        _ reaction: inout Reaction
+    /// Counts something for an agent's reputation. `about` is the task or chat, and `by` the agent that says so.
+    package static func count(
+        _ merit: Merit, of agent: Name, about: Name, by: Name? = nil, note: String? = nil, _ tx: inout Transaction
     ) throws(NodeError) {
         let document = DocumentKind.reputation.name(agent)
-        var reason: [(key: String, value: JSONValue)] = [("merit", .string(merit.rawValue)), ("about", .string(about))]
-        if let by { reason.append(("by", .string(by))) }
-        if let note { reason.append(("note", .string(note))) }
-        reason.append(("at", .time(nowMs(reaction))))
-        try putOrCreate(document, Reputation.changes(merit, .object(reason), of: document, self), &reaction)
+        var reason = Reason()
+        (reason.merit, reason.about, reason.by, reason.note, reason.atMs) = (merit, about, by, note, tx.nowMs)
+        try tx.putOrCreate(document, changes(merit, reason.json, of: document, tx))
+    }
+
+    /// One event that has counted.
+    package struct Reason: JSONRecord, Equatable {
+        package var merit = Merit.completed
+        package var about: Name = ""
+        var by: Name?
+        var note: String?
+        var atMs: UInt64 = 0
+
+        package static let schemaName: String? = "ReputationReason"
+        package static let fields: [JSONField<Self>] = [
+            .required("merit", \.merit, .choice), .required("about", \.about, .anyName, "The task or the chat."),
+            .field("by", \.by, .optional(.anyName)).omittingNull, .field("note", \.note, .optional(.text)).omittingNull,
+            .required("at", \.atMs, .time),
+        ]
+
+        package init() {}
     }
 }

@@ -64,11 +64,11 @@ extension BoundedCounter {
     }
 
     /// The change that stores this node's slot of a counter in a document.
-    package func change(_ name: String, in document: String, _ engine: borrowing Engine) -> DocumentMap.Change {
-        let (node, log) = (engine.replica, engine.cluster.log.me)
+    package func change(_ name: String, in document: String, _ tx: borrowing Transaction) -> DocumentMap.Change {
+        let (node, log) = (tx.cluster.me, tx.cluster.myLog)
         let field = "\(name)/\(node)" + (log == node ? "" : "/\(log)")
         let (slot, earlier) = (
-            self[node], engine.documents.counter(name, of: document, without: field)?[node] ?? Slot()
+            self[node], tx.documents.counter(name, of: document, without: field)?[node] ?? Slot()
         )
         func number(_ all: UInt64, _ earlier: UInt64?) -> JSONValue { .number("\(all - min(all, earlier ?? 0))") }
         func object(_ all: [ReplicaID: UInt64], _ earlier: [ReplicaID: UInt64]) -> JSONValue {
@@ -83,63 +83,21 @@ extension BoundedCounter {
     }
 }
 
-extension Engine {
-    /// A counter of a document. One node takes over the shares of nodes that have left the roster. The share of a node that
-    /// is only absent waits for it.
-    package func counter(_ name: String, of document: String) -> BoundedCounter? {
-        guard var counter = documents.counter(name, of: document) else { return nil }
-        var gone = counter.holders.filter { node in
-            node != replica && (cluster.removed.contains(node) || !isPresent(node) && cluster.log.hasEnded(node: node))
-        }
-        // Until a restored node meets its cluster, it misses the spending since the backup.
-        guard !gone.isEmpty, !isStranger else { return counter }
-        let roster = cluster.roster
-        let isStrict = documents.value(of: BoundedCounter.noTakeOverField, in: document) != nil
-        gone.removeAll { roster.contains($0) || isStrict && !cluster.removed.contains($0) || !knowsAll(of: $0, roster) }
-        // Not the coordinator: that changes with the health of members, which two nodes may see differently for a moment.
-        let hash = XXH64.hash(Array(document.utf8).span.bytes)
-        let heirs = roster.members.map { (XXH64.avalanche(hash ^ $0.replica.rawValue), $0.replica) }
-        guard let heir = heirs.max(by: <)?.1 else { return counter }
-        for node in gone { counter.inherit(from: node, by: heir) }
-        return counter
+extension BoundedCounter {
+    /// A counter of a document, with the shares of nodes that have left the roster passed on; nil if there is none.
+    package init?(_ name: String, of document: String, _ tx: borrowing Transaction) {
+        guard var counter = tx.documents.counter(name, of: document) else { return nil }
+        let succession = tx.cluster.succession(
+            of: counter.holders, in: document,
+            needsRemoval: tx.documents.value(of: Self.noTakeOverField, in: document) != nil)
+        if let (gone, heir) = succession { for node in gone { counter.inherit(from: node, by: heir) } }
+        self = counter
     }
+}
 
+extension ClusterState {
     /// The names of the first three of these nodes, for a message.
-    package func shownNames(_ nodes: [ReplicaID]) -> String {
-        nodes.prefix(3).map { shownName($0).shown }.joined(separator: ", ")
-    }
-
-    /// Whether no member can hold an unread write of a node that has left the roster: all are present, and have read no more.
-    ///
-    /// Vectors omit retired logs. An unread retirement was written before the link opened, so the handshakes cover those.
-    private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
-        guard cluster.replication.hasReadHandshakes != false else { return false }
-        let isSettled = cluster.replication.isRelaying && cluster.replication.isReadByEverybody(node)
-        return roster.members.allSatisfy { member in
-            guard member.replica != replica else { return true }
-            if isSettled { return member.isPresent }
-            guard member.isPresent, let vector = cluster.replication.vector(of: member.replica) else { return false }
-            return vector.entries.allSatisfy {
-                cluster.log.hasRead($0.replica, $0.sequence) || roster.contains(cluster.log.node(of: $0.replica))
-            }
-        }
-    }
-
-    /// Gives a peer what it asks of this node's share, and half of the rest, so that it need not ask soon again.
-    package mutating func give(
-        _ wanted: SharesWanted, to peer: ReplicaID, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        guard canDecide else { return }
-        var changes: [DocumentMap.Change] = []
-        for (name, amount) in wanted.amounts where amount > 0 {
-            guard var counter = counter(name, of: wanted.document) else { return }
-            let share = counter.share(of: replica)
-            let part = min(share, amount + (share - min(share, amount)) / 2)
-            guard part > 0, counter.give(part, from: replica, to: peer) else { continue }
-            changes.append(counter.change(name, in: wanted.document, self))
-        }
-        if !changes.isEmpty { try put(wanted.document, changes, &reaction) }
-    }
+    package func names(of nodes: [ReplicaID]) -> String { nodes.prefix(3).map { name(of: $0).shown }.joined(separator: ", ") }
 }
 
 /// How much of some counters of a document a node needs. It asks a peer with such a frame, and the answer is what that one writes to
@@ -162,11 +120,25 @@ package struct SharesWanted: Sendable {
         (self.document, self.amounts, self.maker) = (document, amounts, maker)
     }
 
+    /// Gives a peer the requested part of this node's share, and half of the rest, so that it need not ask again soon.
+    package func give(to peer: ReplicaID, _ tx: inout Transaction) throws(NodeError) {
+        guard tx.cluster.canDecide else { return }
+        var changes: [DocumentMap.Change] = []
+        for (name, amount) in amounts where amount > 0 {
+            guard var counter = BoundedCounter(name, of: document, tx) else { return }
+            let share = counter.share(of: tx.cluster.me)
+            let part = min(share, amount + (share - min(share, amount)) / 2)
+            guard part > 0, counter.give(part, from: tx.cluster.me, to: peer) else { continue }
+            changes.append(counter.change(name, in: document, tx))
+        }
+        if !changes.isEmpty { try tx.put(document, changes) }
+    }
+
     /// The peer that can give most; nil if there is none left to ask.
-    fileprivate func richest(besides asked: Set<ReplicaID>, _ engine: borrowing Engine) -> ReplicaID? {
-        let others = engine.presentNodes.filter { $0 != engine.replica && !asked.contains($0) }
-        let counters = amounts.compactMap { engine.counter($0.name, of: document) }
-        guard !counters.isEmpty else { return others.first { $0 == maker.map(engine.cluster.log.node(of:)) } }
+    fileprivate func richest(besides asked: Set<ReplicaID>, _ tx: borrowing Transaction) -> ReplicaID? {
+        let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me && !asked.contains($0) }
+        let counters = amounts.compactMap { BoundedCounter($0.name, of: document, tx) }
+        guard !counters.isEmpty else { return others.first { $0 == maker.map { tx.cluster.node(of: $0) } } }
         return others.max { a, b in
             (counters.map { $0.share(of: a) }.min() ?? 0, a) < (counters.map { $0.share(of: b) }.min() ?? 0, b)
         }
@@ -192,102 +164,61 @@ package struct SharesWanted: Sendable {
     }
 }
 
-/// Requests that need more of a counter than this node may spend. It asks one peer after the other for a part of what that one may
-/// spend, the richest first, and the service tries the request again whenever a part has come.
-package struct ShareWaits<Content: Sendable>: Sendable {
-    private static var maximum: Int { 10_000 }
+/// The state of a request that needs more of a counter than this node may spend. It asks one peer after the other for
+/// a part of its share, the richest first.
+private struct ShareSearch: Sendable {
     /// How long a peer may take to give something, and how long a request waits in all, in milliseconds.
-    private static var patienceMs: UInt64 { 500 }
-    private static var longestMs: UInt64 { 1_500 }
+    static let patienceMs: UInt64 = 500
+    static let longestMs = 1_500
 
-    package struct Waiting: Sendable {
-        package let id: RequestID
-        package let content: Content
-        fileprivate let until: Instant
-        fileprivate var asked: Set<ReplicaID> = []
-        fileprivate var askAgain: Instant
-        /// What this node had when it asked last.
-        fileprivate var had: [UInt64] = []
-        fileprivate var document = ""
+    private var asked: Set<ReplicaID> = []
+    /// This node's shares when it last asked.
+    private var had: [UInt64]?
+    /// Nil if there is no peer left to ask.
+    private(set) var askAgain: Instant?
 
-        fileprivate var wake: Instant { min(until, askAgain) }
-
-        package func isLate(_ now: Instant) -> Bool { until <= now }
+    /// Asks the next peer if the last one has given too little, or nothing in time.
+    mutating func advance(_ wanted: SharesWanted, _ tx: inout Transaction) {
+        let shares = wanted.amounts.map { BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0 }
+        guard shares != had || askAgain.map({ $0 <= tx.now }) == true else { return }
+        (had, askAgain) = (shares, nil)
+        guard let richest = wanted.richest(besides: asked, tx) else { return }
+        asked.insert(richest)
+        askAgain = tx.now.advanced(milliseconds: Self.patienceMs)
+        let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
+        tx.cluster.send(SharesWanted.frame, to: richest) { SharesWanted(wanted.document, missing).encode(into: &$0) }
     }
+}
 
-    private var waiting: [Waiting] = []
-    /// The counters' documents as they were when the requests were tried last.
-    private var versions: [String: UInt64?] = [:]
-    /// No request has to be tried again before this time.
-    package private(set) var wake: Instant?
+/// The result of one attempt to spend from shared counters.
+package enum Spent<Body: JSONRepresentable> {
+    case done(Response<Body>)
+    /// This node's share is too small. `refusal` is the response if no peer gives enough in time.
+    case lacking(SharesWanted, refusal: NodeError)
+}
 
-    package init() {}
+extension Response {
+    /// Runs `attempt`, and again whenever a peer has given this node a part of its share, for at most 1.5 s.
+    package static func spending<Owner: Service>(
+        _ owner: inout Owner, _ tx: inout Transaction,
+        _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>
+    ) throws -> Self { try spending(&owner, &tx, ShareSearch(), attempt) }
 
-    package var count: Int { waiting.count }
-
-    package mutating func add(
-        _ id: RequestID, _ content: Content, for wanted: SharesWanted, _ engine: inout Engine,
-        _ reaction: inout Reaction
-    ) throws(NodeError) {
-        guard waiting.count < Self.maximum else {
-            throw NodeError(
-                status: 503,
-                message: "\(waiting.count) requests wait here for a part of what they spend; ask another node")
+    private static func spending<Owner: Service>(
+        _ owner: inout Owner, _ tx: inout Transaction, _ search: ShareSearch,
+        _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>
+    ) throws -> Self {
+        switch try attempt(&owner, &tx) {
+        case .done(let response): return response
+        case .lacking(let wanted, let refusal):
+            guard tx.now.milliseconds(since: tx.call.startedAt) < ShareSearch.longestMs,
+                let (kind, key) = DocumentKind.split(Array(wanted.document.utf8).span.bytes)
+            else { throw refusal }
+            var search = search
+            search.advance(wanted, &tx)
+            return .wait(
+                for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.askAgain, else: try .refused(refusal)
+            ) { [search] (owner: inout Owner, tx) in try spending(&owner, &tx, search, attempt) }
         }
-        let until = reaction.now.advanced(milliseconds: Self.longestMs)
-        keep(Waiting(id: id, content: content, until: until, askAgain: reaction.now), for: wanted, &engine, &reaction)
-    }
-
-    package mutating func remove(_ id: RequestID) {
-        waiting.removeAll { $0.id == id }
-        if waiting.isEmpty { self = Self() }
-    }
-
-    /// Takes out all.
-    package mutating func takeAll() -> [Waiting] {
-        defer { self = Self() }
-        return waiting
-    }
-
-    /// Takes out those that are to be tried again: their counters have changed, or it is time. Those that still need more have
-    /// to be kept.
-    package mutating func takeReady(_ engine: borrowing Engine, _ now: Instant) -> [Waiting] {
-        guard !waiting.isEmpty else { return [] }
-        let changed = versions.filter { engine.documents.version(of: $0.key) != $0.value }.keys
-        guard !changed.isEmpty || wake.map({ $0 <= now }) ?? false else { return [] }
-        func isReady(_ request: Waiting) -> Bool { changed.contains(request.document) || request.wake <= now }
-        let ready = waiting.filter(isReady)
-        waiting.removeAll(where: isReady)
-        for document in changed { versions[document] = nil }
-        if waiting.isEmpty { versions = [:] }
-        wake = waiting.reduce(nil) { .earliest($0, $1.wake) }
-        return ready
-    }
-
-    /// Lets a request wait on, and asks a peer for more if it is time.
-    package mutating func keep(
-        _ request: Waiting, for wanted: SharesWanted, _ engine: inout Engine, _ reaction: inout Reaction
-    ) {
-        var request = request
-        let shares = wanted.amounts.map {
-            engine.counter($0.name, of: wanted.document)?.share(of: engine.replica) ?? 0
-        }
-        // What came was not enough: somebody else may have the rest.
-        if shares != request.had || request.askAgain <= reaction.now {
-            request.had = shares
-            let richest = wanted.richest(besides: request.asked, engine)
-            request.askAgain = richest == nil ? request.until : reaction.now.advanced(milliseconds: Self.patienceMs)
-            if let richest {
-                request.asked.insert(richest)
-                let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
-                engine.send(SharesWanted.frame, to: richest, &reaction) {
-                    SharesWanted(wanted.document, missing).encode(into: &$0)
-                }
-            }
-        }
-        request.document = wanted.document
-        versions[wanted.document] = .some(engine.documents.version(of: wanted.document))
-        waiting.append(request)
-        wake = .earliest(wake, request.wake)
     }
 }

@@ -1,11 +1,11 @@
-import API
+import Kit
 import Doors
 import Engine
 import Gossip
 import JSON
 import NodeCore
 import SoormaEvents
-import Tools
+import Commands
 import Transport
 
 /// The clients' side of the shell: turns what clients send into inputs of the core, and its effects into what clients get.

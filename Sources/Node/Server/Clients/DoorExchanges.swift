@@ -1,10 +1,10 @@
-import API
+import Kit
 import CRDT
 import Doors
 import Engine
 import JSON
 import NodeCore
-import Subjects
+import NATS
 import Transport
 
 /// Carries out the steps of doors for other protocols: asks the core in the name of their clients, and sends what comes of it.

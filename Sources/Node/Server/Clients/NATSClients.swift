@@ -3,7 +3,7 @@ import Doors
 import Engine
 import JSON
 import NodeCore
-import Subjects
+import NATS
 import Transport
 
 /// The clients of NATS that one loop serves: reads their protocol, and writes it.

@@ -1,5 +1,5 @@
 import Gossip
-import Tools
+import Commands
 import Transport
 
 /// What this node proves to clients of other machines: a certificate from files, or one that the cluster's own authority has signed.

@@ -1,5 +1,5 @@
 import Gossip
-import Tools
+import Commands
 
 /// `hypha key new`: a key for a new cluster.
 struct KeyNewCommand: Command {

@@ -2,7 +2,7 @@ import CRDT
 import Glibc
 import Gossip
 import JSON
-import Tools
+import Commands
 import Transport
 
 /// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups leave it out.

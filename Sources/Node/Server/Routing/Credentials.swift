@@ -1,9 +1,9 @@
-import API
+import Kit
 import Access
 import CRDT
 import Engine
 import Gossip
-import Tools
+import Commands
 import Transport
 
 /// Reads what a request brings to prove who sends it. Secrets end here: the core gets a digest.

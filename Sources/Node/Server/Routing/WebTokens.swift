@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Glibc
 import JSON
-import Tools
+import Commands
 import Transport
 
 /// Checks JSON Web Tokens (RFC 7519) of those whom the operator trusts, with the care of RFC 8725: the key says which algorithm is

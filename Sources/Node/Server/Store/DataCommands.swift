@@ -1,5 +1,5 @@
 import Engine
-import Tools
+import Commands
 
 /// `hypha data check`: one line for each file, and a verdict.
 struct DataCheckCommand: Command {

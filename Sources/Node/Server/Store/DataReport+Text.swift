@@ -3,7 +3,7 @@ import Engine
 import Glibc
 import Gossip
 import JSON
-import Tools
+import Commands
 
 extension DataReport {
     /// Reads a data directory and those of its tenants without locking them. Returns the purpose from its lock file, too.

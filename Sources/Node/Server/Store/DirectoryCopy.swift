@@ -1,7 +1,7 @@
 import Engine
 import Glibc
 import Gossip
-import Tools
+import Commands
 
 /// Copies data directories, to back them up and to restore them.
 enum DirectoryCopy {

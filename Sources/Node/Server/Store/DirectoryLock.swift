@@ -1,7 +1,7 @@
 import CEpoll
 import Engine
 import Glibc
-import Tools
+import Commands
 import Transport
 
 /// A data directory that only this process may write to, as long as this object lives.

@@ -4,7 +4,7 @@ import Engine
 import Glibc
 import Gossip
 import NodeCore
-import Tools
+import Commands
 import Transport
 
 /// The data directory of a durable node, and the thread that writes to it.

@@ -2,7 +2,7 @@ import CEpoll
 import CRDT
 import Engine
 import Glibc
-import Tools
+import Commands
 import Transport
 
 /// A `DecisionMarker` in a shared file mapping. A mark costs no system call, and the kernel keeps it when the process

@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Access {
     private static let tag = Tag(name: "Access", label: "access")

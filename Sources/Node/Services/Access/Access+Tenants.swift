@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Creates and removes tenants. The shell runs a separate core for each one (`Effect.tenants`).
 ///
@@ -31,50 +32,50 @@ extension Access {
     }
 
     /// Notifies the shell if the tenants have changed, or the number of nodes that they run on.
-    mutating func tellTenants(_ engine: borrowing Engine, _ reaction: inout Reaction) {
-        guard engine.settings.tenant == nil else { return }
-        let current = Self.identities(engine.documents)
-        let size = current.isEmpty ? 0 : engine.cluster.roster.electorate.count
+    mutating func tellTenants(_ tx: inout Transaction) {
+        guard tx.settings.tenant == nil else { return }
+        let current = Self.identities(tx.documents)
+        let size = current.isEmpty ? 0 : tx.cluster.roster.electorate.count
         guard current != tenants || size != tenantClusterSize else { return }
         (tenants, tenantClusterSize) = (current, size)
         reaction.effects.append(.tenants(current))
     }
 
-    func listTenants(_ call: Call, _ engine: borrowing Engine, _ reaction: inout Reaction) {
-        reaction.reply(call.id, list: Self.identities(engine.documents).map(\.name)) { name, out in
+    func listTenants(_ call: Call, _ tx: inout Transaction) {
+        reaction.reply(call.id, list: Self.identities(tx.documents).map(\.name)) { name, out in
             out += JSONValue.object([("name", .string(name))]).encoded()
             return true
         }
     }
 
     mutating func createTenant(
-        _ name: String, _ call: Call, _ engine: inout Engine, _ reaction: inout Reaction
+        _ name: String, _ call: Call, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
-        guard engine.settings.tenant == nil else { throw .conflict("a tenant has no tenants") }
-        guard engine.cluster.hasKeys else {
+        try tx.cluster.checkWritable()
+        guard tx.settings.tenant == nil else { throw .conflict("a tenant has no tenants") }
+        guard tx.cluster.hasKeys else {
             throw .conflict("tenants need a cluster with a key: `hypha key new` makes one, and --key-file names it")
         }
-        let known = Self.identities(engine.documents).map(\.name)
+        let known = Self.identities(tx.documents).map(\.name)
         guard !known.contains(name) else { return reaction.reply(call.id, .object([("name", .string(name))])) }
         guard known.count < Self.maximumTenants else {
             throw NodeError(status: 507, message: "there are \(known.count) tenants, which is the most; remove one")
         }
-        let field = "created.\(Self.generation(name, engine.documents)).\(engine.cluster.log.me)"
-        let stamp = try engine.putOrCreate(Self.tenantDocument(name), [.set(field: field, value: [])], &reaction)
-        audit("tenant.created", call, [("name", .string(name))], &engine, &reaction)
+        let field = "created.\(Self.generation(name, tx.documents)).\(tx.cluster.myLog)"
+        let stamp = try tx.putOrCreate(Self.tenantDocument(name), [.set(field: field, value: [])])
+        audit("tenant.created", call, [("name", .string(name))], &tx)
         reaction.reply(call.id, Reply(status: 201, stamp: stamp), .object([("name", .string(name))]))
     }
 
     mutating func removeTenant(
-        _ name: String, _ call: Call, _ engine: inout Engine, _ reaction: inout Reaction
+        _ name: String, _ call: Call, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard Self.identities(engine.documents).contains(where: { $0.name == name }) else {
+        guard Self.identities(tx.documents).contains(where: { $0.name == name }) else {
             throw .notFound("there is no tenant \(name.shown)")
         }
-        let field = "removed.\(Self.generation(name, engine.documents))"
-        let stamp = try engine.put(Self.tenantDocument(name), [.set(field: field, value: [])], &reaction)
-        audit("tenant.removed", call, [("name", .string(name))], &engine, &reaction)
+        let field = "removed.\(Self.generation(name, tx.documents))"
+        let stamp = try tx.put(Self.tenantDocument(name), [.set(field: field, value: [])])
+        audit("tenant.removed", call, [("name", .string(name))], &tx)
         reaction.reply(call.id, Reply(status: 204, stamp: stamp))
     }
 }

@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about tokens, roles and itself.
 package enum AccessRequest: ServiceRequest {

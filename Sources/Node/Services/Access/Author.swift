@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// The identity under which work continues after its request has ended, such as an execution or a schedule.
 ///
@@ -26,19 +27,19 @@ package struct Author: Hashable, Sendable {
     fileprivate var grants: [String] = []
 
     /// The author of work that a client's request begins.
-    package init(_ caller: Caller, _ engine: borrowing Engine) {
+    package init(_ caller: Caller, _ tx: borrowing Transaction) {
         (subject, agent, isProven) = (caller.rights.subject, caller.agent, caller.isProven)
         switch caller.credential {
-        case .loopback: roles = Access.roles(engine.settings.anonymous)
-        case .network: roles = Access.roles(engine.settings.networkAnonymous)
+        case .loopback: roles = Access.roles(tx.settings.anonymous)
+        case .network: roles = Access.roles(tx.settings.networkAnonymous)
         case .key: roles = Access.roles(.operator)
         case .token(let id, _):
-            guard let token = Token(id, engine.documents) else { return }
+            guard let token = Token(id, tx.documents) else { return }
             (origin, roles, grants) = (.token(id: id, untilMs: token.untilMs), token.roles, token.grants)
         case .statement(let statement): (origin, roles) = (.signed(by: statement.signers), statement.roles)
         case .tenant, nil: break
         }
-        if let signer = caller.credential.flatMap({ SignerRecord.signer(ofAnonymous: $0, engine.settings) }) {
+        if let signer = caller.credential.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
             origin = .signed(by: [signer])
         }
     }
@@ -95,17 +96,17 @@ package struct Authors: Sendable {
     /// The caller that an author is now.
     ///
     /// - Throws: 403 if its access was revoked.
-    package mutating func caller(_ author: Author, _ engine: borrowing Engine, nowMs: UInt64) throws(NodeError)
+    package mutating func caller(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) throws(NodeError)
         -> Caller
     {
         guard !author.isPermanentOperator else { return .node(as: author.agent) }
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
-            guard !Self.isRevoked(author, engine, nowMs: nowMs) else {
+            guard !Self.isRevoked(author, tx, nowMs: nowMs) else {
                 throw NodeError(status: 403, message: "the access of its author \(author.name.shown) was revoked")
             }
             let rights = try Access.rights(
-                author.subject, isProven: author.isProven, roles: author.roles, more: author.grants, engine.documents)
+                author.subject, isProven: author.isProven, roles: author.roles, more: author.grants, tx.documents)
             return Caller(author.agent, credential: nil, rights: rights)
         }
         if known.count >= Self.maximumKnown { known.removeAll() }
@@ -113,17 +114,17 @@ package struct Authors: Sendable {
         return try found.get()
     }
 
-    private static func isRevoked(_ author: Author, _ engine: borrowing Engine, nowMs: UInt64) -> Bool {
+    private static func isRevoked(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) -> Bool {
         switch author.origin {
         case .none: return false
-        case .signed(let signers): return signers.contains { SignerRecord.isRemoved($0, engine) }
+        case .signed(let signers): return signers.contains { SignerRecord.isRemoved($0, tx) }
         case .token(let id, let untilMs):
             // A token's document is deleted a week after its end. If it is gone before its expiry, it was revoked.
-            if Token(id, engine.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
+            if Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
             guard untilMs <= nowMs else { return false }
             // The work of an expired token stops when the last of the subject's later tokens is revoked.
-            let all = Access.tokens(engine.documents)
-            engine.meter.charge(steps: 100 * all.count)
+            let all = Access.tokens(tx.documents)
+            tx.meter.charge(steps: 100 * all.count)
             let own = all.filter { $0.subject.isSame(as: author.subject) }
             guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= untilMs else { return false }
             return !own.contains { $0.revokedMs == nil && $0.untilMs > revokedMs }

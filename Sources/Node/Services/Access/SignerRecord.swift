@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Tells the cluster which signers a node has stopped trusting, so that the work of their authors stops (`Authors`).
 ///
@@ -36,14 +37,14 @@ struct SignerRecord: Sendable {
     }
 
     /// Whether some node has stopped trusting a signer that this node does not trust either.
-    static func isRemoved(_ signer: String, _ engine: borrowing Engine) -> Bool {
-        !trusted(engine.settings).contains(signer) && engine.documents.value(of: signer, in: document) != nil
+    static func isRemoved(_ signer: String, _ tx: borrowing Transaction) -> Bool {
+        !trusted(tx.settings).contains(signer) && tx.documents.value(of: signer, in: document) != nil
     }
 
-    mutating func noteUse(of credential: Credential, _ engine: borrowing Engine) {
+    mutating func noteUse(of credential: Credential, _ tx: borrowing Transaction) {
         guard !isNeeded else { return }
         if case .statement = credential { isNeeded = true }
-        isNeeded = isNeeded || Self.signer(ofAnonymous: credential, engine.settings) != nil
+        isNeeded = isNeeded || Self.signer(ofAnonymous: credential, tx.settings) != nil
         isStale = isStale || isNeeded
     }
 
@@ -52,12 +53,12 @@ struct SignerRecord: Sendable {
         isStale = true
     }
 
-    mutating func write(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard isStale, !engine.isCatchingUp, (try? engine.checkWritable()) != nil else { return }
-        let (field, trusted) = ("node/\(engine.settings.name)", Self.trusted(engine.settings))
-        let stored = engine.documents.value(of: field, in: Self.document).flatMap { try? JSONValue($0) }
+    mutating func write(_ tx: inout Transaction) {
+        guard isStale, !tx.cluster.isCatchingUp, (try? tx.cluster.checkWritable()) != nil else { return }
+        let (field, trusted) = ("node/\(tx.settings.name)", Self.trusted(tx.settings))
+        let stored = tx.documents.value(of: field, in: Self.document).flatMap { try? JSONValue($0) }
         let recorded = Set(stored?.elements?.compactMap(\.string) ?? [])
-        let now = JSONValue.number(Int(engine.nowMs(reaction))).encoded()
+        let now = JSONValue.number(Int(tx.nowMs)).encoded()
         var changes = removed.union(recorded).subtracting(trusted).sorted().map {
             DocumentMap.Change.set(field: $0, value: now)
         }
@@ -67,8 +68,8 @@ struct SignerRecord: Sendable {
         }
         (removed, isStale) = ([], false)
         guard !changes.isEmpty else { return }
-        do throws(NodeError) { try engine.putOrCreate(Self.document, changes, &reaction) } catch {
-            reaction.log(.warning, "work that was signed with a removed key continues: \(error.message)")
+        do throws(NodeError) { try tx.putOrCreate(Self.document, changes) } catch {
+            tx.log(.warning, "work that was signed with a removed key continues: \(error.message)")
         }
     }
 }

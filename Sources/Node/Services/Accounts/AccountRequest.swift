@@ -1,5 +1,6 @@
-import API
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about the credits of agents.
 package enum AccountRequest: ServiceRequest {
@@ -48,7 +49,7 @@ extension Accounts {
             about: "In the order of their ids, those that ever had something.",
             parameters: [
                 .query("after", .text(), "Only agents whose ids follow this one: the next page."),
-                .limit(default: Query.defaultLimit),
+                .limit(default: Paging.defaultLimit),
             ], answers: [.ok("The accounts.", .array(.named("Account")))],
             make: { _, query, _ in .accounts(after: query["after"], limit: try query.page().limit) }),
         Endpoint(
@@ -61,7 +62,7 @@ extension Accounts {
                 "The newest first, as long as events are kept. The same comes as events on the topic `AccountEvents`.",
             parameters: [
                 agent, .query("before", .text(), "Only entries older than this: an entry's id, a stamp or a time."),
-                .limit(default: Query.defaultLimit),
+                .limit(default: Paging.defaultLimit),
             ], answers: [.ok("The entries.", .array(.named("AccountEntry"))), unknown], headers: ["Hypha-More"],
             make: { path, query, _ in
                 let page = try query.page()

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// What a request writes to an agent's document: the fields that differ from what is there. So when both sides of a
 /// partition change different fields, both changes stay.
@@ -16,9 +17,9 @@ package struct AgentChanges {
     package let view: AgentView?
     private var list: [DocumentMap.Change] = []
 
-    package init(of agent: String, _ engine: borrowing Engine) {
+    package init(of agent: String, _ tx: borrowing Transaction) {
         self.agent = agent
-        view = AgentView(agent, engine.documents)
+        view = AgentView(agent, tx.documents)
     }
 
     /// The changes for one put; none if everything is there already.
@@ -35,9 +36,9 @@ package struct AgentChanges {
     }
 
     /// Whether the agent is a model gateway after these changes.
-    func resultsInGateway(_ engine: borrowing Engine) -> Bool {
-        let capability = AgentField.capability.name(Engine.gatewaySkill)
-        var isGateway = engine.isGateway(agent)
+    func resultsInGateway(_ tx: borrowing Transaction) -> Bool {
+        let capability = AgentField.capability.name(AgentDirectory.gatewaySkill)
+        var isGateway = tx.agents.isGateway(agent)
         for change in list {
             if case .set(let field, _) = change, field == capability { isGateway = true }
             if case .unset(let field) = change, field == capability { isGateway = false }
@@ -107,8 +108,8 @@ package struct AgentChanges {
         guard count <= maximumMembers else {
             throw .invalid("\(name): may have at most \(maximumMembers) members; put more inside one of them")
         }
-        for (key, _) in members where !(1...RequestBody.maximumTextBytes).contains(key.utf8.count) {
-            throw .invalid("\(name): names of members have 1 to \(RequestBody.maximumTextBytes) bytes")
+        for (key, _) in members where !(1...Name.maximumBytes).contains(key.utf8.count) {
+            throw .invalid("\(name): names of members have 1 to \(Name.maximumBytes) bytes")
         }
     }
 }
@@ -140,10 +141,10 @@ package enum AgentCapability {
         var found: [(name: String, value: [UInt8])] = []
         var seen: Set<[UInt8]> = []
         for element in elements {
-            guard let name = name(of: element), (1...RequestBody.maximumTextBytes).contains(name.utf8.count) else {
+            guard let name = name(of: element), (1...Name.maximumBytes).contains(name.utf8.count) else {
                 throw .invalid(
                     field: "capabilities",
-                    "expected texts of 1 to \(RequestBody.maximumTextBytes) bytes, or objects with such a text as one "
+                    "expected texts of 1 to \(Name.maximumBytes) bytes, or objects with such a text as one "
                         + "of " + nameKeys.joined(separator: ", "))
             }
             guard seen.insert(Array(name.utf8)).inserted else { continue }

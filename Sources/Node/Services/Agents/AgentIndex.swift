@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// What agents are found by.
 package enum AgentTerm: UInt8, Sendable {

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// The public profile as a page for people: no scripts, nothing from other servers, and every text escaped.
 extension AgentView {
@@ -15,10 +15,10 @@ extension AgentView {
         + "@media(prefers-color-scheme:dark){body{color:#e6e8e3;background:#15191c}li{background:#2b3430}"
         + ".state,dt{color:#9aa5ad}.online{color:#6bd497}a{color:#8fc1ff}}"
 
-    func page(_ engine: borrowing Engine, now: Instant) -> String {
+    func page(_ tx: borrowing Transaction, now: Instant) -> String {
         let name = self[.profile].first { $0.name.elementsEqual("name".utf8) }.flatMap { $0.value.span.bytes.jsonText }
         let title = Self.escaped(name.flatMap { $0.isEmpty ? nil : $0 } ?? Array(id.utf8))
-        let online = onlineStatus(engine, now: now)
+        let online = onlineStatus(tx, now: now)
         let profile = self[.profile].map { "<dt>\(Self.escaped($0.name))</dt><dd>\(Self.shown($0.value))</dd>" }
         let resources = self[.resource].map { "<li>\(Self.escaped($0.name))</li>" }
         return """
@@ -29,7 +29,7 @@ extension AgentView {
             <meta name="referrer" content="no-referrer"><title>\(title)</title><style>\(Self.style)</style></head>\
             <body><main><h1>\(title)</h1>\
             <p class="state">\(Self.escaped(id)) · \(Self.escaped(status)) · \
-            <span class="\(online)">\(online)</span> · reputation \(engine.reputation(of: id).score)</p>\
+            <span class="\(online)">\(online)</span> · reputation \(Reputation(of: id, tx).score)</p>\
             \(profile.isEmpty ? "" : "<dl>\(profile.joined())</dl>")\
             \(resources.isEmpty ? "" : "<h2>Resources</h2><ul>\(resources.joined())</ul>")\
             </main></body></html>

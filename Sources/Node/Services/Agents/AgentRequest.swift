@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about agents: their manifests, and the registry's view of the same documents.
 package enum AgentRequest: ServiceRequest {

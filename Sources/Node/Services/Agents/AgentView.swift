@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// An agent as its document describes it. Shown as a manifest, a registration or a public profile.
 package struct AgentView {
@@ -66,8 +66,8 @@ package struct AgentView {
 
     /// Appends the manifest. `chats` are those that the agent is a member of: its rooms besides those that were
     /// written.
-    func appendManifest(chats: [String], _ engine: borrowing Engine, now: Instant, into out: inout [UInt8]) {
-        let shown = chats.filter { engine.may(.read, .chat, $0) }
+    func appendManifest(chats: [String], _ tx: borrowing Transaction, now: Instant, into out: inout [UInt8]) {
+        let shown = chats.filter { tx.may(.read, .chat, $0) }
         let rooms = Set(self[.room].map(\.name) + shown.map { Array($0.utf8) })
         let heartbeat = number(.heartbeat)
         var object = JSONObjectWriter(&out)
@@ -80,11 +80,11 @@ package struct AgentView {
         object.add("available_resources", json: Self.list(self[.resource]), into: &out)
         object.add("capabilities", json: Self.list(self[.capability]), into: &out)
         object.add("public_profile", json: Self.object(self[.profile]), into: &out)
-        object.add("online_status", onlineStatus(engine, now: now), into: &out)
+        object.add("online_status", onlineStatus(tx, now: now), into: &out)
         object.add("last_seen", time: number(.lastSeen).map { max($0, heartbeat ?? 0) } ?? heartbeat, into: &out)
         object.add(
-            "current_focus", json: JSONValue.optional(AttentionQueue.focus(of: id, engine)).encoded(), into: &out)
-        object.add("reputation", Int(engine.reputation(of: id).score), into: &out)
+            "current_focus", json: JSONValue.optional(AttentionQueue.focus(of: id, tx)).encoded(), into: &out)
+        object.add("reputation", Int(Reputation(of: id, tx).score), into: &out)
         for (name, value) in self[.extra] {
             object.add(String(decoding: name, as: UTF8.self), json: value, into: &out)
         }
@@ -115,19 +115,19 @@ package struct AgentView {
     }
 
     /// Appends what everybody may know, for programs.
-    func appendProfile(_ engine: borrowing Engine, now: Instant, into out: inout [UInt8]) {
+    func appendProfile(_ tx: borrowing Transaction, now: Instant, into out: inout [UInt8]) {
         var object = JSONObjectWriter(&out)
         object.add("agent_id", id, into: &out)
         object.add("status", status, into: &out)
-        object.add("online_status", onlineStatus(engine, now: now), into: &out)
+        object.add("online_status", onlineStatus(tx, now: now), into: &out)
         object.add("available_resources", json: Self.list(self[.resource]), into: &out)
         object.add("public_profile", json: Self.object(self[.profile]), into: &out)
-        object.add("reputation", Int(engine.reputation(of: id).score), into: &out)
+        object.add("reputation", Int(Reputation(of: id, tx).score), into: &out)
         object.close(into: &out)
     }
 
-    func onlineStatus(_ engine: borrowing Engine, now: Instant) -> String {
-        engine.presence.isOnline(id, now: now) ? "online" : "offline"
+    func onlineStatus(_ tx: borrowing Transaction, now: Instant) -> String {
+        tx.clients.presence.isOnline(id, now: now) ? "online" : "offline"
     }
 
     /// An array of the members' names; a member that was described is shown as its description.

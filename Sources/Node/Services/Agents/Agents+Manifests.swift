@@ -1,27 +1,26 @@
 import CRDT
 import Chats
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// Manifests: `PUT` replaces one, `PATCH` changes the members that it names.
 extension Agents {
     mutating func writeManifest(
-        _ agent: String, isPatch: Bool, _ call: Call, _ bytes: RawSpan, _ chats: inout Chats, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ agent: String, isPatch: Bool, _ call: Call, _ bytes: RawSpan, _ chats: inout Chats, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard (1...RequestBody.maximumTextBytes).contains(agent.utf8.count) else {
-            throw .invalid("agent_id: must have 1 to \(RequestBody.maximumTextBytes) bytes")
+        guard (1...Name.maximumBytes).contains(agent.utf8.count) else {
+            throw .invalid("agent_id: must have 1 to \(Name.maximumBytes) bytes")
         }
         let body = try RequestBody(bytes)
-        var changes = AgentChanges(of: agent, engine)
+        var changes = AgentChanges(of: agent, tx)
         if isPatch, changes.view == nil { throw .unknownAgent(agent) }
         if let named = try body.text("agent_id"), !named.isSame(as: agent) {
             throw .invalid(field: "agent_id", "the path names \(agent.shown); leave it out, or name the same agent")
         }
-        try read(body, isPatch: isPatch, chats: chats.chats(of: agent, engine), into: &changes)
-        let (view, reply) = try write(changes, by: call.caller, &engine, &reaction)
-        replyManifest(call, view, reply, &chats, engine, &reaction)
+        try read(body, isPatch: isPatch, chats: chats.chats(of: agent, tx), into: &changes)
+        let (view, reply) = try write(changes, by: tx.caller, &tx)
+        replyManifest(call, view, reply, &chats, &tx)
     }
 
     private static let members =
@@ -67,9 +66,9 @@ extension Agents {
 
     func replyManifest(
         _ call: Call, _ view: AgentView, _ reply: Reply, _ chats: inout Chats,
-        _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) {
-        let (chats, now) = (chats.chats(of: view.id, engine), reaction.now)
-        reaction.reply(call.id, reply) { view.appendManifest(chats: chats, engine, now: now, into: &$0) }
+        let (chats, now) = (chats.chats(of: view.id, tx), tx.now)
+        reaction.reply(call.id, reply) { view.appendManifest(chats: chats, tx, now: now, into: &$0) }
     }
 }

@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Agents {
     package static let routes: [Endpoint<AgentRequest>] = manifests + registry

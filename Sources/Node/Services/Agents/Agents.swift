@@ -1,9 +1,9 @@
 import CRDT
 import Chats
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 import Mailboxes
 import Tasks
 
@@ -32,99 +32,99 @@ package struct Agents: Service {
 
     package mutating func answer(
         _ request: AgentRequest, _ call: Call, _ body: RawSpan, _ chats: inout Chats, _ tasks: Tasks,
-        _ mailboxes: inout Mailboxes, _ engine: inout Engine, _ reaction: inout Reaction
+        _ mailboxes: inout Mailboxes, _ tx: inout Transaction
     ) throws(NodeError) {
-        if request.traits.kind == .write { try engine.checkWritable() }
-        if let agent = request.changedAgent { try call.caller.check(is: agent) }
+        if request.traits.kind == .write { try tx.cluster.checkWritable() }
+        if let agent = request.changedAgent { try tx.caller.check(is: agent) }
         switch request {
         case .manifests(let status, let resource, let capability, let after, let limit):
-            index.refresh(engine.documents)
+            index.refresh(tx.documents)
             let found = find(
-                [(.status, status), (.resource, resource)], capability: capability, after: after, atMost: limit, engine)
-            let now = reaction.now
-            reaction.reply(call.id, list: found, atMost: Reaction.longListBytes, within: engine.meter) { id, out in
-                guard engine.may(.read, .agent, id), let view = AgentView(id, engine.documents) else { return false }
-                engine.meter.charge(steps: view.steps)
-                view.appendManifest(chats: chats.chats(of: id, engine), engine, now: now, into: &out)
+                [(.status, status), (.resource, resource)], capability: capability, after: after, atMost: limit, tx)
+            let now = tx.now
+            reaction.reply(call.id, list: found, atMost: Paging.maximumBulkBytes, within: tx.meter) { id, out in
+                guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return false }
+                tx.meter.charge(steps: view.steps)
+                view.appendManifest(chats: chats.chats(of: id, tx), tx, now: now, into: &out)
                 return true
             }
         case .introduce(let agent):
-            try writeManifest(agent, isPatch: false, call, body, &chats, &engine, &reaction)
-        case .patch(let agent): try writeManifest(agent, isPatch: true, call, body, &chats, &engine, &reaction)
+            try writeManifest(agent, isPatch: false, call, body, &chats, &tx)
+        case .patch(let agent): try writeManifest(agent, isPatch: true, call, body, &chats, &tx)
         case .manifest(let agent):
-            replyManifest(call, try engine.agent(agent), Reply(status: 200), &chats, engine, &reaction)
+            replyManifest(call, try tx.agent(agent), Reply(status: 200), &chats, &tx)
         case .profile(let agent, let asPage):
-            let (view, now) = (try engine.agent(agent), reaction.now)
+            let (view, now) = (try tx.agent(agent), tx.now)
             reaction.reply(call.id, Reply(status: 200, content: asPage ? .page : .json)) { out in
                 if asPage {
-                    out += view.page(engine, now: now).utf8
+                    out += view.page(tx, now: now).utf8
                 } else {
-                    view.appendProfile(engine, now: now, into: &out)
+                    view.appendProfile(tx, now: now, into: &out)
                 }
             }
-        case .retire(let agent): try retire(agent, call, &chats, &engine, &reaction)
+        case .retire(let agent): try retire(agent, call, &chats, &tx)
         case .register:
-            let (view, reply) = try register(call.caller, body, &engine, &reaction)
-            replyRegistration(call, view, reply, &mailboxes, engine, &reaction)
+            let (view, reply) = try register(tx.caller, body, &tx)
+            replyRegistration(call, view, reply, &mailboxes, &tx)
         case .registered(let type, let status, let capability, let after, let limit):
-            let now = reaction.now
-            let found = findRegistered(type, status, capability, after: after, atMost: limit, engine, now: now)
-            reaction.reply(call.id, list: found, atMost: Reaction.longListBytes, within: engine.meter) { id, out in
-                guard engine.may(.read, .agent, id), let view = AgentView(id, engine.documents) else { return false }
-                engine.meter.charge(steps: view.steps)
-                let messages = mailboxes.load(of: id, engine).messages
-                view.appendRegistration(isOffline: isOffline(view, engine, now: now), messages: messages, into: &out)
+            let now = tx.now
+            let found = findRegistered(type, status, capability, after: after, atMost: limit, tx, now: now)
+            reaction.reply(call.id, list: found, atMost: Paging.maximumBulkBytes, within: tx.meter) { id, out in
+                guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return false }
+                tx.meter.charge(steps: view.steps)
+                let messages = mailboxes.load(of: id, tx).messages
+                view.appendRegistration(isOffline: isOffline(view, tx, now: now), messages: messages, into: &out)
                 return true
             }
         case .registration(let agent):
-            replyRegistration(call, try engine.agent(agent), Reply(status: 200), &mailboxes, engine, &reaction)
+            replyRegistration(call, try tx.agent(agent), Reply(status: 200), &mailboxes, &tx)
         case .leastBusy(let capability, let key):
-            try showLeastBusy(call, capability: capability, key: key, tasks, &mailboxes, engine, &reaction)
+            try showLeastBusy(call, capability: capability, key: key, tasks, &mailboxes, &tx)
         case .capabilities(let after, let limit):
-            try listCapabilities(call, after: after, limit: limit, engine, &reaction)
-        case .relate(let name): try relate(name, call, body, &engine, &reaction)
+            try listCapabilities(call, after: after, limit: limit, &tx)
+        case .relate(let name): try relate(name, call, body, &tx)
         case .heartbeat(let agent):
-            let (view, reply) = try heartbeat(of: agent, by: call.caller, &engine, &reaction)
-            replyRegistration(call, view, reply, &mailboxes, engine, &reaction)
+            let (view, reply) = try heartbeat(of: agent, by: tx.caller, &tx)
+            replyRegistration(call, view, reply, &mailboxes, &tx)
         case .setStatus(let agent):
-            let (view, reply) = try setStatus(of: agent, by: call.caller, body, &engine, &reaction)
-            replyRegistration(call, view, reply, &mailboxes, engine, &reaction)
+            let (view, reply) = try setStatus(of: agent, by: tx.caller, body, &tx)
+            replyRegistration(call, view, reply, &mailboxes, &tx)
         }
     }
 
     // MARK: - Following the log
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.agent, let key):
             index.stale.note(key)
             let agent = String(decoding: key, as: UTF8.self)
-            if engine.sessions.hasAgents, !engine.isAgent(agent) { retired.append(agent) }
+            if tx.clients.sessions.hasAgents, !tx.agents.exists(agent) { retired.append(agent) }
         case .everything: index.stale.noteEverything()
         case .document, .event: break
         }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .closed(_, let agent?): writeLastSeen(agent, &engine, &reaction)
+        case .closed(_, let agent?): writeLastSeen(agent, &tx)
         // Every node notices, and one of them writes it.
-        case .departed(let agent) where engine.coordinator(of: Array(agent.utf8), preferred: nil) == engine.replica:
-            writeLastSeen(agent, &engine, &reaction)
+        case .departed(let agent) where tx.cluster.coordinator(of: Array(agent.utf8), preferred: nil) == tx.cluster.me:
+            writeLastSeen(agent, &tx)
         default: break
         }
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        if !engine.isCatchingUp { index.refresh(engine.documents) }
-        for agent in retired where !engine.isAgent(agent) {
-            for session in engine.sessions.ids(of: agent) {
+    package mutating func advance(_ tx: inout Transaction) {
+        if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
+        for agent in retired where !tx.agents.exists(agent) {
+            for session in tx.clients.sessions.ids(of: agent) {
                 // A Soorma SDK removes its agent while its stream is open, ends the stream itself, and would connect
                 // again.
-                guard let state = engine.sessions[session], state.form != .soormaStream,
+                guard let state = tx.clients.sessions[session], state.form != .soormaStream,
                     state.agent?.isSame(as: agent) ?? false
                 else { continue }
-                engine.end(session, code: 1_000, "the agent retired", &reaction)
+                tx.clients.end(session, code: 1_000, "the agent retired")
             }
         }
         retired.removeAll()
@@ -137,15 +137,15 @@ package struct Agents: Service {
     }
 
     /// Writes when an agent was last seen, if it has no other session at any node.
-    private func writeLastSeen(_ agent: String, _ engine: inout Engine, _ reaction: inout Reaction) {
+    private func writeLastSeen(_ agent: String, _ tx: inout Transaction) {
         let name = DocumentKind.agent.name(agent)
-        guard !engine.isCatchingUp, !engine.presence.isOnline(agent, now: reaction.now), engine.documents.exists(name),
-            (try? engine.checkWritable()) != nil
+        guard !tx.cluster.isCatchingUp, !tx.clients.presence.isOnline(agent, now: tx.now), tx.documents.exists(name),
+            (try? tx.cluster.checkWritable()) != nil
         else { return }
-        let (field, nowMs) = (AgentField.lastSeen.name(), engine.nowMs(reaction))
-        let last = engine.documents.value(of: field, in: name).flatMap { $0.span.bytes.jsonNumber } ?? 0
+        let (field, nowMs) = (AgentField.lastSeen.name(), tx.nowMs)
+        let last = tx.documents.value(of: field, in: name).flatMap { $0.span.bytes.jsonNumber } ?? 0
         guard nowMs >= last + Self.signsOfLifeEveryMs else { return }
-        _ = try? engine.put(name, [.set(field: field, value: JSONValue.number(Int(nowMs)).encoded())], &reaction)
+        _ = try? tx.put(name, [.set(field: field, value: JSONValue.number(Int(nowMs)).encoded())])
     }
 
     // MARK: - Writing
@@ -153,22 +153,22 @@ package struct Agents: Service {
     /// Writes what changes of an agent, and publishes that there is a new agent or another status. Returns the agent as
     /// it is now, and the head of the answer.
     package mutating func write(
-        _ changes: AgentChanges, by caller: Caller, _ engine: inout Engine, _ reaction: inout Reaction
+        _ changes: AgentChanges, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) -> (AgentView, Reply) {
         let (agent, list) = (changes.agent, try changes.finished())
-        if changes.resultsInGateway(engine) { try engine.checkMayBeGateway() }
+        if changes.resultsInGateway(tx) { try tx.agents.checkMayBeGateway() }
         let name = DocumentKind.agent.name(agent)
         if let old = changes.view {
             guard !list.isEmpty else { return (old, Reply(status: 200)) }
-            try engine.checkSize(of: name, after: list, atMost: Self.maximumBytes, "an agent")
-            let reply = Reply(status: 200, stamp: try engine.put(name, list, &reaction))
-            let view = try engine.agent(agent)
+            try tx.checkSize(of: name, after: list, atMost: Self.maximumBytes, "an agent")
+            let reply = Reply(status: 200, stamp: try tx.put(name, list))
+            let view = try tx.agent(agent)
             if !view.status.isSame(as: old.status) {
-                try engine.publishStatus(of: view, before: old.status, by: caller, &reaction)
+                try tx.publishStatus(of: view, before: old.status, by: caller)
             }
             return (view, reply)
         }
-        index.refresh(engine.documents)
+        index.refresh(tx.documents)
         guard index.count < AgentIndex.maximum else {
             refused += 1
             throw NodeError(
@@ -176,11 +176,11 @@ package struct Agents: Service {
                 message: "there are \(AgentIndex.maximum) agents already; retire those that nobody needs with DELETE "
                     + "/api/manifests/{agent_id}")
         }
-        let reply = Reply(status: 201, stamp: try engine.create(name, list, &reaction))
-        let view = try engine.agent(agent)
+        let reply = Reply(status: 201, stamp: try tx.create(name, list))
+        let view = try tx.agent(agent)
         var manifest: [UInt8] = []
         // A new agent is in no chat.
-        view.appendManifest(chats: [], engine, now: reaction.now, into: &manifest)
+        view.appendManifest(chats: [], tx, now: tx.now, into: &manifest)
         var fields: [(key: String, value: JSONValue)] = [("agentId", .string(agent))]
         // In the event the manifest lies two levels deeper. An event that is refused would hide the new agent.
         if manifest.count <= Self.maximumPublishedBytes, let manifest = try? JSONValue(manifest),
@@ -188,8 +188,8 @@ package struct Agents: Service {
         {
             fields.append(("manifest", manifest))
         }
-        try engine.publish(
-            topic: "AgentLifecycle", "AgentIntroduced", source: caller.agent ?? agent, fields, &reaction)
+        try tx.publish(
+            topic: "AgentLifecycle", "AgentIntroduced", source: caller.agent ?? agent, fields)
         return (view, reply)
     }
 
@@ -199,17 +199,17 @@ package struct Agents: Service {
     /// Removes an agent: it leaves its chats, and nothing of it stays but what it has said. Its turns and tasks are
     /// released by their services, which follow its document.
     package func retire(
-        _ agent: String, _ call: Call, _ chats: inout Chats, _ engine: inout Engine, _ reaction: inout Reaction
+        _ agent: String, _ call: Call, _ chats: inout Chats, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkAgent(agent)
-        try chats.retire(agent, &engine, &reaction)
+        try tx.agents.check(agent)
+        try chats.retire(agent, &tx)
         let attention = DocumentKind.attention.name(agent)
-        if engine.documents.exists(attention) { try engine.put(attention, [.remove], &reaction) }
-        let stamp = try engine.put(DocumentKind.agent.name(agent), [.remove], &reaction)
-        let by = call.caller.agent
-        try engine.publish(
+        if tx.documents.exists(attention) { try tx.put(attention, [.remove]) }
+        let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])
+        let by = tx.caller.agent
+        try tx.publish(
             topic: "AgentLifecycle", "AgentRetired", source: by ?? agent,
-            [("agentId", .string(agent)), ("by", .optional(by))], &reaction)
+            [("agentId", .string(agent)), ("by", .optional(by))])
         reaction.reply(call.id, Reply(status: 204, stamp: stamp))
     }
 
@@ -218,9 +218,9 @@ package struct Agents: Service {
     /// The ids of the agents that Soorma's registry may mean, in order. An agent that no SDK registered is called by
     /// its id.
     package mutating func find(
-        name: String?, consumed: String?, produced: String?, _ engine: borrowing Engine
+        name: String?, consumed: String?, produced: String?, _ tx: borrowing Transaction
     ) -> [String] {
-        index.refresh(engine.documents)
+        index.refresh(tx.documents)
         var found: [String] = []
         index.find([(.label, name), (.consumed, consumed), (.produced, produced)]) { number in
             found.append(String(decoding: index.id(number), as: UTF8.self))
@@ -264,7 +264,7 @@ extension Engine {
             [
                 ("agentId", .string(view.id)), ("newStatus", .string(view.status)), ("oldStatus", .string(before)),
                 ("currentFocus", .optional(AttentionQueue.focus(of: view.id, self))),
-            ], &reaction)
+            ])
     }
 }
 

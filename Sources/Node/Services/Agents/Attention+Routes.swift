@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Attention {
     private static let tag = Tag(name: "Attention", label: "attention")

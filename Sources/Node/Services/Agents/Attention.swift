@@ -1,8 +1,8 @@
 import CRDT
 import Chats
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// What agents attend to (docs/guides/agents.md): for each agent a queue of dialogues, the most urgent first.
 package struct Attention: Service {
@@ -16,38 +16,37 @@ package struct Attention: Service {
     package init() {}
 
     package mutating func answer(
-        _ request: AttentionRequest, _ call: Call, _ body: RawSpan, _ chats: inout Chats, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ request: AttentionRequest, _ call: Call, _ body: RawSpan, _ chats: inout Chats, _ tx: inout Transaction
     ) throws(NodeError) {
         let agent = request.agent
-        if request.traits.kind == .write { try engine.checkWritable() }
-        try engine.checkAgent(agent)
-        try call.caller.check(is: agent)
+        if request.traits.kind == .write { try tx.cluster.checkWritable() }
+        try tx.agents.check(agent)
+        try tx.caller.check(is: agent)
         var (reply, showsFocus) = (Reply(status: 200), false)
         switch request {
         case .queue: break
-        case .set(_, let dialogue): reply = try set(dialogue, of: agent, body, &engine, &reaction)
+        case .set(_, let dialogue): reply = try set(dialogue, of: agent, body, &tx)
         case .drop(_, let dialogue):
-            let stamp = try drop(dialogue, of: agent, by: call.caller, &engine, &reaction)
+            let stamp = try drop(dialogue, of: agent, by: tx.caller, &tx)
             return reaction.reply(call.id, Reply(status: 204, stamp: stamp))
         case .next:
-            reply.stamp = try turnToNext(of: agent, by: call.caller, body, &engine, &reaction)
+            reply.stamp = try turnToNext(of: agent, by: tx.caller, body, &tx)
             showsFocus = true
         }
         reaction.reply(
-            call.id, reply, show(agent, showsFocus: showsFocus, &chats, engine, nowMs: engine.nowMs(reaction)))
+            call.id, reply, show(agent, showsFocus: showsFocus, &chats, tx, nowMs: tx.nowMs))
     }
 
     // MARK: - Writing
 
     /// Writes the members of a dialogue that the body names; null stands for the default. The others stay as they are.
     private func set(
-        _ id: String, of agent: String, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, of agent: String, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Reply {
-        guard (1...RequestBody.maximumTextBytes).contains(id.utf8.count) else {
-            throw .invalid("dialogue_id: must have 1 to \(RequestBody.maximumTextBytes) bytes")
+        guard (1...Name.maximumBytes).contains(id.utf8.count) else {
+            throw .invalid("dialogue_id: must have 1 to \(Name.maximumBytes) bytes")
         }
-        let (body, queue) = (try RequestBody(bytes), AttentionQueue(of: agent, engine))
+        let (body, queue) = (try RequestBody(bytes), AttentionQueue(of: agent, tx))
         let (known, standard) = (queue[id], AttentionQueue.Dialogue(id))
         guard known != nil || queue.dialogues.count < AttentionQueue.maximum else {
             throw .conflict(
@@ -62,37 +61,37 @@ package struct Attention: Service {
         dialogue.importance = try body.double("importance", 0...10) ?? dialogue.importance
         dialogue.deadlineMs = try body.moment("deadline") ?? dialogue.deadlineMs
         dialogue.relation = try body.double("relation", 0...1) ?? dialogue.relation
-        dialogue.lastMs = try body.moment("last_interaction") ?? known?.lastMs ?? engine.nowMs(reaction)
+        dialogue.lastMs = try body.moment("last_interaction") ?? known?.lastMs ?? tx.nowMs
         dialogue.state = body["state"] ?? dialogue.state
         var reply = Reply(status: known == nil ? 201 : 200)
         if dialogue != known {
             let (name, changes) = (DocumentKind.attention.name(agent), [dialogue.change])
-            try engine.checkSize(of: name, after: changes, atMost: Self.maximumBytes, "an attention queue")
-            reply.stamp = try engine.putOrCreate(name, changes, &reaction)
+            try tx.checkSize(of: name, after: changes, atMost: Self.maximumBytes, "an attention queue")
+            reply.stamp = try tx.putOrCreate(name, changes)
         }
         return reply
     }
 
     private func drop(
-        _ id: String, of agent: String, by caller: Caller, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, of agent: String, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let queue = AttentionQueue(of: agent, engine)
+        let queue = AttentionQueue(of: agent, tx)
         guard queue[id] != nil else {
             throw .notFound("\(agent.shown) has no dialogue \(id.shown) here; GET its attention for those it has")
         }
         let isFocus = queue.focus?.id.isSame(as: id) ?? false
         let changes = [AttentionQueue.dialoguePrefix + id] + (isFocus ? [AttentionQueue.focusField] : [])
-        let stamp = try engine.put(DocumentKind.attention.name(agent), changes.map { .unset(field: $0) }, &reaction)
-        if isFocus { try publishFocus(of: agent, by: caller, &engine, &reaction) }
+        let stamp = try tx.put(DocumentKind.attention.name(agent), changes.map { .unset(field: $0) })
+        if isFocus { try publishFocus(of: agent, by: caller, &tx) }
         return stamp
     }
 
     /// Keeps the state of the dialogue that the agent leaves, and turns to the most urgent of the others.
     private func turnToNext(
-        of agent: String, by caller: Caller, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        of agent: String, by caller: Caller, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
-        let (body, queue) = (try RequestBody(bytes, mayBeEmpty: true), AttentionQueue(of: agent, engine))
-        let nowMs = engine.nowMs(reaction)
+        let (body, queue) = (try RequestBody(bytes, mayBeEmpty: true), AttentionQueue(of: agent, tx))
+        let nowMs = tx.nowMs
         var changes: [DocumentMap.Change] = []
         if var left = queue.focus {
             left.state = body.isNull("state") ? .null : body["state"] ?? left.state
@@ -110,27 +109,27 @@ package struct Attention: Service {
         let name = DocumentKind.attention.name(agent)
         // An agent with a full queue can still move on.
         if body["state"] != nil {
-            try engine.checkSize(of: name, after: changes, atMost: Self.maximumBytes, "an attention queue")
+            try tx.checkSize(of: name, after: changes, atMost: Self.maximumBytes, "an attention queue")
         }
-        let stamp = try engine.put(name, changes, &reaction)
-        if next != nil { try publishFocus(of: agent, by: caller, &engine, &reaction) }
+        let stamp = try tx.put(name, changes)
+        if next != nil { try publishFocus(of: agent, by: caller, &tx) }
         return stamp
     }
 
     private func publishFocus(
-        of agent: String, by caller: Caller, _ engine: inout Engine, _ reaction: inout Reaction
+        of agent: String, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) {
-        let view = try engine.agent(agent)
-        try engine.publishStatus(of: view, before: view.status, by: caller, &reaction)
+        let view = try tx.agent(agent)
+        try tx.publishStatus(of: view, before: view.status, by: caller)
     }
 
     // MARK: - Showing
 
     /// The queue. With `showsFocus` only the dialogue that the agent attends to comes with its state.
     private func show(
-        _ agent: String, showsFocus: Bool, _ chats: inout Chats, _ engine: borrowing Engine, nowMs: UInt64
+        _ agent: String, showsFocus: Bool, _ chats: inout Chats, _ tx: borrowing Transaction, nowMs: UInt64
     ) -> JSONValue {
-        let queue = AttentionQueue(of: agent, engine)
+        let queue = AttentionQueue(of: agent, tx)
         func show(_ dialogue: AttentionQueue.Dialogue, _ priority: Double, showsState: Bool) -> JSONValue {
             var members: [(key: String, value: JSONValue)] = [
                 ("dialogue_id", .string(dialogue.id)),
@@ -140,7 +139,7 @@ package struct Attention: Service {
                 ("deadline", dialogue.deadlineMs.map { .time($0) } ?? .null),
                 ("relation", .number("\(dialogue.relation)")),
             ]
-            if engine.may(.read, .chat, dialogue.id), let unread = chats.unreadCount(of: agent, in: dialogue.id, engine)
+            if tx.may(.read, .chat, dialogue.id), let unread = chats.unreadCount(of: agent, in: dialogue.id, tx)
             {
                 members.append(("unread", .number(unread)))
             }

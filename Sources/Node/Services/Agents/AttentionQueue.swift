@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
     /// What an agent attends to, by agent id.
@@ -78,24 +79,24 @@ struct AttentionQueue {
     static let focusField = "focus"
     static let dialoguePrefix = "dialogue/"
 
-    init(of agent: String, _ engine: borrowing Engine) {
-        for field in engine.documents.fields(of: DocumentKind.attention.name(agent)) {
+    init(of agent: String, _ tx: borrowing Transaction) {
+        for field in tx.documents.fields(of: DocumentKind.attention.name(agent)) {
             updatedMs = max(updatedMs ?? 0, field.wallMs)
             guard field.name.utf8.starts(with: Self.dialoguePrefix.utf8), let value = try? JSONValue(field.value) else {
                 continue
             }
             dialogues.append(Dialogue(field.name.dropping(bytes: Self.dialoguePrefix.utf8.count), value))
         }
-        focus = Self.focus(of: agent, engine).flatMap { self[$0] }
+        focus = Self.focus(of: agent, tx).flatMap { self[$0] }
     }
 
     /// The id of the dialogue that an agent attends to; nil for none.
-    static func focus(of agent: String, _ engine: borrowing Engine) -> String? {
+    static func focus(of agent: String, _ tx: borrowing Transaction) -> String? {
         let name = DocumentKind.attention.name(agent)
         // One side of a partition may have dropped the dialogue that the other side turned to.
-        guard let focus = engine.documents.value(of: focusField, in: name).flatMap({ $0.span.bytes.jsonText }),
+        guard let focus = tx.documents.value(of: focusField, in: name).flatMap({ $0.span.bytes.jsonText }),
             case let id = String(decoding: focus, as: UTF8.self),
-            engine.documents.value(of: dialoguePrefix + id, in: name) != nil
+            tx.documents.value(of: dialoguePrefix + id, in: name) != nil
         else { return nil }
         return id
     }

@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about what an agent attends to.
 package enum AttentionRequest: ServiceRequest {

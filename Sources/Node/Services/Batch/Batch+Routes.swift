@@ -1,6 +1,6 @@
-import API
 import Context
 import JSON
+import Kit
 
 extension Batch {
     package static let routes: [Endpoint<BatchRequest>] = [

@@ -3,6 +3,7 @@ import Context
 import Engine
 import Graph
 import JSON
+import Kit
 
 /// Several writes in one request, of which every node applies all or none.
 ///
@@ -18,26 +19,26 @@ package struct Batch: Service {
 
     package func answer(
         _ request: BatchRequest, _ call: Call, _ body: RawSpan, _ context: inout Contexts, _ graph: Graph,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let writes = try Write.all(body)
-        engine.beginTransaction()
+        tx.beginTransaction()
         var results: [Outcome] = []
         for write in writes {
             do throws(NodeError) {
-                try engine.meter.require(for: "a batch with this write")
-                results.append(try Self.stage(write, call.caller, &context, graph, &engine, &reaction))
+                try tx.meter.require(for: "a batch with this write")
+                results.append(try Self.stage(write, tx.caller, &context, graph, &tx))
             } catch {
-                engine.endRehearsal()
+                tx.endRehearsal()
                 // The service has noted namespaces that do not exist after all.
                 for case .context(_, let namespace, _) in writes.map(\.action) {
-                    context.apply(.document(.context, key: Array(namespace.utf8)), engine)
+                    context.apply(.document(.context, key: Array(namespace.utf8)), tx)
                 }
                 throw error.located(at: write.location)
             }
         }
-        let stamps = engine.commitTransaction(&reaction)
+        let stamps = tx.commitTransaction()
         reaction.reply(call.id, .array(results.map { Self.json($0, stamps) }))
     }
 
@@ -45,28 +46,27 @@ package struct Batch: Service {
     private typealias Outcome = (reply: Reply, id: String?)
 
     private static func stage(
-        _ write: Write, _ caller: Caller, _ context: inout Contexts, _ graph: Graph, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ write: Write, _ caller: Caller, _ context: inout Contexts, _ graph: Graph, _ tx: inout Transaction
     ) throws(NodeError) -> Outcome {
         let body = write.body.span.bytes
         let node: Graph.Answer
         switch write.action {
         case .event: break
-        case .context(_, let namespace, _): try engine.check(.write, .context, namespace)
-        case .postNode, .patchNode, .deleteNode, .postEdge, .deleteEdges: try engine.check(.write, .memory, "graph")
+        case .context(_, let namespace, _): try tx.check(.write, .context, namespace)
+        case .postNode, .patchNode, .deleteNode, .postEdge, .deleteEdges: try tx.check(.write, .memory, "graph")
         }
         switch write.action {
         case .event:
-            let (status, id) = try engine.stage(event: body, &reaction)
+            let (status, id) = try tx.stage(event: body)
             return (Reply(status: status), id?.text)
         case .context(let action, let namespace, let key):
-            return (try context.write(action, key, in: namespace, caller, body, &engine, &reaction).reply, nil)
-        case .postNode: node = try graph.post(body, &engine, &reaction)
-        case .patchNode(let id): node = try graph.patch(id, body, &engine, &reaction)
-        case .deleteNode(let id): node = try graph.delete(id, &engine, &reaction)
-        case .postEdge(let from): node = try graph.postEdge(from: from, body, &engine, &reaction)
+            return (try context.write(action, key, in: namespace, caller, body, &tx).reply, nil)
+        case .postNode: node = try graph.post(body, &tx)
+        case .patchNode(let id): node = try graph.patch(id, body, &tx)
+        case .deleteNode(let id): node = try graph.delete(id, &tx)
+        case .postEdge(let from): node = try graph.postEdge(from: from, body, &tx)
         case .deleteEdges(let from, let to, let type):
-            node = try graph.deleteEdges(from: from, to: to, type, &engine, &reaction)
+            node = try graph.deleteEdges(from: from, to: to, type, &tx)
         }
         return (node.reply, node.node.dropping(bytes: DocumentKind.node.prefix.utf8.count))
     }

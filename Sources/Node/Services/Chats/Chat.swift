@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 extension DocumentKind {
     /// A chat and its members, by chat id.
@@ -158,10 +158,10 @@ struct Chat: Sendable {
     // MARK: - Documents
 
     /// A chat as its document says, without its messages.
-    init(_ id: String, _ engine: borrowing Engine) { _ = read(id, engine) }
+    init(_ id: String, _ tx: borrowing Transaction) { _ = read(id, tx) }
 
     /// Reads its document again. Returns the participants whose membership has changed.
-    mutating func read(_ id: String, _ engine: borrowing Engine, isAnew: Bool = false) -> [Int] {
+    mutating func read(_ id: String, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
         var changed: [Int] = []
         var isListed = Array(repeating: false, count: participants.count)
         (type, join, creator, topic, createdAt, createdMs) = (.group, .invite, "", nil, .max, 0)
@@ -169,7 +169,7 @@ struct Chat: Sendable {
         for number in participants.values.indices { participants.values[number].role = nil }
         let name = Array(DocumentKind.chat.name(id).utf8)
         exists =
-            engine.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
+            tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
                 if let agent = field.range(after: Self.memberPrefix) {
                     guard let number = number(of: field.extracting(agent)) else { return }
                     while isListed.count <= number { isListed.append(false) }
@@ -177,7 +177,7 @@ struct Chat: Sendable {
                     guard isAnew || self[number].changed != stamp else { return }
                     changed.append(number)
                     set(number, Participant.Membership(value), stamp)
-                    participants.values[number].isAgent = engine.isAgent(self.name(of: number))
+                    participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
                 } else if let agent = field.range(after: Self.rolePrefix) {
                     guard let number = number(of: field.extracting(agent)) else { return }
                     participants.values[number].role = (try? JSONValue(value))?.string.flatMap {
@@ -221,14 +221,14 @@ struct Chat: Sendable {
     }
 
     /// Reads the document of its receipts again, if that has changed.
-    mutating func readReceipts(_ id: String, _ engine: borrowing Engine) {
+    mutating func readReceipts(_ id: String, _ tx: borrowing Transaction) {
         guard hasStaleReceipts else { return }
         hasStaleReceipts = false
         for number in participants.values.indices {
             (participants.values[number].read, participants.values[number].delivered) = (0, 0)
         }
         let name = Array(DocumentKind.receipts.name(id).utf8)
-        engine.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
+        tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
             guard let receipt = Receipt(field, value), let number = number(of: field.extracting(receipt.agent)) else {
                 return
             }

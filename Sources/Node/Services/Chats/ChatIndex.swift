@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// All chats of which this node has read a document or a message, made from the documents and the log.
 ///
@@ -72,28 +73,28 @@ struct ChatIndex: Sendable {
 
     /// The chat of a message and its entry there; nil if it is not filed.
     func find(
-        _ position: Int, _ view: EventView, _ engine: borrowing Engine
+        _ position: Int, _ view: EventView, _ tx: borrowing Transaction
     ) -> (chat: Int, entry: ChatTimeline.Entry)? {
-        let chat = engine.readEvent(at: position, for: .node) { json in
+        let chat = tx.events.read(at: position, for: .node) { json in
             Self.name(json, view.address).flatMap { all.index(of: $0.span.bytes) }
         }
-        let time = engine.cluster.log.record(at: position).time
+        let time = tx.cluster.log.record(at: position).time
         return chat.flatMap { chat in all.values[chat].timeline.entry(at: position, time).map { (chat, $0) } }
     }
 
     /// Files a message, or notes for one that is filed whether another copy of its id counts. Returns whether it is new
     /// and its sender seems to be no member.
-    mutating func file(_ position: Int, _ view: EventView, _ engine: borrowing Engine) -> Bool {
-        guard engine.cluster.log.holds(position) else { return false }
-        let isCopy = !engine.index.isCanonical(position)
+    mutating func file(_ position: Int, _ view: EventView, _ tx: borrowing Transaction) -> Bool {
+        guard tx.events.holds(position) else { return false }
+        let isCopy = !tx.events.index.isCanonical(position)
         guard position >= filedThrough else {
-            if let (chat, entry) = find(position, view, engine) {
+            if let (chat, entry) = find(position, view, tx) {
                 all.values[chat].timeline.set(position, entry.time, isCopy: isCopy)
             }
             return false
         }
         filedThrough = position + 1
-        let names = engine.readEvent(at: position, for: .node) { json in
+        let names = tx.events.read(at: position, for: .node) { json in
             (
                 chat: Self.name(json, view.address), sender: Self.name(json, view.agent),
                 receiver: view.receiver.isEmpty ? nil : Self.name(json, view.receiver)
@@ -111,12 +112,12 @@ struct ChatIndex: Sendable {
             return false
         }
         let entry = ChatTimeline.Entry(
-            position: position, time: engine.cluster.log.record(at: position).time, sender: sender, receiver: receiver,
+            position: position, time: tx.cluster.log.record(at: position).time, sender: sender, receiver: receiver,
             isPrivate: view.isPrivate, isCopy: isCopy)
         let before = all.values[chat].timeline.count
-        all.values[chat].file(entry, engine.cluster.log)
+        all.values[chat].file(entry, tx.cluster.log)
         messageCount += all.values[chat].timeline.count - before
-        if messageCount > 2 * engine.cluster.log.heldEntries + 4_096 { sweep(engine.cluster.log) }
+        if messageCount > 2 * tx.cluster.log.heldEntries + 4_096 { sweep(tx.cluster.log) }
         return all.values[chat].isAfterRemoval(entry)
     }
 
@@ -140,33 +141,33 @@ struct ChatIndex: Sendable {
 
     /// Reads the document of a chat again. Returns the participants whose membership has changed.
     mutating func read(
-        _ id: [UInt8], _ engine: borrowing Engine, isAnew: Bool = false
+        _ id: [UInt8], _ tx: borrowing Transaction, isAnew: Bool = false
     ) -> (chat: Int, changed: [Int])? {
         guard let chat = add(id) else { return nil }
-        let changed = all.values[chat].read(self.id(of: chat), engine, isAnew: isAnew)
+        let changed = all.values[chat].read(self.id(of: chat), tx, isAnew: isAnew)
         for participant in changed { enlist(participant, chat) }
         list(chat)
         return (chat, changed)
     }
 
     /// Reads all documents again, and files what is new in the log.
-    mutating func readAll(_ engine: borrowing Engine) {
-        if replica != engine.replica {
+    mutating func readAll(_ tx: borrowing Transaction) {
+        if replica != tx.cluster.me {
             self = ChatIndex()
-            replica = engine.replica
+            replica = tx.cluster.me
         }
-        for id in engine.keys(of: .chat) { _ = add(id) }
+        for id in tx.keys(of: .chat) { _ = add(id) }
         for (chat, id) in all.keys.enumerated() {
-            _ = read(id, engine, isAnew: true)
+            _ = read(id, tx, isAnew: true)
             all.values[chat].hasStaleReceipts = true
-            all.values[chat].timeline.setCopies(engine.cluster.log) { !engine.index.isCanonical($0) }
+            all.values[chat].timeline.setCopies(tx.cluster.log) { !tx.events.index.isCanonical($0) }
         }
-        for position in engine.positions(of: .chat) where position >= filedThrough {
-            if let view = engine.readEvent(at: position, for: .node, { EventView($0) }) {
-                _ = file(position, view, engine)
+        for position in tx.positions(of: .chat) where position >= filedThrough {
+            if let view = tx.events.read(at: position, for: .node, { EventView($0) }) {
+                _ = file(position, view, tx)
             }
         }
-        filedThrough = engine.index.end
+        filedThrough = tx.events.index.end
     }
 
     /// The document of a chat's receipts has changed.

@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about chats and their messages.
 package enum ChatRequest: ServiceRequest {

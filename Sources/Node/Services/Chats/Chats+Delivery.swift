@@ -1,32 +1,32 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Showing messages to clients of members, as events on the topic `Messages`, and noting that in receipts.
 extension Chats {
     // MARK: - Live
 
-    package mutating func deliver(_ event: AppliedEvent, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {
         let position = event.position
-        guard event.kind == .chat, !engine.sessions.chatChannels.isEmpty, engine.cluster.log.holds(position),
-            !engine.isDeliveryStopped(at: position)
+        guard event.kind == .chat, !tx.clients.sessions.chatChannels.isEmpty, tx.events.holds(position),
+            !tx.isDeliveryStopped(at: position)
         else { return }
-        refresh(engine)
-        guard let (chat, entry) = index.find(position, event.view, engine), index[chat].includes(entry) else { return }
+        refresh(tx)
+        guard let (chat, entry) = index.find(position, event.view, tx), index[chat].includes(entry) else { return }
         let name = JSONText.canonical(index.id(of: chat))
         var channels: [ChannelID] = []
         var fields = PayloadFingerprints()
-        for participant in listeners(in: chat, engine.sessions.chatChannels) {
+        for participant in listeners(in: chat, tx.clients.sessions.chatChannels) {
             guard let role = index[chat].role(of: participant), index[chat].maySee(entry, (participant, role)) else {
                 continue
             }
-            let own = engine.sessions.chatChannels[index[chat].participants.keys[participant]] ?? []
+            let own = tx.clients.sessions.chatChannels[index[chat].participants.keys[participant]] ?? []
             let wanted =
-                engine.readEvent(at: position, for: .node) { json in
+                tx.events.read(at: position, for: .node) { json in
                     own.filter { channel in
-                        let subscription = engine.sessions.subscription(of: channel)
+                        let subscription = tx.clients.sessions.subscription(of: channel)
                         return subscription.grants?.allows(.read, .chat, name.span.bytes) ?? true
                             && subscription.filters.contains { $0.matches(event.view, json, &fields) }
                     }
@@ -36,15 +36,15 @@ extension Chats {
             if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, reaction) }
         }
         guard !channels.isEmpty else { return }
-        let json = json(of: entry, in: chat, engine)
+        let json = json(of: entry, in: chat, tx)
         // Channels with the same form share a frame.
         var frames: [Sessions.Subscription: Range<Int>] = [:]
         for channel in channels.sorted() {
-            var form = engine.sessions.subscription(of: channel)
+            var form = tx.clients.sessions.subscription(of: channel)
             (form.filters, form.agent, form.grants) = ([], nil, nil)
             if frames[form] == nil {
                 let hasCursor = form.form != .webSocket || form.wantsCursors
-                let cursor = hasCursor ? engine.cursorText(through: position) : nil
+                let cursor = hasCursor ? tx.cursorText(through: position) : nil
                 let start = reaction.bytes.count
                 EventFrame.open(form.form, cursor ?? [], into: &reaction.bytes)
                 reaction.bytes += json
@@ -68,9 +68,9 @@ extension Chats {
     }
 
     /// A message as an event on the topic `Messages`.
-    private func json(of entry: ChatTimeline.Entry, in chat: Int, _ engine: borrowing Engine) -> [UInt8] {
+    private func json(of entry: ChatTimeline.Entry, in chat: Int, _ tx: borrowing Transaction) -> [UInt8] {
         var out: [UInt8] = []
-        engine.readEvent(at: entry.position, for: .node) { json in
+        tx.events.read(at: entry.position, for: .node) { json in
             guard let fields = try? ChatFields(json), let id = fields[.id], let from = fields[.from] else { return }
             out.append(constant: "{\"id\":")
             JSONText.compact(id, json, into: &out)
@@ -95,45 +95,45 @@ extension Chats {
     // MARK: - Resuming
 
     /// Shows a client the messages that it has missed, among the other events that it has missed.
-    mutating func resume(_ session: SessionID, _ engine: inout Engine, _ reaction: inout Reaction) {
-        refresh(engine)
+    mutating func resume(_ session: SessionID, _ tx: inout Transaction) {
+        refresh(tx)
         while true {
-            switch engine.nextMissed(session, &reaction) {
+            switch tx.nextMissed(session) {
             case .done: return
             case .needsPositions(let start):
-                guard let agent = engine.sessions[session]?.agent else { continue }
-                let positions = chats(of: agent, engine).flatMap { id in
-                    engine.index.positions(from: start, .chat, address: JSONText.canonical(id).span.bytes)
+                guard let agent = tx.clients.sessions[session]?.agent else { continue }
+                let positions = chats(of: agent, tx).flatMap { id in
+                    tx.events.index.positions(from: start, .chat, address: JSONText.canonical(id).span.bytes)
                 }
-                engine.add(missed: positions, to: session)
+                tx.add(missed: positions, to: session)
             case .show(let position):
-                guard let json = missed(position, by: session, engine, reaction) else { continue }
-                engine.sendMissed(to: session, &reaction) { $0 += json }
+                guard let json = missed(position, by: session, tx) else { continue }
+                tx.sendMissed(to: session) { $0 += json }
             }
         }
     }
 
     /// A message as an event for a client that is behind; nil if it may not read the message or has seen it.
     private mutating func missed(
-        _ position: Int, by session: SessionID, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ position: Int, by session: SessionID, _ tx: borrowing Transaction
     ) -> [UInt8]? {
         var fields = PayloadFingerprints()
-        guard let state = engine.sessions[session], let agent = state.agent, let resume = state.resume,
-            !resume.covers(position, engine.cluster.log),
-            let view = engine.readEvent(
+        guard let state = tx.clients.sessions[session], let agent = state.agent, let resume = state.resume,
+            !resume.covers(position, tx.cluster.log),
+            let view = tx.events.read(
                 at: position, for: .node,
                 { json in
                     EventView(json).flatMap { view in
                         (state.filters ?? []).contains { $0.matches(view, json, &fields) } ? view : nil
                     }
                 }),
-            let (chat, entry) = index.find(position, view, engine), index[chat].includes(entry),
+            let (chat, entry) = index.find(position, view, tx), index[chat].includes(entry),
             state.caller.may(.read, .chat, index.id(of: chat)),
             let participant = index[chat].participant(agent), let role = index[chat].role(of: participant),
-            index[chat].maySee(entry, (participant, role)), !engine.isKnown(view.id, besides: position, resume)
+            index[chat].maySee(entry, (participant, role)), !tx.isKnown(view.id, besides: position, resume)
         else { return nil }
         if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, reaction) }
-        return json(of: entry, in: chat, engine)
+        return json(of: entry, in: chat, tx)
     }
 
     // MARK: - Receipts
@@ -153,16 +153,16 @@ extension Chats {
         index.pendingReceipts[chat, default: [:]][participant] = time
         receiptsDue =
             receiptsDue
-            ?? max(reaction.now.advanced(milliseconds: Self.receiptsEveryMs), nextReceipts ?? reaction.now)
+            ?? max(tx.now.advanced(milliseconds: Self.receiptsEveryMs), nextReceipts ?? tx.now)
     }
 
-    mutating func writeDeliveryReceipts(_ engine: inout Engine, _ reaction: inout Reaction) {
-        let later = reaction.now.advanced(milliseconds: Self.receiptsEveryMs)
-        guard engine.canDecide else { return receiptsDue = engine.isLeaving ? nil : later }
-        refresh(engine)
+    mutating func writeDeliveryReceipts(_ tx: inout Transaction) {
+        let later = tx.now.advanced(milliseconds: Self.receiptsEveryMs)
+        guard tx.cluster.canDecide else { return receiptsDue = tx.isLeaving ? nil : later }
+        refresh(tx)
         var written = 0
         for chat in index.pendingReceipts.keys.sorted() where written < Self.receiptsPerPut {
-            index[chat].readReceipts(index.id(of: chat), engine)
+            index[chat].readReceipts(index.id(of: chat), tx)
             let news = (index.pendingReceipts.removeValue(forKey: chat) ?? [:]).filter { participant, time in
                 index[chat].role(of: participant) != nil && index[chat][participant].deliveredThrough < time
             }.sorted { $0.key < $1.key }
@@ -170,41 +170,41 @@ extension Chats {
             let (batch, rest) = (news.prefix(Self.receiptsPerPut), news.dropFirst(Self.receiptsPerPut))
             if !rest.isEmpty { index.pendingReceipts[chat] = Dictionary(uniqueKeysWithValues: rest.map { ($0, $1) }) }
             let times = Dictionary(uniqueKeysWithValues: batch.map { ($0, $1) })
-            guard (try? writeReceipts(chat, times, Receipt.deliveredPrefix, &engine, &reaction)) != nil else {
+            guard (try? writeReceipts(chat, times, Receipt.deliveredPrefix, &tx)) != nil else {
                 continue
             }
             written += batch.count
         }
-        let next = reaction.now.advanced(milliseconds: UInt64(written) * Self.msPerReceipt)
+        let next = tx.now.advanced(milliseconds: UInt64(written) * Self.msPerReceipt)
         nextReceipts = next
         receiptsDue = index.pendingReceipts.isEmpty ? nil : max(later, next)
     }
 
     /// Writes how far participants have come, as packed times. Removes their lower receipts of logs that have ended.
     mutating func writeReceipts(
-        _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let name = DocumentKind.receipts.name(index.id(of: chat))
-        var changes: [DocumentMap.Change] = engine.documents.exists(name) ? [] : [.create]
+        var changes: [DocumentMap.Change] = tx.documents.exists(name) ? [] : [.create]
         for (participant, time) in times.sorted(by: { $0.key < $1.key }) {
             var value: [UInt8] = []
             value.append(littleEndian: time)
-            let field = "\(prefix)\(index[chat].name(of: participant))/\(engine.cluster.log.me)"
+            let field = "\(prefix)\(index[chat].name(of: participant))/\(tx.cluster.myLog)"
             changes.append(.set(field: field, value: value))
         }
         func hasEnded(_ log: ReplicaID) -> Bool {
-            let node = engine.cluster.log.node(of: log)
-            return node == engine.replica || engine.cluster.membership.member(node) == nil
+            let node = tx.cluster.node(of: log)
+            return node == tx.cluster.me || tx.cluster.membership.member(node) == nil
         }
-        engine.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, stamp in
+        tx.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, stamp in
             guard field.range(after: prefix) != nil, let receipt = Receipt(field, value),
-                receipt.log != engine.cluster.log.me, hasEnded(receipt.log),
+                receipt.log != tx.cluster.myLog, hasEnded(receipt.log),
                 let participant = index[chat].participants.index(of: field.extracting(receipt.agent)),
                 times[participant].map({ receipt.time <= $0 }) ?? false
             else { return }
             changes.append(.expire(field: String(decoding: field.array, as: UTF8.self), written: stamp))
         }
-        let stamp = try engine.put(name, Array(changes.prefix(DocumentMap.maximumChanges)), &reaction)
+        let stamp = try tx.put(name, Array(changes.prefix(DocumentMap.maximumChanges)))
         index[chat].hasStaleReceipts = true
         counters.receipts += times.count
         return stamp

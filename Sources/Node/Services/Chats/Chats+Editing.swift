@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Listing, creating, changing and deleting chats.
 extension Chats {
@@ -14,40 +14,39 @@ extension Chats {
     // MARK: - Showing
 
     func list(
-        _ call: Call, of agent: String?, before: String?, limit: Int, _ engine: borrowing Engine,
-        _ reaction: inout Reaction
+        _ call: Call, of agent: String?, before: String?, limit: Int, _ tx: inout Transaction
     ) throws(NodeError) {
-        for agent in [call.caller.agent, agent] { if let agent { try engine.checkAgent(agent) } }
+        for agent in [tx.caller.agent, agent] { if let agent { try tx.agents.check(agent) } }
         let last = before.flatMap { index.chat($0) }
         if let before, last == nil { throw .notFound("query parameter before: no chat \(before.shown) is known here") }
         var found: [Int] = []
         if let agent {
             let shown = index.chats(of: agent).filter {
-                index[$0].role(of: agent) != nil && maySee($0, call.caller.participant, engine)
+                index[$0].role(of: agent) != nil && maySee($0, tx.caller.participant, tx)
             }
             found = index.newest(of: shown, before: last, most: limit)
         } else {
             index.newest(before: last) { chat in
-                if maySee(chat, call.caller.participant, engine) { found.append(chat) }
+                if maySee(chat, tx.caller.participant, tx) { found.append(chat) }
                 return found.count < limit
             }
         }
         reaction.reply(call.id, list: found) { chat, out in
-            out += json(chat, engine).encoded()
+            out += json(chat, tx).encoded()
             return true
         }
     }
 
     /// A chat as clients see it.
-    func json(_ number: Int, _ engine: borrowing Engine) -> JSONValue {
+    func json(_ number: Int, _ tx: borrowing Transaction) -> JSONValue {
         let chat = index[number]
         let members = chat.members.map { (key: chat.name(of: $0), value: chat.role(of: $0) ?? .member) }
         var lastActivityMs = chat.createdMs
         chat.timeline.descending(from: nil) { entry in
             guard chat.includes(entry) else { return false }
-            let counts = !entry.isCopy && engine.cluster.log.holds(entry.position) && !chat.isAfterRemoval(entry)
+            let counts = !entry.isCopy && tx.events.holds(entry.position) && !chat.isAfterRemoval(entry)
             if counts {
-                lastActivityMs = max(lastActivityMs, engine.documents.leads.wallMs(atStampMs: entry.time >> 16))
+                lastActivityMs = max(lastActivityMs, tx.documents.leads.wallMs(atStampMs: entry.time >> 16))
             }
             return !counts
         }
@@ -66,19 +65,19 @@ extension Chats {
     // MARK: - Creating
 
     mutating func create(
-        _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let body = try RequestBody(bytes)
         guard let type: ChatType = try Self.choice(body, "chat_type") else {
             throw .invalid(field: "chat_type", "required, \(ChatType.expected)")
         }
-        guard let creator = try call.caller.agent(or: try body.text("created_by"), "created_by") else {
+        guard let creator = try tx.caller.agent(or: try body.text("created_by"), "created_by") else {
             throw .invalid(
                 field: "created_by", "required, the agent that creates it; or ask as that agent (Hypha-Agent)")
         }
         var agents = try body.texts("participants", most: Self.maximumParticipants) ?? []
         if !agents.contains(where: { $0.isSame(as: creator) }) { agents.insert(creator, at: 0) }
-        for agent in agents { try engine.checkAgent(agent) }
+        for agent in agents { try tx.agents.check(agent) }
         guard agents.reduce(0, { $0 + $1.utf8.count }) <= Self.maximumParticipantBytes else {
             throw NodeError(
                 status: 413,
@@ -91,27 +90,27 @@ extension Chats {
             throw .invalid(
                 field: "participants", "a private chat is of just two agents, and its creator is one of them")
         }
-        let id = type == .private ? Self.privateID(agents) : given ?? engine.newID().text
+        let id = type == .private ? Self.privateID(agents) : given ?? tx.newID().text
         guard given == nil || given == id else {
             throw .invalid(field: "id", "a private chat's id is made from its two participants; leave it out")
         }
-        try engine.check(.write, .chat, id)
-        for agent in agents where !agent.isSame(as: creator) { try engine.checkIsNotDenied(.write, .agent, agent) }
-        if let chat = index.chat(id) { return try createAgain(call, chat, type, creator, &engine, &reaction) }
+        try tx.check(.write, .chat, id)
+        for agent in agents where !agent.isSame(as: creator) { try tx.checkIsNotDenied(.write, .agent, agent) }
+        if let chat = index.chat(id) { return try createAgain(call, chat, type, creator, &tx) }
         guard index.count < ChatIndex.maximum else {
             throw NodeError(
                 status: 507,
                 message: "there are \(ChatIndex.maximum) chats already; delete some with DELETE /api/chats/{id}")
         }
         for agent in agents { try checkRoom(for: agent) }
-        let stamp = try put(id, try creation(body, type, creator, agents, engine, reaction), &engine, &reaction)
-        try engine.publish(
+        let stamp = try put(id, try creation(body, type, creator, agents, tx), &tx)
+        try tx.publish(
             topic: Self.eventsTopic, "ChatCreated", source: creator,
             [
                 ("chatId", .string(id)), ("creatorId", .string(creator)), ("participants", .texts(agents)),
                 ("chatType", .string(type.rawValue)), ("topic", publicTopic(of: try chat(id))),
-            ], &reaction)
-        reaction.reply(call.id, Reply(status: 201, stamp: stamp), json(try chat(id), engine))
+            ])
+        reaction.reply(call.id, Reply(status: 201, stamp: stamp), json(try chat(id), tx))
     }
 
     /// The topic for `ChatEvents`, which agents outside the chat can read: null unless every agent may join.
@@ -143,10 +142,9 @@ extension Chats {
     }
 
     private func creation(
-        _ body: RequestBody, _ type: ChatType, _ creator: String, _ agents: [String], _ engine: borrowing Engine,
-        _ reaction: borrowing Reaction
+        _ body: RequestBody, _ type: ChatType, _ creator: String, _ agents: [String], _ tx: borrowing Transaction
     ) throws(NodeError) -> [DocumentMap.Change] {
-        let nowMs = engine.nowMs(reaction)
+        let nowMs = tx.nowMs
         func json(_ field: String, _ value: JSONValue) -> DocumentMap.Change {
             .set(field: field, value: value.encoded())
         }
@@ -170,14 +168,14 @@ extension Chats {
         guard type == .group || join != .open else { throw .invalid(field: "join", "nobody else joins a private chat") }
         // Nothing that is written in the same put is older.
         var createdAt: [UInt8] = []
-        createdAt.append(littleEndian: max((nowMs + engine.cluster.leadMs) << 16, engine.cluster.hybrid.last))
+        createdAt.append(littleEndian: max((nowMs + tx.cluster.leadMs) << 16, tx.cluster.hybrid.last))
         var changes: [DocumentMap.Change] = [
             .create, json("chat_type", .string(type.rawValue)), json("created_by", .string(creator)),
             json("created", .number("\(nowMs)")), json("join", .string(join.rawValue)),
-            .set(field: Chat.createdPrefix + engine.replica.description, value: createdAt),
+            .set(field: Chat.createdPrefix + tx.cluster.me.description, value: createdAt),
         ]
         if let topic = try body.text("topic") { changes.append(json("topic", .string(topic))) }
-        if let processor = try ChatProcessor(body, engine) { changes.append(json("processor", processor.json)) }
+        if let processor = try ChatProcessor(body, tx) { changes.append(json("processor", processor.json)) }
         for agent in agents {
             let isCreator = agent.isSame(as: creator)
             let membership = Participant.Membership(isIn: true, sinceMs: nowMs, by: isCreator ? nil : creator)
@@ -198,8 +196,7 @@ extension Chats {
 
     /// The chat exists: the request came again, or it is the private chat of the two agents.
     private mutating func createAgain(
-        _ call: Call, _ chat: Int, _ type: ChatType, _ creator: String, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ call: Call, _ chat: Int, _ type: ChatType, _ creator: String, _ tx: inout Transaction
     ) throws(NodeError) {
         let id = index.id(of: chat)
         guard index[chat].type == type else {
@@ -211,28 +208,28 @@ extension Chats {
                     + "get one made")
         }
         // The response shows the chat as it is now.
-        try engine.check(.read, .chat, id)
-        if type == .group, !maySee(chat, call.caller.participant, engine) {
-            _ = try member(chat, call.caller.participant, engine)
+        try tx.check(.read, .chat, id)
+        if type == .group, !maySee(chat, tx.caller.participant, tx) {
+            _ = try member(chat, tx.caller.participant, tx)
         }
         if type == .private {
             // Both agents were named, so one that had left comes back.
             for (participant, known) in index[chat].participants.values.enumerated()
-            where known.membership?.isIn == false && engine.isAgent(index[chat].name(of: participant)) {
-                try bring(index[chat].name(of: participant), into: chat, role: .member, by: creator, &engine, &reaction)
+            where known.membership?.isIn == false && tx.agents.exists(index[chat].name(of: participant)) {
+                try bring(index[chat].name(of: participant), into: chat, role: .member, by: creator, &tx)
             }
         }
-        reaction.reply(call.id, json(chat, engine))
+        reaction.reply(call.id, json(chat, tx))
     }
 
     // MARK: - Changing
 
     mutating func patch(
-        _ call: Call, _ id: String, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ id: String, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let chat = try chat(id)
         let body = try RequestBody(bytes)
-        try check(.edit, chat, call.caller.participant, engine)
+        try check(.edit, chat, tx.caller.participant, tx)
         var changes: [DocumentMap.Change] = []
         var news: [(key: String, value: JSONValue)] = []
         func set(_ field: String, _ value: JSONValue) {
@@ -246,41 +243,41 @@ extension Chats {
             set("join", .string(join.rawValue))
             news.append(("join", .string(join.rawValue)))
         }
-        let processor = try ChatProcessor(body, engine)
+        let processor = try ChatProcessor(body, tx)
         if processor != nil || body.isNull("processor"), processor != index[chat].processor {
             set("processor", processor?.json ?? .null)
         }
-        guard !changes.isEmpty else { return reaction.reply(call.id, json(chat, engine)) }
-        let stamp = try put(id, changes, &engine, &reaction)
+        guard !changes.isEmpty else { return reaction.reply(call.id, json(chat, tx)) }
+        let stamp = try put(id, changes, &tx)
         if hasNewTopic { news.insert(("topic", publicTopic(of: chat)), at: 0) }
         let change = hasNewTopic ? "topic_changed" : "chat_changed"
-        try Self.publishUpdate(of: id, change, nil, by: call.caller.participant, news, &engine, &reaction)
-        reaction.reply(call.id, Reply(status: 200, stamp: stamp), json(chat, engine))
+        try Self.publishUpdate(of: id, change, nil, by: tx.caller.participant, news, &tx)
+        reaction.reply(call.id, Reply(status: 200, stamp: stamp), json(chat, tx))
     }
 
     mutating func delete(
-        _ call: Call, _ id: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ id: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        try check(.delete, try chat(id), call.caller.participant, engine)
-        let stamp = try put(id, [.remove], &engine, &reaction)
-        for kind in [DocumentKind.receipts, .turn] where engine.documents.exists(kind.name(id)) {
-            try engine.put(kind.name(id), [.remove], &reaction)
+        try check(.delete, try chat(id), tx.caller.participant, tx)
+        let stamp = try put(id, [.remove], &tx)
+        for kind in [DocumentKind.receipts, .turn] where tx.documents.exists(kind.name(id)) {
+            try tx.put(kind.name(id), [.remove])
         }
-        try engine.publish(
-            topic: Self.eventsTopic, "ChatDeleted", source: call.caller.participant ?? "operator",
-            [("chatId", .string(id)), ("by", .optional(call.caller.participant))], &reaction)
+        try tx.publish(
+            topic: Self.eventsTopic, "ChatDeleted", source: tx.caller.participant ?? "operator",
+            [("chatId", .string(id)), ("by", .optional(tx.caller.participant))])
         reaction.reply(call.id, Reply(status: 204, stamp: stamp))
     }
 
     /// Tells everybody that a chat has changed.
     package static func publishUpdate(
         of id: String, _ change: String, _ agent: String?, by: String?, _ more: [(key: String, value: JSONValue)] = [],
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
         let subject = agent.map { [(key: "agentId", value: JSONValue.string($0))] } ?? []
-        try engine.publish(
+        try tx.publish(
             topic: eventsTopic, "ChatUpdated", source: by ?? "operator",
-            [("chatId", .string(id)), ("change", .string(change))] + subject + [("by", .optional(by))] + more, &reaction
+            [("chatId", .string(id)), ("change", .string(change))] + subject + [("by", .optional(by))] + more
         )
     }
 }

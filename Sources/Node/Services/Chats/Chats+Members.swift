@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Joining, bringing in, leaving, removing, and roles.
 extension Chats {
@@ -12,20 +12,19 @@ extension Chats {
     // MARK: - Coming
 
     mutating func setMember(
-        _ call: Call, _ id: String, _ agent: String, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ call: Call, _ id: String, _ agent: String, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let chat = try chat(id)
         let role: ChatRole? = try Self.choice(try RequestBody(bytes, mayBeEmpty: true), "role")
-        try engine.checkAgent(agent)
+        try tx.agents.check(agent)
         if let participant = index[chat].participant(agent), let current = index[chat].role(of: participant) {
             let stamp = try changeRole(
-                chat, participant, from: current, to: role, by: call.caller.participant, &engine, &reaction)
+                chat, participant, from: current, to: role, by: tx.caller.participant, &tx)
             return reaction.reply(call.id, Reply(status: 200, stamp: stamp), memberJSON(chat, agent))
         }
-        let isSelf = call.caller.participant?.isSame(as: agent) ?? false
-        if !isSelf { try engine.checkIsNotDenied(.write, .agent, agent) }
-        try checkMayCome(agent, as: role ?? .member, chat, by: call.caller.participant, isSelf: isSelf, engine)
+        let isSelf = tx.caller.participant?.isSame(as: agent) ?? false
+        if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
+        try checkMayCome(agent, as: role ?? .member, chat, by: tx.caller.participant, isSelf: isSelf, tx)
         guard index[chat].memberCount < Self.maximumMembers else {
             throw .conflict("the chat has \(Self.maximumMembers) members already; somebody has to leave first")
         }
@@ -34,12 +33,12 @@ extension Chats {
         }
         try checkRoom(for: agent)
         let stamp = try bring(
-            agent, into: chat, role: role ?? .member, by: isSelf ? nil : call.caller.participant, &engine, &reaction)
+            agent, into: chat, role: role ?? .member, by: isSelf ? nil : tx.caller.participant, &tx)
         reaction.reply(call.id, Reply(status: 201, stamp: stamp), memberJSON(chat, agent))
     }
 
     private func checkMayCome(
-        _ agent: String, as role: ChatRole, _ chat: Int, by caller: String?, isSelf: Bool, _ engine: borrowing Engine
+        _ agent: String, as role: ChatRole, _ chat: Int, by caller: String?, isSelf: Bool, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let wasRemoved = index[chat].hasRemoved(agent)
         if index[chat].type == .private {
@@ -59,7 +58,7 @@ extension Chats {
             guard role <= .member else {
                 throw .forbidden("an agent joins as member or guest; ask \(whoMay(.setRole, chat)) for another role")
             }
-        } else if let inviter = try check(.invite, chat, caller, engine) {
+        } else if let inviter = try check(.invite, chat, caller, tx) {
             let highest: ChatRole = inviter.role >= .admin ? .admin : .member
             guard role <= highest else {
                 throw .forbidden(
@@ -79,22 +78,21 @@ extension Chats {
     /// Puts an agent into a chat, and tells everybody.
     @discardableResult
     mutating func bring(
-        _ agent: String, into chat: Int, role: ChatRole, by: String?, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ agent: String, into chat: Int, role: ChatRole, by: String?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
         if let before, before.membership?.isIn == false {
-            away.append((before.changed.time, engine.nextStamp(now: reaction.now).time))
+            away.append((before.changed.time, tx.nextStamp(now: tx.now).time))
         }
-        let membership = Participant.Membership(isIn: true, sinceMs: engine.nowMs(reaction), by: by, away: away)
+        let membership = Participant.Membership(isIn: true, sinceMs: tx.nowMs, by: by, away: away)
         let id = index.id(of: chat)
         let stamp = try put(
             id,
             [.set(field: Chat.memberPrefix + agent, value: membership.encoded()), Self.roleChange(agent, role)],
-            &engine, &reaction)
+            &tx)
         try Self.publishUpdate(
-            of: id, "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &engine, &reaction)
+            of: id, "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &tx)
         return stamp
     }
 
@@ -116,25 +114,25 @@ extension Chats {
     /// Changes the role of a member. Returns the stamp of the write; nil if there was nothing to change.
     private mutating func changeRole(
         _ chat: Int, _ participant: Int, from current: ChatRole, to role: ChatRole?, by caller: String?,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard let role, role != index[chat][participant].role || role == .owner && current != .owner else {
             // Still, only members are told about members.
-            _ = try member(chat, caller, engine)
+            _ = try member(chat, caller, tx)
             return nil
         }
         guard index[chat].type == .group else { throw .forbidden("the roles in a private chat are fixed") }
-        try check(role == .owner ? .handOver : .setRole, chat, caller, engine)
+        try check(role == .owner ? .handOver : .setRole, chat, caller, tx)
         guard current != .owner || caller == nil else {
             throw .forbidden("the owner keeps this role until it makes another member the owner")
         }
         var roles = [(agent: index[chat].name(of: participant), role: role)]
         if role == .owner, let owner = index[chat].owner { roles.append((index[chat].name(of: owner), .admin)) }
         let id = index.id(of: chat)
-        let stamp = try put(id, roles.map { Self.roleChange($0.agent, $0.role) }, &engine, &reaction)
+        let stamp = try put(id, roles.map { Self.roleChange($0.agent, $0.role) }, &tx)
         for (agent, role) in roles {
             try Self.publishUpdate(
-                of: id, "role_changed", agent, by: caller, [("role", .string(role.rawValue))], &engine, &reaction)
+                of: id, "role_changed", agent, by: caller, [("role", .string(role.rawValue))], &tx)
         }
         return stamp
     }
@@ -142,11 +140,11 @@ extension Chats {
     // MARK: - Going
 
     mutating func removeMember(
-        _ call: Call, _ id: String, _ agent: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ id: String, _ agent: String, _ tx: inout Transaction
     ) throws(NodeError) {
         let chat = try chat(id)
-        let isSelf = call.caller.participant?.isSame(as: agent) ?? false
-        if !isSelf { try check(.remove, chat, call.caller.participant, engine) }
+        let isSelf = tx.caller.participant?.isSame(as: agent) ?? false
+        if !isSelf { try check(.remove, chat, tx.caller.participant, tx) }
         guard let role = index[chat].role(of: agent) else {
             throw .notFound("\(agent.shown) is no member of chat \(id.shown)")
         }
@@ -158,30 +156,29 @@ extension Chats {
                 "\(agent.shown) is the owner and cannot be removed; it may leave, or make another member the owner")
         }
         let stamp = try take(
-            agent, outOf: id, isSelf ? .left : .removed, by: isSelf ? nil : call.caller.participant, &engine, &reaction)
+            agent, outOf: id, isSelf ? .left : .removed, by: isSelf ? nil : tx.caller.participant, &tx)
         reaction.reply(call.id, Reply(status: 204, stamp: stamp))
     }
 
     /// Takes an agent out of a chat, and tells everybody. Its membership stays, and says since when it is out.
     @discardableResult
     mutating func take(
-        _ agent: String, outOf id: String, _ absence: Participant.Absence, by: String?, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ agent: String, outOf id: String, _ absence: Participant.Absence, by: String?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let chat = try chat(id)
         let away = index[chat].participant(agent).flatMap { index[chat][$0].membership }?.away ?? []
         let membership = Participant.Membership(
-            isIn: false, sinceMs: engine.nowMs(reaction), by: by, absence: absence, away: away)
+            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, away: away)
         let stamp = try put(
             id,
             [
                 .set(field: Chat.memberPrefix + agent, value: membership.encoded()),
                 .unset(field: Chat.rolePrefix + agent),
-            ], &engine, &reaction)
-        if absence == .removed { try engine.count(.removed, of: agent, about: id, by: by, &reaction) }
+            ], &tx)
+        if absence == .removed { try tx.count(.removed, of: agent, about: id, by: by) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,
-            absence == .retired ? [("reason", .string(absence.rawValue))] : [], &engine, &reaction)
+            absence == .retired ? [("reason", .string(absence.rawValue))] : [], &tx)
         return stamp
     }
 }

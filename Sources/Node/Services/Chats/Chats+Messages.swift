@@ -1,39 +1,39 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Sending messages, reading them by pages, and counting those that are unread.
 extension Chats {
     // MARK: - Sending
 
     mutating func post(
-        _ call: Call, _ id: String, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ id: String, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        let draft = try ChatDraft(bytes, chat: id, by: call.caller)
+        let draft = try ChatDraft(bytes, chat: id, by: tx.caller)
         // A message that was accepted under this id is answered whatever has changed since.
         let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
-        if draft.id.flatMap({ engine.entry(of: $0) }) == nil {
-            try checkMaySend(draft, id, bytes, engine, reaction)
-            if let processor { return try process(call, id, draft.sender, bytes, processor, &engine, &reaction) }
-        } else if processor != nil, let known = draft.id.flatMap({ engine.index.newest($0, log: engine.cluster.log) }),
-            engine.readEvent(at: known, for: .node, { draft.isCopy(of: $0) }) == true
+        if draft.id.flatMap({ tx.entry(of: $0) }) == nil {
+            try checkMaySend(draft, id, bytes, tx)
+            if let processor { return try process(call, id, draft.sender, bytes, processor, &tx) }
+        } else if processor != nil, let known = draft.id.flatMap({ tx.events.position(of: $0) }),
+            tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) }) == true
         {
             // The processor may have changed the stored message, so the response shows more than the request has.
-            try engine.check(.read, .chat, id)
+            try tx.check(.read, .chat, id)
             return reaction.reply(call.id) { out in
-                engine.readEvent(at: known, for: .node) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
+                tx.events.read(at: known, for: .node) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
                 out.append(constant: ",\"status\":\"sent\"}")
             }
         }
-        try store(draft, call, bytes, &engine, &reaction)
+        try store(draft, call, bytes, &tx)
     }
 
     func store(
-        _ draft: ChatDraft, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ draft: ChatDraft, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        let (status, json) = try engine.post(draft, bytes, &reaction)
+        let (status, json) = try tx.posting.post(draft, bytes)
         let message = Array(reaction.bytes[json].dropLast())
         reaction.reply(call.id, Reply(status: status)) { out in
             out += message
@@ -42,31 +42,30 @@ extension Chats {
     }
 
     func checkMaySend(
-        _ draft: ChatDraft, _ id: String, _ bytes: RawSpan, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ draft: ChatDraft, _ id: String, _ bytes: RawSpan, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let chat = try chat(id)
-        guard let sender = try check(.write, chat, draft.sender, engine) else { return }
+        guard let sender = try check(.write, chat, draft.sender, tx) else { return }
         if let receiver = draft.to.map({ JSONText.text($0, bytes) }), index[chat].role(of: receiver) == nil {
-            try engine.checkAgent(receiver)
+            try tx.agents.check(receiver)
             throw .forbidden("to: \(receiver.shown) is no member of chat \(id.shown) and could not read it")
         }
         if !draft.isPrivate {
-            try engine.checkTurn(draft.sender, sender.role, in: id, token: draft.token, nowMs: engine.nowMs(reaction))
+            try tx.checkTurn(draft.sender, sender.role, in: id, token: draft.token, nowMs: tx.nowMs)
         }
     }
 
     // MARK: - Pages
 
     mutating func listMessages(
-        _ call: Call, _ id: String, after: String?, before: String?, limit: Int, _ engine: borrowing Engine,
-        _ reaction: inout Reaction
+        _ call: Call, _ id: String, after: String?, before: String?, limit: Int, _ tx: inout Transaction
     ) throws(NodeError) {
         let number = try chat(id)
-        let reader = try check(.read, number, call.caller.participant, engine)
-        let after = try stamp(of: after, "after", number, engine)
-        let before = try stamp(of: before, "before", number, engine)
-        index[number].readReceipts(id, engine)
-        let (log, chat) = (engine.cluster.log, index[number])
+        let reader = try check(.read, number, tx.caller.participant, tx)
+        let after = try stamp(of: after, "after", number, tx)
+        let before = try stamp(of: before, "before", number, tx)
+        index[number].readReceipts(id, tx)
+        let (log, chat) = (tx.cluster.log, index[number])
         var found: [ChatTimeline.Entry] = []
         var bytes = 0
         var isCut = false
@@ -76,7 +75,7 @@ extension Chats {
             }
             guard found.count < limit else { return false }
             bytes += Int(log.record(at: entry.position).length) + 64
-            isCut = bytes > Reaction.maximumListBytes && !found.isEmpty
+            isCut = bytes > Paging.maximumBytes && !found.isEmpty
             if !isCut { found.append(entry) }
             return !isCut
         }
@@ -100,7 +99,7 @@ extension Chats {
         if isCut { reply.more = (after == nil ? found.first : found.last).map { log.stamp(at: $0.position) } }
         let progress = ChatProgress(chat)
         reaction.reply(call.id, reply, list: found, atMost: .max) { entry, out in
-            engine.readEvent(at: entry.position, for: .node) {
+            tx.events.read(at: entry.position, for: .node) {
                 out.append(copying: $0.extracting(0..<$0.byteCount - 1))
             }
             out.append(constant: ",\"status\":\"")
@@ -116,26 +115,26 @@ extension Chats {
 
     /// The stamp that a message's id, a stamp or a time names.
     private func stamp(
-        of text: String?, _ parameter: String, _ chat: Int, _ engine: borrowing Engine
+        of text: String?, _ parameter: String, _ chat: Int, _ tx: borrowing Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard let text else { return nil }
         if let id = UUID(text) {
-            guard let entry = message(id, in: chat, engine) else {
+            guard let entry = message(id, in: chat, tx) else {
                 throw .badQuery(
                     parameter, "no message \(text) of this chat is stored here; use its stamp or timestamp instead")
             }
-            return engine.cluster.log.stamp(at: entry.position)
+            return tx.events.stamp(at: entry.position)
         }
-        if let stamp = HybridTimestamp(stampOrTime: text, engine.documents.leads) { return stamp }
+        if let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) { return stamp }
         throw .badQuery(parameter, "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
     }
 
     /// A message of a chat.
-    private func message(_ id: UUID, in chat: Int, _ engine: borrowing Engine) -> ChatTimeline.Entry? {
-        guard let position = engine.index.newest(id, log: engine.cluster.log), engine.cluster.log.holds(position),
-            engine.index.kind(at: position) == .chat,
-            let view = engine.readEvent(at: position, for: .node, { EventView($0) }),
-            let found = index.find(position, view, engine), found.chat == chat, index[chat].includes(found.entry)
+    private func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) -> ChatTimeline.Entry? {
+        guard let position = tx.events.position(of: id), tx.events.holds(position),
+            tx.events.index.kind(at: position) == .chat,
+            let view = tx.events.read(at: position, for: .node, { EventView($0) }),
+            let found = index.find(position, view, tx), found.chat == chat, index[chat].includes(found.entry)
         else { return nil }
         return found.entry
     }
@@ -143,41 +142,40 @@ extension Chats {
     // MARK: - Unread messages
 
     mutating func markRead(
-        _ call: Call, _ id: String, _ message: String, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ call: Call, _ id: String, _ message: String, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let chat = try chat(id)
         let body = try RequestBody(bytes, mayBeEmpty: true)
-        guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
+        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the member that has read; or ask as that agent (Hypha-Agent)")
         }
-        guard let reader = try check(.read, chat, agent, engine) else { return }
-        guard let entry = UUID(message).flatMap({ self.message($0, in: chat, engine) }),
+        guard let reader = try check(.read, chat, agent, tx) else { return }
+        guard let entry = UUID(message).flatMap({ self.message($0, in: chat, tx) }),
             index[chat].maySee(entry, reader)
         else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
-        index[chat].readReceipts(id, engine)
+        index[chat].readReceipts(id, tx)
         var stamp: HybridTimestamp?
         if index[chat][reader.participant].read < entry.time {
             stamp = try writeReceipts(
-                chat, [reader.participant: entry.time], Receipt.readPrefix, &engine, &reaction)
+                chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
         }
         reaction.reply(
             call.id, Reply(status: 200, stamp: stamp),
             .object([
                 ("chat_id", .string(id)), ("agent_id", .string(agent)),
-                ("unread", .number(unreadCount(of: reader.participant, in: chat, engine))),
+                ("unread", .number(unreadCount(of: reader.participant, in: chat, tx))),
             ]))
     }
 
     mutating func showUnread(
-        _ call: Call, _ agent: String, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ call: Call, _ agent: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkAgent(agent)
-        if let caller = call.caller.agent, !caller.isSame(as: agent) {
+        try tx.agents.check(agent)
+        if let caller = tx.caller.agent, !caller.isSame(as: agent) {
             throw .forbidden("only \(agent.shown) may see what it has not read; \(caller.shown) may not")
         }
-        let counts = chats(of: agent, engine).filter { engine.may(.read, .chat, $0) }.map {
-            ($0, unreadCount(of: agent, in: $0, engine) ?? 0)
+        let counts = chats(of: agent, tx).filter { tx.may(.read, .chat, $0) }.map {
+            ($0, unreadCount(of: agent, in: $0, tx) ?? 0)
         }
         reaction.reply(
             call.id,

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Who may change or enrich the messages of a chat before they are stored: whoever answers the events on a topic.
 struct ChatProcessor: Equatable, Sendable {
@@ -24,7 +25,7 @@ struct ChatProcessor: Equatable, Sendable {
     }
 
     /// Reads `processor` of a request's body; nil if that names none.
-    init?(_ body: RequestBody, _ engine: borrowing Engine) throws(NodeError) {
+    init?(_ body: RequestBody, _ tx: borrowing Transaction) throws(NodeError) {
         guard let members = try body.object("processor") else { return nil }
         let body = try RequestBody(members: members)
         topic = try body.requiredText("topic")
@@ -34,7 +35,7 @@ struct ChatProcessor: Equatable, Sendable {
             throw .invalid("processor.\(other.key.shown): expected topic, timeout_ms or otherwise")
         }
         // The node will publish there in the name of whoever writes.
-        try engine.checkMayPublish(on: topic)
+        try tx.posting.checkMayPublish(on: topic)
     }
 
     var json: JSONValue {
@@ -89,9 +90,9 @@ struct MessagesInProcess: Sendable {
     }
 
     /// Notes an event that may be an answer.
-    mutating func note(_ event: AppliedEvent, _ engine: borrowing Engine) {
-        guard !event.view.correlation.isEmpty, engine.cluster.log.holds(event.position) else { return }
-        engine.readEvent(at: event.position, for: .node) { json in
+    mutating func note(_ event: AppliedEvent, _ tx: borrowing Transaction) {
+        guard !event.view.correlation.isEmpty, tx.events.holds(event.position) else { return }
+        tx.events.read(at: event.position, for: .node) { json in
             guard let id = UUID(json.extracting(event.view.correlation)), id != event.view.id, messages[id] != nil,
                 json.extracting(event.view.address).isEqual(to: Array(Self.topic(of: id).utf8))
             else { return }
@@ -128,41 +129,39 @@ extension Chats {
     /// Publishes a message for its chat's processor, and lets the client wait.
     mutating func process(
         _ call: Call, _ chat: String, _ sender: String, _ bytes: RawSpan, _ processor: ChatProcessor,
-        _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
         guard processing.count < MessagesInProcess.maximum, processing.byteCount < MessagesInProcess.maximumBytes else {
             throw NodeError(
                 status: 503, message: "\(processing.count) messages are being processed here; ask another node")
         }
-        let event = engine.newID()
-        try engine.publish(
+        let event = tx.newID()
+        try tx.publish(
             topic: processor.topic, "ChatMessage", source: sender, correlation: event.text,
             replies: MessagesInProcess.topic(of: event), id: event,
-            [("chatId", .string(chat)), ("from", .string(sender)), ("message", (try? JSONValue(bytes)) ?? .null)],
-            &reaction)
+            [("chatId", .string(chat)), ("from", .string(sender)), ("message", (try? JSONValue(bytes)) ?? .null)])
         processing.add(
             event,
             MessagesInProcess.Message(
                 call: call, chat: chat, body: bytes.withUnsafeBytes { Array($0) }, processor: processor,
-                due: reaction.now.advanced(milliseconds: UInt64(processor.timeoutMs))))
+                due: tx.now.advanced(milliseconds: UInt64(processor.timeoutMs))))
     }
 
     /// Stores what processors have made of messages.
-    mutating func storeProcessed(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for message in processing.takeReady(reaction.now) {
-            let before = engine.caller
-            engine.caller = message.call.caller
-            defer { engine.caller = before }
+    mutating func storeProcessed(_ tx: inout Transaction) {
+        for message in processing.takeReady(tx.now) {
+            let before = tx.caller
+            tx.caller = message.tx.caller
+            defer { tx.caller = before }
             do throws(NodeError) {
                 let body = try Self.changed(message)
-                let draft = try ChatDraft(body.span.bytes, chat: message.chat, by: message.call.caller)
+                let draft = try ChatDraft(body.span.bytes, chat: message.chat, by: message.tx.caller)
                 // Much may have happened meanwhile.
-                try checkMaySend(draft, message.chat, body.span.bytes, engine, reaction)
-                try store(draft, message.call, body.span.bytes, &engine, &reaction)
-                engine.complete(message.call.id, isWritten: true, &reaction)
+                try checkMaySend(draft, message.chat, body.span.bytes, tx)
+                try store(draft, message.call, body.span.bytes, &tx)
+                tx.complete(message.call.id, isWritten: true)
             } catch {
-                engine.refuseDeferred(message.call.id, error, &reaction)
+                tx.refuseDeferred(message.call.id, error)
             }
         }
     }

@@ -1,6 +1,6 @@
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// Who may do what. Refusals name those who may.
 extension Chats {
@@ -15,12 +15,12 @@ extension Chats {
     }
 
     /// The member that asks; nil for an operator, who has all rights.
-    func member(_ chat: Int, _ agent: String?, _ engine: borrowing Engine) throws(NodeError) -> Member? {
+    func member(_ chat: Int, _ agent: String?, _ tx: borrowing Transaction) throws(NodeError) -> Member? {
         guard let agent else { return nil }
         guard !agent.isEmpty else {
             throw .forbidden("who may act as no agent is a member of no chat; an operator can grant `act agent NAME`")
         }
-        try engine.checkAgent(agent)
+        try tx.agents.check(agent)
         guard let participant = index[chat].participant(agent), let role = index[chat].role(of: participant) else {
             throw notAMember(agent, chat)
         }
@@ -30,9 +30,9 @@ extension Chats {
     /// Refuses an action that the agent's role does not allow.
     @discardableResult
     func check(
-        _ action: ChatAction, _ chat: Int, _ agent: String?, _ engine: borrowing Engine
+        _ action: ChatAction, _ chat: Int, _ agent: String?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Member? {
-        guard let agent, let member = try member(chat, agent, engine) else { return nil }
+        guard let agent, let member = try member(chat, agent, tx) else { return nil }
         guard member.role.may(action, join: index[chat].join) else {
             throw .forbidden(
                 "\(agent.shown) is \(member.role.rawValue) in chat \(index.id(of: chat).shown) and may not "
@@ -61,8 +61,8 @@ extension Chats {
     }
 
     /// Whether a chat is shown to an agent: to its members, and to all if anybody may join it.
-    func maySee(_ chat: Int, _ agent: String?, _ engine: borrowing Engine) -> Bool {
-        guard engine.may(.read, .chat, index.id(of: chat)) else { return false }
+    func maySee(_ chat: Int, _ agent: String?, _ tx: borrowing Transaction) -> Bool {
+        guard tx.may(.read, .chat, index.id(of: chat)) else { return false }
         guard let agent else { return true }
         return index[chat].type == .group && index[chat].join == .open || index[chat].role(of: agent) != nil
     }

@@ -1,4 +1,4 @@
-import API
+import Kit
 
 extension Chats {
     private static let tag = Tag(name: "Chats", label: "chats")
@@ -8,7 +8,7 @@ extension Chats {
     private static let forbidden = Operation.Answer.refusal(
         403, "Not a member, or the role has no right to this; it says who has.")
     private static let unknown = Operation.Answer.refusal(404, "Unknown chat or agent.")
-    private static let limit = Operation.Parameter.limit(default: Query.defaultLimit)
+    private static let limit = Operation.Parameter.limit(default: Paging.defaultLimit)
     private static let joining = Schema.text(choices: ["open", "invite"])
     private static let newProcessor = Schema.Property.orNull(
         "processor",

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Chats: their members, and the messages that these send each other (docs/guides/chats.md).
 package struct Chats: Service {
@@ -34,30 +34,30 @@ package struct Chats: Service {
     package init() {}
 
     package mutating func answer(
-        _ request: ChatRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: ChatRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        if request.traits.kind == .write { try engine.checkWritable() }
-        refresh(engine)
+        if request.traits.kind == .write { try tx.cluster.checkWritable() }
+        refresh(tx)
         do throws(NodeError) {
             switch request {
-            case .create: try create(call, body, &engine, &reaction)
+            case .create: try create(call, body, &tx)
             case .chats(let agent, let before, let limit):
-                try list(call, of: agent, before: before, limit: limit, engine, &reaction)
+                try list(call, of: agent, before: before, limit: limit, &tx)
             case .chat(let id):
                 let chat = try chat(id)
-                if !maySee(chat, call.caller.participant, engine) {
-                    _ = try member(chat, call.caller.participant, engine)
+                if !maySee(chat, tx.caller.participant, tx) {
+                    _ = try member(chat, tx.caller.participant, tx)
                 }
-                reaction.reply(call.id, json(chat, engine))
-            case .patch(let id): try patch(call, id, body, &engine, &reaction)
-            case .delete(let id): try delete(call, id, &engine, &reaction)
-            case .setMember(let id, let agent): try setMember(call, id, agent, body, &engine, &reaction)
-            case .removeMember(let id, let agent): try removeMember(call, id, agent, &engine, &reaction)
-            case .post(let id): try post(call, id, body, &engine, &reaction)
+                reaction.reply(call.id, json(chat, tx))
+            case .patch(let id): try patch(call, id, body, &tx)
+            case .delete(let id): try delete(call, id, &tx)
+            case .setMember(let id, let agent): try setMember(call, id, agent, body, &tx)
+            case .removeMember(let id, let agent): try removeMember(call, id, agent, &tx)
+            case .post(let id): try post(call, id, body, &tx)
             case .messages(let id, let after, let before, let limit):
-                try listMessages(call, id, after: after, before: before, limit: limit, engine, &reaction)
-            case .markRead(let id, let message): try markRead(call, id, message, body, &engine, &reaction)
-            case .unread(let agent): try showUnread(call, agent, engine, &reaction)
+                try listMessages(call, id, after: after, before: before, limit: limit, &tx)
+            case .markRead(let id, let message): try markRead(call, id, message, body, &tx)
+            case .unread(let agent): try showUnread(call, agent, &tx)
             }
         } catch {
             if error.status == 403 { counters.forbidden += 1 }
@@ -69,27 +69,27 @@ package struct Chats: Service {
 
     package var followedEvents: EventKinds { processing.isEmpty ? .chat : [.chat, .bus] }
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.chat, let key): stale.note(key)
         case .document(.receipts, let key): index.noteReceipts(key)
         case .document(.agent, let key):
-            index.note(key, isAgent: engine.isAgent(String(decoding: key, as: UTF8.self)))
+            index.note(key, isAgent: tx.agents.exists(String(decoding: key, as: UTF8.self)))
         case .document: break
-        case .event(let event) where event.kind == .bus: processing.note(event, engine)
+        case .event(let event) where event.kind == .bus: processing.note(event, tx)
         case .event(let event):
-            if !stale.isEverything, index.file(event.position, event.view, engine) { suspects.append(event) }
+            if !stale.isEverything, index.file(event.position, event.view, tx) { suspects.append(event) }
         case .everything: stale.noteEverything()
         }
     }
 
     /// Reads the documents that have changed.
-    mutating func refresh(_ engine: borrowing Engine) {
+    mutating func refresh(_ tx: borrowing Transaction) {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
-        if isEverything { return index.readAll(engine) }
+        if isEverything { return index.readAll(tx) }
         for key in keys {
-            guard let (chat, changed) = index.read(key, engine) else { continue }
+            guard let (chat, changed) = index.read(key, tx) else { continue }
             for participant in changed where index[chat][participant].membership?.isIn == false {
                 noteLate(index[chat].lateMessages(of: participant), from: participant, in: chat)
             }
@@ -109,41 +109,41 @@ package struct Chats: Service {
     /// Writes to the document of a chat, and reads it again.
     @discardableResult
     mutating func put(
-        _ id: String, _ changes: [DocumentMap.Change], _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, _ changes: [DocumentMap.Change], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let stamp = try engine.put(DocumentKind.chat.name(id), changes, &reaction)
+        let stamp = try tx.put(DocumentKind.chat.name(id), changes)
         stale.note(Array(id.utf8))
-        refresh(engine)
+        refresh(tx)
         return stamp
     }
 
     package var wake: Instant? { .earliest(receiptsDue, processing.wake) }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func advance(_ tx: inout Transaction) {
         // After a snapshot, everything is read when the next request needs it, or to find conflicts.
-        if !stale.isEverything || engine.partitions.isWatching && !engine.isCatchingUp { refresh(engine) }
-        for event in suspects where !stale.isEverything && engine.cluster.log.holds(event.position) {
-            guard let (chat, entry) = index.find(event.position, event.view, engine), index[chat].exists,
+        if !stale.isEverything || tx.partitions.isWatching && !tx.cluster.isCatchingUp { refresh(tx) }
+        for event in suspects where !stale.isEverything && tx.events.holds(event.position) {
+            guard let (chat, entry) = index.find(event.position, event.view, tx), index[chat].exists,
                 !entry.isCopy, index[chat].isAfterRemoval(entry)
             else { continue }
             noteLate(1, from: Int(entry.sender), in: chat)
         }
         suspects.removeAll()
-        for conflict in conflicts { engine.noteConflict(conflict) }
+        for conflict in conflicts { tx.cluster.noteConflict(conflict) }
         conflicts.removeAll()
-        if let due = receiptsDue, due <= reaction.now { writeDeliveryReceipts(&engine, &reaction) }
-        storeProcessed(&engine, &reaction)
+        if let due = receiptsDue, due <= tx.now { writeDeliveryReceipts(&tx) }
+        storeProcessed(&tx)
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .resuming(let session): resume(session, &engine, &reaction)
+        case .resuming(let session): resume(session, &tx)
         case .abandoned(let id): processing.remove(id)
         case .stopping(let why):
             for message in processing.takeAll() {
-                engine.refuseDeferred(
+                tx.refuseDeferred(
                     message.call.id,
-                    NodeError(status: 503, message: "\(why), and nothing was stored; ask another node"), &reaction)
+                    NodeError(status: 503, message: "\(why), and nothing was stored; ask another node"))
             }
         default: break
         }
@@ -169,39 +169,39 @@ package struct Chats: Service {
     // MARK: - For agents
 
     /// The chats of which an agent is a member, by id.
-    package mutating func chats(of agent: String, _ engine: borrowing Engine) -> [String] {
-        refresh(engine)
+    package mutating func chats(of agent: String, _ tx: borrowing Transaction) -> [String] {
+        refresh(tx)
         return index.ids(of: index.chats(of: agent).filter { index[$0].role(of: agent) != nil })
     }
 
     /// How many messages an agent has not read in a chat; nil if it is no member.
-    package mutating func unreadCount(of agent: String, in id: String, _ engine: borrowing Engine) -> Int? {
-        refresh(engine)
+    package mutating func unreadCount(of agent: String, in id: String, _ tx: borrowing Transaction) -> Int? {
+        refresh(tx)
         guard let chat = index.chat(id), let participant = index[chat].participant(agent),
             index[chat].role(of: participant) != nil
         else { return nil }
-        return unreadCount(of: participant, in: chat, engine)
+        return unreadCount(of: participant, in: chat, tx)
     }
 
-    mutating func unreadCount(of participant: Int, in chat: Int, _ engine: borrowing Engine) -> Int {
-        index[chat].readReceipts(index.id(of: chat), engine)
-        return index[chat].unread(participant, engine.cluster.log)
+    mutating func unreadCount(of participant: Int, in chat: Int, _ tx: borrowing Transaction) -> Int {
+        index[chat].readReceipts(index.id(of: chat), tx)
+        return index[chat].unread(participant, tx.cluster.log)
     }
 
     /// Takes an agent that retires out of its chats, and tells everybody.
     ///
     /// - Throws: 503 if the meter interrupts the work. The agent stays out of the chats that it has left.
     package mutating func retire(
-        _ agent: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ agent: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        refresh(engine)
+        refresh(tx)
         for id in index.ids(of: index.chats(of: agent).filter { index[$0].role(of: agent) != nil }) {
-            guard !engine.meter.isExhausted else {
+            guard !tx.meter.isExhausted else {
                 throw NodeError(status: 503, message: "\(agent.shown) is still leaving its chats; repeat the request")
             }
             // Each write makes the node read the chat again.
-            engine.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
-            try take(agent, outOf: id, .retired, by: nil, &engine, &reaction)
+            tx.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
+            try take(agent, outOf: id, .retired, by: nil, &tx)
         }
     }
 }

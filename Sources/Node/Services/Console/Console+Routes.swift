@@ -1,4 +1,4 @@
-import API
+import Kit
 
 extension Console {
     package static let routes: [Endpoint<ConsoleRequest>] = [

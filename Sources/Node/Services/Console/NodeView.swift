@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// How one node sees the cluster.
 struct NodeView: Equatable, Sendable {
@@ -24,10 +25,10 @@ struct NodeView: Equatable, Sendable {
 
 extension NodeView {
     /// What a node takes these members for.
-    init(_ engine: borrowing Engine, of members: [ReplicaID]) {
-        let membership = engine.cluster.membership
+    init(_ tx: borrowing Transaction, of members: [ReplicaID]) {
+        let membership = tx.cluster.membership
         self.init(
-            read: engine.cluster.log.vector.entries.reduce(0) { $0 + $1.sequence },
+            read: tx.events.vector.entries.reduce(0) { $0 + $1.sequence },
             states: members.compactMap { membership.member($0) }.map { ($0.replica, $0.state) })
     }
 }

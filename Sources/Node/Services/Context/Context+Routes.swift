@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Contexts {
     private static let tag = Tag(name: "Shared context", label: "context")
@@ -14,7 +14,7 @@ extension Contexts {
     private static let keyPath = "/api/context/{namespace}/{key}"
     private static let after = Operation.Parameter.query(
         "after", .text(), "Only those whose name comes after this one.")
-    private static let limit = Operation.Parameter.limit(default: Query.defaultLimit)
+    private static let limit = Operation.Parameter.limit(default: Paging.defaultLimit)
 
     private static let unknown = Operation.Answer.refusal(404, "The key does not exist.")
     private static let changed = Operation.Answer.refusal(412, "The key is not as the condition says.")

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// A write of a key under a condition. The key's coordinator decides it, so that of two such writes at two nodes only one finds
 /// the key as it expects. The request's body travels beside it.

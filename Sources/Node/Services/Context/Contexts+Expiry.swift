@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Keys that expire. Beside a namespace stands a document that says when each such key does, so that nobody has to look through
 /// all keys. Every node hides a key from then on; the coordinator of that document removes it.
@@ -12,23 +12,22 @@ extension Contexts {
 
     /// Notes when a key expires, in milliseconds since the Unix epoch.
     func note(
-        _ key: String, in namespace: String, expiresAt untilMs: UInt64, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ key: String, in namespace: String, expiresAt untilMs: UInt64, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.putOrCreate(
-            DocumentKind.contextExpiry.name(namespace), [.set(field: key, value: Array("\(untilMs)".utf8))], &reaction)
+        try tx.putOrCreate(
+            DocumentKind.contextExpiry.name(namespace), [.set(field: key, value: Array("\(untilMs)".utf8))])
     }
 
     /// Removes what has expired in a namespace, if this node decides that, and sets the next timer.
-    mutating func expire(_ namespaceKey: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func expire(_ namespaceKey: [UInt8], _ tx: inout Transaction) {
         let namespace = String(decoding: namespaceKey, as: UTF8.self)
         let name = DocumentKind.contextExpiry.name(namespace)
-        let fields = engine.documents.fields(of: name)
+        let fields = tx.documents.fields(of: name)
         guard !fields.isEmpty else { return expiries.forget(namespaceKey, reaction) }
-        engine.meter.charge(steps: 4 * fields.count)
-        let nowMs = engine.nowMs(reaction)
-        let decides = engine.coordinator(of: namespaceKey, preferred: nil) == engine.replica && engine.canDecide
-        let doubtMs = engine.clockDoubtMs(reaction)
+        tx.meter.charge(steps: 4 * fields.count)
+        let nowMs = tx.nowMs
+        let decides = tx.cluster.coordinator(of: namespaceKey, preferred: nil) == tx.cluster.me && tx.cluster.canDecide
+        let doubtMs = tx.cluster.clockDoubtMs
         var next = UInt64.max
         var due: [DocumentMap.Field] = []
         for field in fields {
@@ -39,22 +38,22 @@ extension Contexts {
                 next = min(next, untilMs <= nowMs ? doubtMs ?? untilMs : untilMs)
             }
         }
-        expiries.follow(namespaceKey, isLive: true, dueMs: next == .max ? nil : next, engine, reaction)
+        expiries.follow(namespaceKey, isLive: true, dueMs: next == .max ? nil : next, tx)
         guard !due.isEmpty else { return }
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        tx.beginRequest()
+        defer { tx.endRequest() }
         do throws(NodeError) {
             var removed: [DocumentMap.Change] = []
-            let slice = engine.meter.slice()
-            for field in due where !engine.meter.isOver(slice) {
+            let slice = tx.meter.slice()
+            for field in due where !tx.meter.isOver(slice) {
                 // It may have been written again since, and not expire any more.
-                try remove(expired: field.name, in: namespace, nowMs: nowMs, &engine, &reaction)
+                try remove(expired: field.name, in: namespace, nowMs: nowMs, &tx)
                 removed.append(.expire(field: field.name, written: field.stamp))
             }
             // After this write the namespace is checked again, which finds the keys that were left.
-            try engine.put(name, removed, &reaction)
+            try tx.put(name, removed)
         } catch {
-            reaction.log(.warning, "expired keys of namespace \(namespace.shown): \(error.message)")
+            tx.log(.warning, "expired keys of namespace \(namespace.shown): \(error.message)")
             expiries.forget(namespaceKey, reaction)
         }
     }

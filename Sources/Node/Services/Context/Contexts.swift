@@ -1,9 +1,8 @@
-import API
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Shared context (docs/guides/context.md). A namespace is a document, and each key is a field of it with `{value, agent_name, at}`.
 /// Every change is published on the namespace's own topic, and these events are its history.
@@ -13,7 +12,7 @@ package struct Contexts: DecidingService {
     package typealias Request = ContextRequest
 
     package var commands = ForwardedCommands<ContextCommand>()
-    var expiries = DocumentsToCheck(.contextExpiry)
+    var expiries = ReconcileQueue(.contextExpiry)
 
     package static let declarations = Declarations(
         reportedFields: [.context: .all], reports: [Report(topicPrefix, on: .context, .restOfTopic)])
@@ -41,24 +40,24 @@ package struct Contexts: DecidingService {
 
     package init() {}
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         expiries.note(change)
         switch change {
         case .document(.context, let key):
-            if engine.documents.exists(DocumentKind.context.name(key)) { names.insert(key) } else { names.remove(key) }
+            if tx.documents.exists(DocumentKind.context.name(key)) { names.insert(key) } else { names.remove(key) }
         case .everything: (isStale, search) = (true, ContextSearch())
         case .document, .event: break
         }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         expiries.note(occurrence)
-        noticeCommands(occurrence, &engine, &reaction)
+        noticeCommands(occurrence, &tx)
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        advanceCommands(&engine, &reaction)
-        while let (namespace, _) = expiries.next(engine, reaction) { expire(namespace, &engine, &reaction) }
+    package mutating func advance(_ tx: inout Transaction) {
+        advanceCommands(&tx)
+        while let (namespace, _) = expiries.next(tx) { expire(namespace, &tx) }
     }
 
     package var wake: Instant? { .earliest(commands.wake, expiries.wake) }
@@ -70,14 +69,14 @@ package struct Contexts: DecidingService {
     }
 
     package mutating func answer(
-        _ request: ContextRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: ContextRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        readNames(engine)
+        readNames(tx)
         switch request {
         case .namespaces(let after, let limit):
-            let shown = names.filter { engine.may(.read, .context, String(decoding: $0, as: UTF8.self)) }
+            let shown = names.filter { tx.may(.read, .context, String(decoding: $0, as: UTF8.self)) }
             let page = Self.page(shown.sorted { $0.lexicographicallyPrecedes($1) }, after: after, limit)
-            let documents = engine.documents
+            let documents = tx.documents
             let list = page.map { name in
                 JSONValue.object([
                     ("namespace", .string(name)), ("keys", .number(Self.keyCount(of: name, documents))),
@@ -86,7 +85,7 @@ package struct Contexts: DecidingService {
             reaction.reply(call.id, .array(list))
         case .entries(let namespace, let words, let after, let limit, let withValues):
             try Self.check(namespace: namespace)
-            let (documents, meter) = (engine.documents, engine.meter)
+            let (documents, meter) = (tx.documents, tx.meter)
             var page: [String]
             if let words {
                 let name = DocumentKind.context.name(namespace)
@@ -95,48 +94,48 @@ package struct Contexts: DecidingService {
             } else {
                 page = Self.page(Self.keys(of: namespace, documents), after: after, limit)
             }
-            let nowMs = engine.nowMs(reaction)
-            reaction.reply(call.id, list: page, atMost: Reaction.longListBytes, within: meter) { key, out in
-                guard let entry = Entry(key, in: namespace, engine, nowMs: nowMs) else { return false }
+            let nowMs = tx.nowMs
+            reaction.reply(call.id, list: page, atMost: Paging.maximumBulkBytes, within: meter) { key, out in
+                guard let entry = Entry(key, in: namespace, tx, nowMs: nowMs) else { return false }
                 out += entry.shown(withValue: withValues).encoded()
                 return true
             }
         case .value(let namespace, let key, let condition):
             try Self.check(namespace: namespace)
             try Self.check(key: key)
-            guard let entry = Entry(key, in: namespace, engine, nowMs: engine.nowMs(reaction)) else {
+            guard let entry = Entry(key, in: namespace, tx, nowMs: tx.nowMs) else {
                 throw Self.unknown(key, namespace)
             }
-            let stamp = Self.stamp(of: key, in: namespace, engine.documents)
+            let stamp = Self.stamp(of: key, in: namespace, tx.documents)
             try condition?.check(key, stamp, isRead: true)
             guard try condition?.isKnown(stamp) != true else {
                 return reaction.reply(call.id, Reply(status: 304, tag: stamp))
             }
             reaction.reply(call.id, Reply(status: 200, tag: stamp), entry.shown())
         case .set(let namespace, let key, let condition):
-            try write(.set, key, in: namespace, condition, call, body, &engine, &reaction)
+            try write(.set, key, in: namespace, condition, call, body, &tx)
         case .patch(let namespace, let key, let condition):
-            try write(.update, key, in: namespace, condition, call, body, &engine, &reaction)
+            try write(.update, key, in: namespace, condition, call, body, &tx)
         case .delete(let namespace, let key, let condition):
-            try write(.delete, key, in: namespace, condition, call, body, &engine, &reaction)
+            try write(.delete, key, in: namespace, condition, call, body, &tx)
         case .history(let namespace, let key, let page):
             try Self.check(namespace: namespace)
             let topic = JSONText.canonical(Self.topic(of: namespace))
             let key = key.map { JSONText.canonical($0) }
             // Each event about a key carries the key as its correlation id, by which it is found among all others.
             let candidates =
-                key.map { engine.index.candidates(trace: $0.span.bytes) }
-                ?? engine.index.candidates(.bus, address: topic.span.bytes)
-            let before = try engine.stamp(before: page.before)
-            let found = engine.page(candidates, before: before, most: page.limit) { view, json in
+                key.map { tx.events.index.candidates(trace: $0.span.bytes) }
+                ?? tx.events.index.candidates(.bus, address: topic.span.bytes)
+            let before = try tx.events.stamp(before: page.before)
+            let found = tx.events.page(candidates, before: before, most: page.limit) { view, json in
                 view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
                     && (key.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true)
             }
-            let meter = engine.meter
-            engine.reply(call.id, events: found, &reaction) { $1 += Self.change($0, meter).encoded() }
+            let meter = tx.meter
+            tx.reply(call.id, events: found) { $1 += Self.change($0, meter).encoded() }
         case .watch(let namespace, let agents, let cursor):
             let filter = try Filter(scope: nil, topic: Self.topic(of: namespace), agents: agents)
-            try engine.openStream(call.id, filter, cursor: cursor, agent: call.caller.agent, &reaction)
+            try tx.openStream(call.id, filter, cursor: cursor, agent: tx.caller.agent)
         }
     }
 
@@ -148,32 +147,31 @@ package struct Contexts: DecidingService {
     /// Carries out a client's write, or has it decided if it has a condition.
     private mutating func write(
         _ action: Action, _ key: String, in namespace: String, _ condition: ContextCondition?, _ call: Call,
-        _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         if let condition {
             try Self.check(namespace: namespace)
             try Self.check(key: key)
-            if action != .delete { _ = try Self.read(body, call.caller) }
+            if action != .delete { _ = try Self.read(body, tx.caller) }
             let command = ContextCommand(action, key, in: namespace, condition)
-            return try submit(command, call, body, &engine, &reaction)
+            return try submit(command, call, body, &tx)
         }
-        let (reply, entry) = try write(action, key, in: namespace, call.caller, body, &engine, &reaction)
+        let (reply, entry) = try write(action, key, in: namespace, tx.caller, body, &tx)
         if action == .delete { reaction.reply(call.id, reply) } else { reaction.reply(call.id, reply, entry) }
     }
 
-    package func coordinator(of command: ContextCommand, _ engine: borrowing Engine) -> ReplicaID {
-        engine.coordinator(
+    package func coordinator(of command: ContextCommand, _ tx: borrowing Transaction) -> ReplicaID {
+        tx.cluster.coordinator(
             of: Array((DocumentKind.context.name(command.namespace) + "/" + command.key).utf8), preferred: nil)
     }
 
     package mutating func decide(
-        _ command: ContextCommand, by caller: Caller, _ body: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ command: ContextCommand, by caller: Caller, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Decision {
         let (key, namespace) = (command.key, command.namespace)
-        let exists = Entry(key, in: namespace, engine, nowMs: engine.nowMs(reaction)) != nil
-        try command.condition.check(key, exists ? Self.stamp(of: key, in: namespace, engine.documents) : nil)
-        let (reply, entry) = try write(command.action, key, in: namespace, caller, body, &engine, &reaction)
+        let exists = Entry(key, in: namespace, tx, nowMs: tx.nowMs) != nil
+        try command.condition.check(key, exists ? Self.stamp(of: key, in: namespace, tx.documents) : nil)
+        let (reply, entry) = try write(command.action, key, in: namespace, caller, body, &tx)
         let shown = command.action == .delete ? [] : entry.encoded()
         return Decision(status: reply.status, body: shown, stamp: reply.stamp, isTag: command.action != .delete)
     }
@@ -181,20 +179,20 @@ package struct Contexts: DecidingService {
     /// Changes a key and publishes the change. Returns the head of the answer, and what the key holds now.
     package mutating func write(
         _ action: Action, _ key: String, in namespace: String, _ caller: Caller, _ body: RawSpan,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) -> (reply: Reply, entry: JSONValue) {
         // Everything that could be refused is refused before anything is written.
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         try Self.check(namespace: namespace)
         try Self.check(key: key)
         let (given, agent, ttlMs) = action == .delete ? (.null, caller.agent, nil) : try Self.read(body, caller)
         // The writer becomes the source of an event.
         if let agent { try Self.check(agent, "agent_name") }
-        let nowMs = engine.nowMs(reaction)
-        let old = Entry(key, in: namespace, engine, nowMs: nowMs)
+        let nowMs = tx.nowMs
+        let old = Entry(key, in: namespace, tx, nowMs: nowMs)
         if old == nil {
             guard action == .set else { throw Self.unknown(key, namespace) }
-            try checkRoom(in: namespace, engine)
+            try checkRoom(in: namespace, tx)
         }
         let new = action == .update ? old?.value.merging(given) ?? given : given
         guard new.isNested(atMost: Self.maximumDepth) else {
@@ -204,7 +202,7 @@ package struct Contexts: DecidingService {
         let entry = Entry(key: key, value: new, agent: agent, at: nowMs, untilMs: untilMs)
         let stored = entry.stored.encoded()
         // The value is rendered for the document, the event and the response.
-        engine.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
+        tx.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
         guard stored.count <= Self.maximumValueBytes else {
             throw NodeError(
                 status: 413,
@@ -212,13 +210,13 @@ package struct Contexts: DecidingService {
                     + "spread it over several keys")
         }
         let field = Self.keyPrefix + key
-        let stamp = try engine.putOrCreate(
+        let stamp = try tx.putOrCreate(
             DocumentKind.context.name(namespace),
-            [action == .delete ? .unset(field: field) : .set(field: field, value: stored)], &reaction)
+            [action == .delete ? .unset(field: field) : .set(field: field, value: stored)])
         if let untilMs, untilMs != old?.untilMs {
-            try note(key, in: namespace, expiresAt: untilMs, &engine, &reaction)
+            try note(key, in: namespace, expiresAt: untilMs, &tx)
         }
-        try Self.publish(action, key, in: namespace, from: old?.value, to: new, by: agent, &engine, &reaction)
+        try Self.publish(action, key, in: namespace, from: old?.value, to: new, by: agent, &tx)
         // For the next write of the same request.
         names.insert(Array(namespace.utf8))
         let tag = action == .delete ? nil : stamp
@@ -227,26 +225,26 @@ package struct Contexts: DecidingService {
 
     /// Removes a key that has expired, unless it was written again.
     func remove(
-        expired key: String, in namespace: String, nowMs: UInt64, _ engine: inout Engine, _ reaction: inout Reaction
+        expired key: String, in namespace: String, nowMs: UInt64, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard let entry = Entry(key, in: namespace, engine, nowMs: 0), entry.untilMs ?? .max <= nowMs,
-            let written = Self.stamp(of: key, in: namespace, engine.documents)
+        guard let entry = Entry(key, in: namespace, tx, nowMs: 0), entry.untilMs ?? .max <= nowMs,
+            let written = Self.stamp(of: key, in: namespace, tx.documents)
         else { return }
         let expiry = DocumentMap.Change.expire(field: Self.keyPrefix + key, written: written)
-        try engine.put(DocumentKind.context.name(namespace), [expiry], &reaction)
-        try Self.publish(.expire, key, in: namespace, from: entry.value, to: .null, by: nil, &engine, &reaction)
+        try tx.put(DocumentKind.context.name(namespace), [expiry])
+        try Self.publish(.expire, key, in: namespace, from: entry.value, to: .null, by: nil, &tx)
     }
 
     private static func publish(
         _ action: Action, _ key: String, in namespace: String, from old: JSONValue?, to new: JSONValue,
-        by agent: String?, _ engine: inout Engine, _ reaction: inout Reaction
+        by agent: String?, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.publish(
-            topic: topic(of: namespace), "ContextChanged", source: agent ?? engine.settings.name, correlation: key,
+        try tx.publish(
+            topic: topic(of: namespace), "ContextChanged", source: agent ?? tx.settings.name, correlation: key,
             [
                 ("namespace", .string(namespace)), ("action", .string(action.rawValue)), ("key", .string(key)),
                 ("old_value", old ?? .null), ("new_value", new), ("agent_name", .optional(agent)),
-            ], &reaction)
+            ])
     }
 
     /// The longest life of a key that expires, in milliseconds: ten years.
@@ -271,16 +269,16 @@ package struct Contexts: DecidingService {
     }
 
     /// Reads the names of all namespaces if the state was replaced.
-    private mutating func readNames(_ engine: borrowing Engine) {
-        if isStale { (names, isStale) = (Set(engine.keys(of: .context)), false) }
+    private mutating func readNames(_ tx: borrowing Transaction) {
+        if isStale { (names, isStale) = (Set(tx.keys(of: .context)), false) }
     }
 
     /// Refuses a new key where there are too many.
-    private mutating func checkRoom(in namespace: String, _ engine: borrowing Engine) throws(NodeError) {
-        readNames(engine)
-        let count = Self.keyCount(of: namespace, engine.documents)
+    private mutating func checkRoom(in namespace: String, _ tx: borrowing Transaction) throws(NodeError) {
+        readNames(tx)
+        let count = Self.keyCount(of: namespace, tx.documents)
         let message: String
-        if !engine.documents.exists(DocumentKind.context.name(namespace)), names.count >= maximumNamespaces {
+        if !tx.documents.exists(DocumentKind.context.name(namespace)), names.count >= maximumNamespaces {
             message = "there are \(names.count) namespaces of shared context, which is the most; use one of them"
         } else if count >= maximumKeys {
             message = "namespace \(namespace.shown) has \(count) keys, which is the most; delete some, or use another"
@@ -298,10 +296,10 @@ package struct Contexts: DecidingService {
 
     private static func check(namespace: String) throws(NodeError) {
         let topic = JSONText.canonical(topic(of: namespace))
-        guard topic.count <= RequestBody.maximumTextBytes, AddressPattern(topic)?.address != nil else {
+        guard topic.count <= Name.maximumBytes, AddressPattern(topic)?.address != nil else {
             throw .invalid(
                 "namespace: expected segments between dots, as in global or team.alpha, without * and >, of at most "
-                    + "\(RequestBody.maximumTextBytes - topicPrefix.utf8.count) bytes in all")
+                    + "\(Name.maximumBytes - topicPrefix.utf8.count) bytes in all")
         }
     }
 
@@ -315,8 +313,8 @@ package struct Contexts: DecidingService {
     }
 
     private static func check(_ text: String, _ field: StaticString) throws(NodeError) {
-        guard (1...RequestBody.maximumTextBytes).contains(JSONText.canonical(text).count) else {
-            throw .invalid(field: field, "must have 1 to \(RequestBody.maximumTextBytes) bytes")
+        guard (1...Name.maximumBytes).contains(JSONText.canonical(text).count) else {
+            throw .invalid(field: field, "must have 1 to \(Name.maximumBytes) bytes")
         }
     }
 
@@ -341,9 +339,9 @@ package struct Contexts: DecidingService {
         }
 
         /// Nil if the key holds nothing, has expired, or holds something that no node writes.
-        init?(_ key: String, in namespace: String, _ engine: borrowing Engine, nowMs: UInt64) {
-            guard let bytes = engine.documents.value(of: keyPrefix + key, in: DocumentKind.context.name(namespace)),
-                let stored = engine.meter.parse(bytes.span.bytes), let value = stored["value"]
+        init?(_ key: String, in namespace: String, _ tx: borrowing Transaction, nowMs: UInt64) {
+            guard let bytes = tx.documents.value(of: keyPrefix + key, in: DocumentKind.context.name(namespace)),
+                let stored = tx.meter.parse(bytes.span.bytes), let value = stored["value"]
             else { return nil }
             func moment(_ name: String) -> UInt64? { stored[name]?.whole }
             let untilMs = moment("until")

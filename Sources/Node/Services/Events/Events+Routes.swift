@@ -1,6 +1,6 @@
-import API
 import Engine
 import JSON
+import Kit
 
 extension Events {
     private static let events = Tag(name: "Events and signals", label: "events", asksWho: false)
@@ -12,7 +12,7 @@ extension Events {
     private static let noTopic = Operation.Answer.refusal(404, "The topic has a wildcard or an empty segment.")
     private static let before = Operation.Parameter.query(
         "before", .text(), "Only what is older than this: an event's id, its `stamp`, or a time.")
-    private static let all = Operation.Parameter.limit(default: Query.maximumLimit)
+    private static let all = Operation.Parameter.limit(default: Paging.maximumLimit)
     private static let moment = Operation.Parameter.query(
         "at", .integer(0...(1 << 47) - 1),
         "The moment to read at, in milliseconds since the Unix epoch; now by default. `Hypha-Tick` says which was read."
@@ -49,7 +49,7 @@ extension Events {
                 .query(
                     "topic", .text(),
                     "The bus events on this exact topic, without wildcards. Not together with `scope`."),
-                .limit(default: Query.defaultLimit), before,
+                .limit(default: Paging.defaultLimit), before,
             ],
             answers: [.ok("The events.", .array(.named("AnyEvent"))), noTopic], headers: ["Hypha-More"],
             make: { _, query, _ in
@@ -67,7 +67,7 @@ extension Events {
             about: "The newest first. Slashes in the scope may come unencoded.",
             parameters: [.path("scope", .wanted, "The scope."), all, before],
             answers: [.ok("The events.", .array(.named("Event")))], headers: ["Hypha-More"],
-            make: { path, query, _ in .inScope(path["scope"] ?? "", try query.page(default: Query.maximumLimit)) }),
+            make: { path, query, _ in .inScope(path["scope"] ?? "", try query.page(default: Paging.maximumLimit)) }),
         Endpoint(
             method: .get, path: "/api/events/trace/{trace_id...}", tag: events, summary: "Everything in a trace",
             about:
@@ -76,13 +76,13 @@ extension Events {
             answers: [
                 .ok("Events and messages.", .array(.anyOf([.named("Event"), .named("BusEvent"), .named("Message")])))
             ], headers: ["Hypha-More"],
-            make: { path, query, _ in .inTrace(path["trace_id"] ?? "", try query.page(default: Query.maximumLimit)) }),
+            make: { path, query, _ in .inTrace(path["trace_id"] ?? "", try query.page(default: Paging.maximumLimit)) }),
         Endpoint(
             method: .get, path: "/api/events/topic/{topic...}", tag: bus, summary: "The bus events on a topic",
             about: "The newest first. The topic is an address, no pattern.",
             parameters: [.path("topic", .wanted, "The topic."), all, before],
             answers: [.ok("The events.", .array(.named("BusEvent"))), noTopic], headers: ["Hypha-More"],
-            make: { path, query, _ in .onTopic(path["topic"] ?? "", try query.page(default: Query.maximumLimit)) }),
+            make: { path, query, _ in .onTopic(path["topic"] ?? "", try query.page(default: Paging.maximumLimit)) }),
         Endpoint(
             method: .get, path: "/api/events/{id}", tag: events, summary: "One event",
             about: "A SEMP event or a bus event, as long as the logs keep it.",

@@ -1,5 +1,6 @@
-import API
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about events and signals.
 ///

@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Graph {
     private static let reading = Tag(name: "Graph", label: "nodes", asksWho: false)
@@ -11,7 +11,7 @@ extension Graph {
     package static let routes: [Endpoint<GraphRequest>] = [
         Endpoint(
             method: .get, path: "/api/nodes", tag: reading, summary: "The graph's nodes", about: "The newest first.",
-            parameters: [.limit(default: Query.defaultLimit)],
+            parameters: [.limit(default: Paging.defaultLimit)],
             answers: [.ok("The nodes.", .array(.named("GraphNode")))],
             make: { _, query, _ in .nodes(limit: try query.page().limit) }),
         Endpoint(

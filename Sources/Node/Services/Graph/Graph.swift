@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// SEMP's graph. A node is a document; its type, each member of its data and each edge is a field of that document. Two
 /// sides of a partition may change different fields, and both changes stay; of two changes of one field the later stays.
@@ -27,34 +28,34 @@ package struct Graph: Service {
     package init() {}
 
     package func answer(
-        _ request: GraphRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: GraphRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        if request.traits.kind == .write { try engine.checkWritable() }
+        if request.traits.kind == .write { try tx.cluster.checkWritable() }
         let answer: Answer
         switch request {
         case .nodes(let limit):
-            let (documents, meter) = (engine.documents, engine.meter)
+            let (documents, meter) = (tx.documents, tx.meter)
             let newest = documents.newest(limit, prefix: DocumentKind.node.prefix).filter { documents.isNode($0) }
-            return reaction.reply(call.id, list: newest, atMost: Reaction.longListBytes, within: meter) { name, out in
+            return reaction.reply(call.id, list: newest, atMost: Paging.maximumBulkBytes, within: meter) { name, out in
                 meter.charge(steps: 10 * documents.fieldCount(of: name))
                 Self.append(name, documents, into: &out)
                 return true
             }
-        case .node(let id): answer = (try engine.documents.node(id), Reply(status: 200))
-        case .postNode: answer = try post(body, &engine, &reaction)
-        case .patchNode(let id): answer = try patch(id, body, &engine, &reaction)
-        case .postEdge(let id): answer = try postEdge(from: id, body, &engine, &reaction)
-        case .deleteNode(let id): answer = try delete(id, &engine, &reaction)
+        case .node(let id): answer = (try tx.documents.node(id), Reply(status: 200))
+        case .postNode: answer = try post(body, &tx)
+        case .patchNode(let id): answer = try patch(id, body, &tx)
+        case .postEdge(let id): answer = try postEdge(from: id, body, &tx)
+        case .deleteNode(let id): answer = try delete(id, &tx)
         case .deleteEdges(let id, let target, let type):
-            answer = try deleteEdges(from: id, to: target, type, &engine, &reaction)
+            answer = try deleteEdges(from: id, to: target, type, &tx)
         }
         if answer.reply.status == 204 { return reaction.reply(call.id, answer.reply) }
         // A write must not show the rest of a node to a caller who may not read it.
-        guard engine.may(.read, .memory, "graph") else {
+        guard tx.may(.read, .memory, "graph") else {
             let id = answer.node.dropping(bytes: DocumentKind.node.prefix.utf8.count)
             return reaction.reply(call.id, answer.reply, JSONValue.object([("id", .string(id))]))
         }
-        reaction.reply(call.id, answer.reply) { Self.append(answer.node, engine.documents, into: &$0) }
+        reaction.reply(call.id, answer.reply) { Self.append(answer.node, tx.documents, into: &$0) }
     }
 
     private static func append(_ name: String, _ documents: DocumentMap, into out: inout [UInt8]) {
@@ -79,12 +80,12 @@ package struct Graph: Service {
     // MARK: - Nodes
 
     package func post(
-        _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let members = try Members(body)
         let type = try Self.text(members["type"], "type", body)
         let data = try members["data"].map { (value) throws(NodeError) in try Self.data(value, body) } ?? []
-        var id = engine.newID()
+        var id = tx.newID()
         if let value = members["id"] {
             guard value.kind == .string, let given = UUID(body.extracting(value.inner)) else {
                 throw .invalid(field: "id", "expected a UUID; leave it out to get one made")
@@ -92,16 +93,16 @@ package struct Graph: Service {
             id = given
         }
         let name = DocumentKind.node.name(id.text)
-        if engine.documents.isNode(name), let created = engine.documents.created(name) {
-            let known = engine.documents.fields(of: name, prefix: Self.dataPrefix)
+        if tx.documents.isNode(name), let created = tx.documents.created(name) {
+            let known = tx.documents.fields(of: name, prefix: Self.dataPrefix)
             let size = known.reduce(0) { $0 + $1.value.count }
             var stored: [(key: String, value: JSONValue)] = []
             for field in known where size <= Self.maximumPostedBytes {
-                let value = engine.meter.parse(field.value.span.bytes) ?? .null
+                let value = tx.meter.parse(field.value.span.bytes) ?? .null
                 stored.append((field.name.dropping(bytes: Self.dataPrefix.utf8.count), value))
             }
             let given = members["data"].flatMap { try? JSONValue(body.extracting($0.range)) } ?? .object([])
-            guard stored.count == known.count, engine.documents.value(of: "type", in: name) == type,
+            guard stored.count == known.count, tx.documents.value(of: "type", in: name) == type,
                 given.means(.object(stored))
             else {
                 throw .conflict("node \(id.text) exists with another content; use a new id, or PATCH it")
@@ -112,15 +113,15 @@ package struct Graph: Service {
             DocumentMap.Change.set(field: Self.dataPrefix + member.name, value: Self.compact(member.value, body))
         }
         // What somebody drew who had not read of a removal stays: its client was told so.
-        let stamp = try engine.put(name, [.create, .set(field: "type", value: type)] + fields, &reaction)
+        let stamp = try tx.put(name, [.create, .set(field: "type", value: type)] + fields)
         return (name, Reply(status: 201, stamp: stamp))
     }
 
     /// Changes what the body names and nothing else.
     package func patch(
-        _ id: String, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
-        let name = try engine.documents.node(id)
+        let name = try tx.documents.node(id)
         let members = try Members(body)
         if let other = members.all.map(\.name).filter({ $0 != "type" && $0 != "data" }).min() {
             throw .invalid("\(other.shown): a patch may change type and data; edges are posted and deleted")
@@ -131,27 +132,27 @@ package struct Graph: Service {
             changes.append(.set(field: "type", value: try Self.text(type, "type", body)))
         }
         if let patch = members["data"] {
-            let stored = engine.documents.fields(of: name, prefix: Self.dataPrefix)
-            engine.meter.charge(steps: 10 * stored.count, bytes: stored.reduce(0) { $0 + $1.value.count })
-            changes += try Self.changes(of: stored, by: patch, body, engine.meter)
+            let stored = tx.documents.fields(of: name, prefix: Self.dataPrefix)
+            tx.meter.charge(steps: 10 * stored.count, bytes: stored.reduce(0) { $0 + $1.value.count })
+            changes += try Self.changes(of: stored, by: patch, body, tx.meter)
         }
-        try engine.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
-        return (name, Reply(status: 200, stamp: changes.isEmpty ? nil : try engine.put(name, changes, &reaction)))
+        try tx.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
+        return (name, Reply(status: 200, stamp: changes.isEmpty ? nil : try tx.put(name, changes)))
     }
 
     package func delete(
-        _ id: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
-        let name = try engine.documents.node(id)
-        return (name, Reply(status: 204, stamp: try engine.put(name, [.remove], &reaction)))
+        let name = try tx.documents.node(id)
+        return (name, Reply(status: 204, stamp: try tx.put(name, [.remove])))
     }
 
     // MARK: - Edges
 
     package func postEdge(
-        from id: String, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        from id: String, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
-        let name = try engine.documents.node(id)
+        let name = try tx.documents.node(id)
         let members = try Members(body)
         guard let to = members["to"] else { throw .invalid(field: "to", "required, the id of a node") }
         guard to.kind == .string, let target = UUID(body.extracting(to.inner)) else {
@@ -160,25 +161,25 @@ package struct Graph: Service {
         let type = try Self.text(members["type"], "type", body)
         let field = Self.edgeField(to: target, type)
         // An edge that exists is not written again.
-        if let known = engine.documents.field(field, of: name) { return (name, Reply(status: 201, stamp: known.stamp)) }
+        if let known = tx.documents.field(field, of: name) { return (name, Reply(status: 201, stamp: known.stamp)) }
         var value = Array("{\"to\":\"\(target.text)\"".utf8)
         value.append(member: "type", canonical: type)
         value.append(UInt8(ascii: "}"))
         let changes = [DocumentMap.Change.set(field: field, value: value)]
-        try engine.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
-        return (name, Reply(status: 201, stamp: try engine.put(name, changes, &reaction)))
+        try tx.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
+        return (name, Reply(status: 201, stamp: try tx.put(name, changes)))
     }
 
     /// Removes the edges to a target: those of one type, or with nil all of them.
     package func deleteEdges(
-        from id: String, to target: String, _ type: String?, _ engine: inout Engine, _ reaction: inout Reaction
+        from id: String, to target: String, _ type: String?, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
-        let name = try engine.documents.node(id)
+        let name = try tx.documents.node(id)
         let type = type.map { JSONText.canonical($0) }
         var found: [String] = []
         if let target = UUID(target) {
             let field = Self.edgeField(to: target, type ?? [])
-            found = engine.documents.fields(of: name, prefix: field).map(\.name).filter { type == nil || $0 == field }
+            found = tx.documents.fields(of: name, prefix: field).map(\.name).filter { type == nil || $0 == field }
         }
         guard !found.isEmpty else {
             let kind = type.map { " of type \"\(String(decoding: $0.prefix(64), as: UTF8.self))\"" } ?? ""
@@ -187,7 +188,7 @@ package struct Graph: Service {
         guard found.count <= DocumentMap.maximumChanges else {
             throw .conflict("\(found.count) edges are too many for one request; name their types one by one: ?type=")
         }
-        return (name, Reply(status: 204, stamp: try engine.put(name, found.map { .unset(field: $0) }, &reaction)))
+        return (name, Reply(status: 204, stamp: try tx.put(name, found.map { .unset(field: $0) })))
     }
 
     /// The field of an edge. Its type is written in ASCII: Swift takes strings for equal that look alike in Unicode, and two

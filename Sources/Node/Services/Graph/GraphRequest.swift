@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask of the graph.
 package enum GraphRequest: ServiceRequest {

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 extension DocumentKind {
     /// An agent's mailbox, by the agent's name as canonical JSON text (`Mailbox`).
@@ -85,30 +85,30 @@ struct Mailbox: Sendable {
     }
 
     /// The messages of a list that belong to the mailbox and were neither taken nor dropped, copies included.
-    func waiting(_ entries: [Entry], _ engine: borrowing Engine) -> [Entry] {
+    func waiting(_ entries: [Entry], _ tx: borrowing Transaction) -> [Entry] {
         guard let opened else { return [] }
-        return entries.filter { $0.time >= opened && engine.cluster.log.holds($0.position) && !isSettled($0, engine) }
+        return entries.filter { $0.time >= opened && tx.events.holds($0.position) && !isSettled($0, tx) }
     }
 
     /// Whether a message was taken or dropped, as far as this node knows.
-    func isSettled(_ entry: Entry, _ engine: borrowing Engine) -> Bool {
+    func isSettled(_ entry: Entry, _ tx: borrowing Transaction) -> Bool {
         func isSettled(_ position: Int) -> Bool {
-            let name = engine.name(ofEntryAt: position)
-            return settled[name.log]?.isSettled(name.sequence) == true || engine.isExpired(name.log, name.sequence)
+            let name = tx.events.name(ofEntryAt: position)
+            return settled[name.log]?.isSettled(name.sequence) == true || tx.isExpired(name.log, name.sequence)
         }
         return isSettled(entry.position)
-            || entry.hasCopies && engine.copies(of: entry.position).contains(where: isSettled)
+            || entry.hasCopies && tx.events.copies(of: entry.position).contains(where: isSettled)
     }
 }
 
 extension Mailbox.Entry {
     /// Nil if the fields are not those of a message.
-    init?(_ fields: MessageFields, _ json: RawSpan, at position: Int, hasCopies: Bool, _ engine: borrowing Engine) {
+    init?(_ fields: MessageFields, _ json: RawSpan, at position: Int, hasCopies: Bool, _ tx: borrowing Transaction) {
         guard let sender = fields[.sender], let receiver = fields[.receiver],
             let type = fields[.messageType].flatMap({ MessageType($0, json) })
         else { return nil }
         self.init(
-            position: position, time: engine.cluster.log.stamp(at: position).time,
+            position: position, time: tx.events.stamp(at: position).time,
             sender: XXH64.hash(json.extracting(sender.inner)), receiver: XXH64.hash(json.extracting(receiver.inner)),
             type: type,
             priority: (try? MessageDraft.priority(fields[.priority], json)) ?? MessageDraft.defaultPriority,
@@ -118,9 +118,9 @@ extension Mailbox.Entry {
 
 extension [Mailbox.Entry] {
     /// Inserts a message by its stamp: nearly always at the end.
-    mutating func insert(_ entry: Mailbox.Entry, _ engine: borrowing Engine) {
+    mutating func insert(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         var at = count
-        while at > 0, engine.isBefore(entry, self[at - 1]) { at -= 1 }
+        while at > 0, tx.isBefore(entry, self[at - 1]) { at -= 1 }
         insert(entry, at: at)
     }
 }

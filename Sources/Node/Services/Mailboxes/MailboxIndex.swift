@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Finds the messages that wait for each agent, and the newest ones for history: a view over the messages in the log
 /// and the documents `mailbox/<agent>`. Agents are named by canonical JSON text.
@@ -43,17 +43,17 @@ struct MailboxIndex: Sendable {
     var agentCount: Int { boxes.count }
     var droppedCount: Int { boxes.values.reduce(0) { $0 + $1.dropped } }
     /// The newest messages, copies included, by rising stamp.
-    func history(_ engine: borrowing Engine) -> ArraySlice<Mailbox.Entry> {
-        past.suffix(engine.settings.mailboxHistory)
+    func history(_ tx: borrowing Transaction) -> ArraySlice<Mailbox.Entry> {
+        past.suffix(tx.settings.mailboxHistory)
     }
     var hasOverfull: Bool { !overfull.isEmpty }
 
     // MARK: - Following the log
 
-    mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.mailbox, let agent): stale.note(agent)
-        case .event(let event): if !stale.isEverything { file(event.position, engine) }
+        case .event(let event): if !stale.isEverything { file(event.position, tx) }
         case .everything:
             self = MailboxIndex()
             stale.noteEverything()
@@ -65,60 +65,60 @@ struct MailboxIndex: Sendable {
     mutating func note(_ agent: [UInt8]) { stale.note(agent) }
 
     /// Reads everything again if the state was replaced.
-    mutating func rebuild(_ engine: borrowing Engine) {
+    mutating func rebuild(_ tx: borrowing Transaction) {
         guard stale.isEverything else { return }
         stale = StaleDocuments()
         // Documents first: messages that were taken are not filed.
-        for agent in engine.keys(of: .mailbox) { read(agent, engine) }
-        for position in engine.positions(of: .message) { file(position, engine) }
+        for agent in tx.keys(of: .mailbox) { read(agent, tx) }
+        for position in tx.positions(of: .message) { file(position, tx) }
     }
 
     /// Files a message; or notes that there are other copies of one that is filed.
-    private mutating func file(_ position: Int, _ engine: borrowing Engine) {
-        guard engine.cluster.log.holds(position) else { return }
-        let copies = engine.copies(of: position)
-        engine.readEvent(at: position, for: .node) { json in
+    private mutating func file(_ position: Int, _ tx: borrowing Transaction) {
+        guard tx.events.holds(position) else { return }
+        let copies = tx.events.copies(of: position)
+        tx.events.read(at: position, for: .node) { json in
             guard let fields = try? MessageFields(json), let sender = fields[.sender], let receiver = fields[.receiver],
-                let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, engine)
+                let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
             else { return }
             let (from, to) = (json.extracting(sender.inner), json.extracting(receiver.inner))
             guard position >= end else { return replace(entry, to) }
             end = position + 1
-            past.insert(entry, engine)
+            past.insert(entry, tx)
             // A part at a time, so that the rest is seldom moved.
-            let most = engine.settings.mailboxHistory
+            let most = tx.settings.mailboxHistory
             if past.count >= most * 5 / 4 + 1 { past.removeFirst(past.count - most) }
             let isCopy = copies.contains { $0 < position }
             if !isCopy {
                 byType[Int(entry.type.rawValue)] += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
-            guard !to.isEqual(to: Self.everybody) else { return broadcast(entry, engine) }
+            guard !to.isEqual(to: Self.everybody) else { return broadcast(entry, tx) }
             guard let place = place(of: to) else { return unfiled += 1 }
             if !isCopy { boxes.values[place].received += 1 }
-            if !boxes.values[place].isSettled(entry, engine) { add(entry, at: place, engine) }
+            if !boxes.values[place].isSettled(entry, tx) { add(entry, at: place, tx) }
         }
     }
 
-    private mutating func broadcast(_ entry: Mailbox.Entry, _ engine: borrowing Engine) {
-        broadcasts.insert(entry, engine)
-        guard broadcasts.count > engine.settings.mailboxSlack else { return }
+    private mutating func broadcast(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
+        broadcasts.insert(entry, tx)
+        guard broadcasts.count > tx.settings.mailboxSlack else { return }
         broadcasts.removeFirst()
         forgotten += 1
     }
 
-    private mutating func add(_ entry: Mailbox.Entry, at place: Int, _ engine: borrowing Engine) {
-        boxes.values[place].direct.insert(entry, engine)
+    private mutating func add(_ entry: Mailbox.Entry, at place: Int, _ tx: borrowing Transaction) {
+        boxes.values[place].direct.insert(entry, tx)
         directCount += 1
-        if boxes.values[place].direct.count > engine.settings.mailboxSize { overfull.insert(boxes.keys[place]) }
-        if boxes.values[place].direct.count > engine.settings.mailboxSlack {
-            remove(at: place) { !engine.cluster.log.holds($0.position) }
-            let excess = max(0, boxes.values[place].direct.count - engine.settings.mailboxSlack)
+        if boxes.values[place].direct.count > tx.settings.mailboxSize { overfull.insert(boxes.keys[place]) }
+        if boxes.values[place].direct.count > tx.settings.mailboxSlack {
+            remove(at: place) { !tx.events.holds($0.position) }
+            let excess = max(0, boxes.values[place].direct.count - tx.settings.mailboxSlack)
             boxes.values[place].direct.removeFirst(excess)
             directCount -= excess
             forgotten += excess
         }
-        if directCount > 2 * engine.cluster.log.heldEntries + 4_096 { forgetDropped(engine) }
+        if directCount > 2 * tx.cluster.log.heldEntries + 4_096 { forgetDropped(tx) }
     }
 
     private mutating func replace(_ entry: Mailbox.Entry, _ receiver: RawSpan) {
@@ -133,9 +133,9 @@ struct MailboxIndex: Sendable {
     }
 
     /// Forgets the messages that the log has dropped.
-    private mutating func forgetDropped(_ engine: borrowing Engine) {
-        for place in boxes.values.indices { remove(at: place) { !engine.cluster.log.holds($0.position) } }
-        broadcasts.removeAll { !engine.cluster.log.holds($0.position) }
+    private mutating func forgetDropped(_ tx: borrowing Transaction) {
+        for place in boxes.values.indices { remove(at: place) { !tx.events.holds($0.position) } }
+        broadcasts.removeAll { !tx.events.holds($0.position) }
     }
 
     private mutating func remove(at place: Int, where isGone: (Mailbox.Entry) -> Bool) {
@@ -145,36 +145,36 @@ struct MailboxIndex: Sendable {
     }
 
     /// Reads the document of a mailbox, and forgets the messages that were taken.
-    private mutating func read(_ agent: [UInt8], _ engine: borrowing Engine) {
+    private mutating func read(_ agent: [UInt8], _ tx: borrowing Transaction) {
         guard let place = place(of: agent.span.bytes) else { return }
         let earlier = boxes.values[place]
         openCount -= earlier.opened == nil ? 0 : 1
-        boxes.values[place].read(agent, engine.documents)
+        boxes.values[place].read(agent, tx.documents)
         openCount += boxes.values[place].opened == nil ? 0 : 1
         let mailbox = boxes.values[place]
-        remove(at: place) { !engine.cluster.log.holds($0.position) || mailbox.isSettled($0, engine) }
-        if boxes.values[place].direct.count <= engine.settings.mailboxSize { overfull.remove(agent) }
+        remove(at: place) { !tx.events.holds($0.position) || mailbox.isSettled($0, tx) }
+        if boxes.values[place].direct.count <= tx.settings.mailboxSize { overfull.remove(agent) }
         // During a rebuild, `end` is zero and all messages are filed afterwards.
-        if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: agent, at: place, engine) }
+        if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: agent, at: place, tx) }
     }
 
     /// Adds an agent's waiting messages that are missing from the index.
-    private mutating func fileAgain(for agent: [UInt8], at place: Int, _ engine: borrowing Engine) {
+    private mutating func fileAgain(for agent: [UInt8], at place: Int, _ tx: borrowing Transaction) {
         let (filed, name) = (Set(boxes.values[place].direct.map(\.position)), XXH64.hash(agent.span.bytes))
         let opened = boxes.values[place].opened ?? .max
         var entries: [Mailbox.Entry] = []
-        for position in engine.index.positions(from: 0, .message, address: agent.span.bytes).reversed()
-        where position < end && !filed.contains(position) && engine.cluster.log.record(at: position).time >= opened {
-            engine.readEvent(at: position, for: .node) { json in
+        for position in tx.events.index.positions(from: 0, .message, address: agent.span.bytes).reversed()
+        where position < end && !filed.contains(position) && tx.cluster.log.record(at: position).time >= opened {
+            tx.events.read(at: position, for: .node) { json in
                 guard let fields = try? MessageFields(json),
                     let entry = Mailbox.Entry(
-                        fields, json, at: position, hasCopies: !engine.copies(of: position).isEmpty, engine),
+                        fields, json, at: position, hasCopies: !tx.events.copies(of: position).isEmpty, tx),
                     entry.receiver == name
                 else { return }
                 entries.append(entry)
             }
         }
-        for entry in boxes.values[place].waiting(entries, engine) { add(entry, at: place, engine) }
+        for entry in boxes.values[place].waiting(entries, tx) { add(entry, at: place, tx) }
     }
 
     /// The index of an agent, which is added if it is new; nil if too many are known.
@@ -191,25 +191,25 @@ struct MailboxIndex: Sendable {
     // MARK: - Reading
 
     /// An agent's mailbox as its document says; nil if nothing is known of the agent.
-    mutating func mailbox(of agent: [UInt8], _ engine: borrowing Engine) -> Mailbox? {
-        if stale.remove(agent) { read(agent, engine) }
+    mutating func mailbox(of agent: [UInt8], _ tx: borrowing Transaction) -> Mailbox? {
+        if stale.remove(agent) { read(agent, tx) }
         return boxes.index(of: agent.span.bytes).map { boxes.values[$0] }
     }
 
     /// The messages that wait for an agent, by rising stamp, copies included.
-    mutating func waiting(for agent: [UInt8], _ engine: borrowing Engine) -> [Mailbox.Entry] {
-        guard let mailbox = mailbox(of: agent, engine) else { return [] }
+    mutating func waiting(for agent: [UInt8], _ tx: borrowing Transaction) -> [Mailbox.Entry] {
+        guard let mailbox = mailbox(of: agent, tx) else { return [] }
         let name = XXH64.hash(agent.span.bytes)
-        let direct = mailbox.waiting(mailbox.direct, engine)
-        let others = mailbox.waiting(broadcasts, engine).filter { $0.sender != name }
+        let direct = mailbox.waiting(mailbox.direct, tx)
+        let others = mailbox.waiting(broadcasts, tx).filter { $0.sender != name }
         if others.isEmpty { return direct }
-        return (direct + others).sorted { engine.isBefore($0, $1) }
+        return (direct + others).sorted { tx.isBefore($0, $1) }
     }
 
     /// Reads all documents that have changed.
-    mutating func refresh(_ engine: borrowing Engine) {
+    mutating func refresh(_ tx: borrowing Transaction) {
         guard !stale.isEmpty, !stale.isEverything else { return }
-        for agent in stale.take().keys { read(agent, engine) }
+        for agent in stale.take().keys { read(agent, tx) }
     }
 
     /// Agents for whom more messages wait than may, in order. Each is named once.
@@ -219,9 +219,9 @@ struct MailboxIndex: Sendable {
     }
 
     /// Messages that wait in open mailboxes, copies included, and each broadcast once. Documents must have been read.
-    func countWaiting(_ engine: borrowing Engine) -> Int {
-        boxes.values.reduce(broadcasts.count { engine.cluster.log.holds($0.position) }) { sum, mailbox in
-            sum + mailbox.direct.count { $0.time >= mailbox.opened ?? .max && engine.cluster.log.holds($0.position) }
+    func countWaiting(_ tx: borrowing Transaction) -> Int {
+        boxes.values.reduce(broadcasts.count { tx.events.holds($0.position) }) { sum, mailbox in
+            sum + mailbox.direct.count { $0.time >= mailbox.opened ?? .max && tx.events.holds($0.position) }
         }
     }
 

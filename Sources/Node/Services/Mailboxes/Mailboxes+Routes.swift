@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Mailboxes {
     private static let tag = Tag(name: "Direct messages", label: "bus", asksWho: false)
@@ -55,10 +55,10 @@ extension Mailboxes {
             method: .get, path: "/api/bus/peek", tag: tag, summary: "What would be taken", about: "It stays there.",
             parameters: [
                 agent, type,
-                .query("max", .integer(1...Int.max), "At most so many; \(Query.defaultLimit) by default."),
+                .query("max", .integer(1...Int.max), "At most so many; \(Paging.defaultLimit) by default."),
             ], answers: [messages],
             make: { _, query, _ in
-                let most = try query.number("max") ?? Query.defaultLimit
+                let most = try query.number("max") ?? Paging.defaultLimit
                 return .peek(agent: try query.mailbox(), type: query["type"], most: most)
             }),
         Endpoint(
@@ -82,7 +82,7 @@ extension Mailboxes {
                 .query("agent", .name, "Only those that it sent or received."),
                 .query("run_id", .text(), "Only those of this run."),
                 .query("since", .text(), "Only those after this: a message's id, its `stamp`, or a time."),
-                .limit(default: Query.defaultLimit),
+                .limit(default: Paging.defaultLimit),
             ], answers: [messages],
             make: { _, query, _ in
                 .history(
@@ -92,10 +92,10 @@ extension Mailboxes {
             method: .get, path: "/api/bus/conversation/{correlation_id...}", tag: tag,
             summary: "The messages with a correlation id", about: "The oldest first. Slashes may come unencoded.",
             parameters: [
-                .path("correlation_id", .wanted, "The correlation id."), .limit(default: Query.maximumLimit),
+                .path("correlation_id", .wanted, "The correlation id."), .limit(default: Paging.maximumLimit),
             ], answers: [messages],
             make: { path, query, _ in
-                .conversation(path["correlation_id"] ?? "", limit: try query.page(default: Query.maximumLimit).limit)
+                .conversation(path["correlation_id"] ?? "", limit: try query.page(default: Paging.maximumLimit).limit)
             }),
         Endpoint(
             method: .get, path: "/api/bus/stats", tag: tag, summary: "How many messages there were, and wait",

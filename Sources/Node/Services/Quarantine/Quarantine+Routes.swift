@@ -1,5 +1,6 @@
-import API
 import Engine
+import JSON
+import Kit
 
 /// An operator's request about quarantined documents.
 package enum QuarantineRequest: ServiceRequest {

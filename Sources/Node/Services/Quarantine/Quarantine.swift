@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Sets aside documents whose decisions end the process (docs/operations/quarantine.md).
 ///
@@ -35,17 +35,17 @@ package struct Quarantine: Service {
     package init() {}
 
     /// The deaths that count for a document, by field, each with the name of its node.
-    private static func deaths(of document: String, _ engine: borrowing Engine) -> [(field: String, node: String)] {
-        let recorded = engine.documents.fields(of: DocumentKind.quarantine.name(document), prefix: deathPrefix)
-        let own = engine.settings.deaths.filter { $0.document.isSame(as: document) }.map { "\(deathPrefix)\($0.id)" }
+    private static func deaths(of document: String, _ tx: borrowing Transaction) -> [(field: String, node: String)] {
+        let recorded = tx.documents.fields(of: DocumentKind.quarantine.name(document), prefix: deathPrefix)
+        let own = tx.settings.deaths.filter { $0.document.isSame(as: document) }.map { "\(deathPrefix)\($0.id)" }
         let unwritten = own.filter { field in !recorded.contains { $0.name == field } }
         return recorded.compactMap { field in (try? JSONValue(field.value))?.string.map { (field.name, $0) } }
-            + unwritten.map { ($0, engine.settings.name) }
+            + unwritten.map { ($0, tx.settings.name) }
     }
 
     // MARK: - Following the log
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .everything: (isStale, isListStale) = (true, true)
         case .document(.quarantine, let key):
@@ -57,62 +57,59 @@ package struct Quarantine: Service {
     }
 
     /// Updates `Engine.quarantined`. It must run before the services that decide.
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard isStale || wake.map({ $0 <= reaction.now }) ?? false else { return }
+    package mutating func advance(_ tx: inout Transaction) {
+        guard isStale || wake.map({ $0 <= tx.now }) ?? false else { return }
         if isListStale {
-            suspects = Set(engine.keys(of: .quarantine).map { String(decoding: $0, as: UTF8.self) })
-            suspects.formUnion(engine.settings.deaths.map(\.document))
+            suspects = Set(tx.keys(of: .quarantine).map { String(decoding: $0, as: UTF8.self) })
+            suspects.formUnion(tx.settings.deaths.map(\.document))
         }
         (isStale, isListStale, wake) = (false, false, nil)
-        engine.quarantined = []
+        tx.quarantined = []
         for document in suspects.sorted() {
-            let deaths = engine.documents.exists(document) ? Self.deaths(of: document, engine) : []
-            if deaths.count >= Self.fatalDeaths { engine.quarantined.insert(Array(document.utf8)) }
-            do throws(NodeError) { try record(deaths, of: document, &engine, &reaction) } catch {
-                wake = reaction.now.advanced(milliseconds: 1_000)
+            let deaths = tx.documents.exists(document) ? Self.deaths(of: document, tx) : []
+            if deaths.count >= Self.fatalDeaths { tx.quarantined.insert(Array(document.utf8)) }
+            do throws(NodeError) { try record(deaths, of: document, &tx) } catch {
+                wake = tx.now.advanced(milliseconds: 1_000)
             }
         }
-        count = engine.quarantined.count
+        count = tx.quarantined.count
     }
 
     /// Writes the deaths that only this node knows, announces a quarantine, and forgets a document that is gone.
     private mutating func record(
-        _ deaths: [(field: String, node: String)], of document: String, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ deaths: [(field: String, node: String)], of document: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard !engine.isCatchingUp else { throw .catchingUp }
-        try engine.checkWritable()
+        guard !tx.cluster.isCatchingUp else { throw .catchingUp }
+        try tx.cluster.checkWritable()
         let name = DocumentKind.quarantine.name(document)
-        guard engine.documents.exists(document) else {
-            if engine.documents.exists(name) { try engine.put(name, [.remove], &reaction) }
+        guard tx.documents.exists(document) else {
+            if tx.documents.exists(name) { try tx.put(name, [.remove]) }
             // A node in memory may still get the document from its peers.
-            if !engine.settings.deaths.contains(where: { $0.document == document }) { suspects.remove(document) }
+            if !tx.settings.deaths.contains(where: { $0.document == document }) { suspects.remove(document) }
             return
         }
-        var changes = deaths.filter { engine.documents.value(of: $0.field, in: name) == nil }.map {
+        var changes = deaths.filter { tx.documents.value(of: $0.field, in: name) == nil }.map {
             DocumentMap.Change.set(field: $0.field, value: JSONValue.string($0.node).encoded())
         }
-        let isNew = deaths.count >= Self.fatalDeaths && engine.documents.value(of: Self.announcedField, in: name) == nil
+        let isNew = deaths.count >= Self.fatalDeaths && tx.documents.value(of: Self.announcedField, in: name) == nil
         if isNew { changes.append(.set(field: Self.announcedField, value: JSONValue.bool(true).encoded())) }
         guard !changes.isEmpty else { return }
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
-        try engine.put(name, [.create] + changes, &reaction)
+        tx.beginRequest()
+        defer { tx.endRequest() }
+        try tx.put(name, [.create] + changes)
         guard isNew else { return }
-        reaction.log(
+        tx.log(
             .error,
             "nodes died \(deaths.count) times while deciding \(document.shown), so it is quarantined; see GET /api/quarantine"
         )
-        try publish("document.quarantined", document, [("died", .texts(deaths.map(\.node)))], &engine, &reaction)
+        try publish("document.quarantined", document, [("died", .texts(deaths.map(\.node)))], &tx)
     }
 
     private func publish(
-        _ type: String, _ document: String, _ fields: [(key: String, value: JSONValue)], _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ type: String, _ document: String, _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.publish(
-            topic: "ClusterEvents", type, source: engine.settings.name, [("document", .string(document))] + fields,
-            &reaction)
+        try tx.publish(
+            topic: "ClusterEvents", type, source: tx.settings.name, [("document", .string(document))] + fields)
     }
 
     package func measure(into out: inout MetricsWriter) {
@@ -122,37 +119,36 @@ package struct Quarantine: Service {
     // MARK: - Requests
 
     package mutating func answer(
-        _ request: QuarantineRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: QuarantineRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         guard request != .list else {
-            return reaction.reply(call.id, list: engine.quarantinedNames) { document, out in
-                let nodes = Self.deaths(of: document, engine).map(\.node)
+            return reaction.reply(call.id, list: tx.quarantinedNames) { document, out in
+                let nodes = Self.deaths(of: document, tx).map(\.node)
                 out += JSONValue.object([("document", .string(document)), ("died", .texts(nodes))]).encoded()
                 return true
             }
         }
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let document = try RequestBody(body).requiredText("document", limit: DocumentMap.maximumNameBytes)
         // In safe mode an operator may also remove a document that stalls nodes without ending them.
         let isAllowed =
-            engine.quarantined.contains(Array(document.utf8))
-            || request == .delete && engine.settings.isSafeMode && engine.documents.exists(document)
+            tx.quarantined.contains(Array(document.utf8))
+            || request == .delete && tx.settings.isSafeMode && tx.documents.exists(document)
         guard isAllowed else {
             throw .notFound("\(document.shown) is not quarantined; GET /api/quarantine lists the documents that are")
         }
         // Released deaths stay in the record, or their nodes would report them again.
-        let changes = Self.deaths(of: document, engine).map {
+        let changes = Self.deaths(of: document, tx).map {
             DocumentMap.Change.set(field: $0.field, value: Self.released)
         }
         let stamp =
             request == .delete
-            ? try engine.put(document, [.remove], &reaction)
-            : try engine.put(
-                DocumentKind.quarantine.name(document), [.create, .unset(field: Self.announcedField)] + changes,
-                &reaction)
-        let by = JSONValue.string(call.caller.subject ?? "operator")
+            ? try tx.put(document, [.remove])
+            : try tx.put(
+                DocumentKind.quarantine.name(document), [.create, .unset(field: Self.announcedField)] + changes)
+        let by = JSONValue.string(tx.caller.subject ?? "operator")
         try publish(
-            request == .delete ? "document.deleted" : "document.released", document, [("by", by)], &engine, &reaction)
+            request == .delete ? "document.deleted" : "document.released", document, [("by", by)], &tx)
         reaction.reply(call.id, Reply(status: 204, stamp: stamp))
     }
 }

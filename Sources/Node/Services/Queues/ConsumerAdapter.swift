@@ -1,15 +1,16 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// Connects queue groups with clients of another protocol. Such clients get events in frames of that protocol, and the
 /// adapter decides when an event is acknowledged (`Queues.ack`).
 package protocol ConsumerAdapter {
     /// Which events of a sticky group belong together.
-    func affinity(of event: EventView, _ json: RawSpan, in group: String, _ engine: borrowing Engine) -> Affinity
+    func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity
     /// Sends an event to a client that joined the group with `AckMode.byAdapter`.
     mutating func deliver(
-        _ event: AssignedEvent, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ event: AssignedEvent, _ tx: inout Transaction
     ) -> DeliveryResult
 }
 

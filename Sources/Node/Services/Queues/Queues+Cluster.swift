@@ -1,43 +1,44 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
+import JSON
+import Kit
 
 /// Following the members of the cluster, and the consumers that are connected to them.
 extension Queues {
     /// Tells the groups when other nodes may coordinate other logs.
-    mutating func followCluster(_ engine: inout Engine, _ reaction: inout Reaction) {
-        let isOrphanDue = nextOrphan.map { $0 <= reaction.now } ?? false
-        let (members, logs) = (engine.cluster.memberChanges, engine.cluster.log.logChanges)
+    mutating func followCluster(_ tx: inout Transaction) {
+        let isOrphanDue = nextOrphan.map { $0 <= tx.now } ?? false
+        let (members, logs) = (tx.cluster.memberChanges, tx.cluster.log.logChanges)
         guard isOrphanDue || seenMembers != members || seenLogs != logs else { return }
         (seenMembers, seenLogs) = (members, logs)
-        let new = clusterView(engine, reaction)
+        let new = clusterView(tx)
         guard new != view else { return }
         let gone = view.present.subtracting(new.present)
         view = new
         for name in groups.keys.sorted() {
-            decide(name, .clusterChanged(new), &engine, &reaction)
-            if !gone.isEmpty { update(name, &reaction) { $0.lost(gone, new.present.sorted(), into: &$1) } }
+            decide(name, .clusterChanged(new), &tx)
+            if !gone.isEmpty { update(name) { $0.lost(gone, new.present.sorted(), into: &$1) } }
         }
     }
 
-    private mutating func clusterView(_ engine: borrowing Engine, _ reaction: borrowing Reaction) -> ClusterView {
-        let (cluster, now) = (engine.cluster, reaction.now)
+    private mutating func clusterView(_ tx: borrowing Transaction) -> ClusterView {
+        let (cluster, now) = (tx.cluster, tx.now)
         // A new link to a member that was found dead comes before the news that it lives.
         let linked = Set(cluster.mesh.linkedPeers)
-        var new = ClusterView(me: engine.replica, log: cluster.log.me)
+        var new = ClusterView(me: tx.cluster.me, log: cluster.log.me)
         new.present = Set(
             cluster.membership.members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }
                 .map(\.replica))
         new.present.insert(new.me)
         new.roster = Set(cluster.roster.members.map(\.replica))
-        new.hasMajority = engine.majority { [present = new.present] in present.contains($0.replica) }.isHere
+        new.hasMajority = tx.majority { [present = new.present] in present.contains($0.replica) }.isHere
         // A node that leaves or is impaired coordinates nothing.
         new.present.subtract(cluster.membership.members.filter(\.isImpaired).map(\.replica))
-        if engine.isLeaving { new.present.remove(new.me) }
-        let profile = engine.settings.profile
+        if tx.isLeaving { new.present.remove(new.me) }
+        let profile = tx.settings.profile
         // A node that has just started does not know yet which other nodes there are.
-        let settledAt = engine.startedAt.advanced(milliseconds: profile.suspicionMinMs)
+        let settledAt = tx.startedAt.advanced(milliseconds: profile.suspicionMinMs)
         var absent: [ReplicaID: Instant] = [:]
         nextOrphan = nil
         for slot in 0..<cluster.log.slotCount where cluster.log.head(of: slot) > 0 {
@@ -59,21 +60,21 @@ extension Queues {
     }
 
     /// Tells the groups which consumers came and went.
-    mutating func followPresence(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for change in engine.presence.takeChanges() {
+    mutating func followPresence(_ tx: inout Transaction) {
+        for change in tx.clients.presence.takeChanges() {
             switch change {
             case .joined(let consumer, let group, let limit):
                 guard groups[group] != nil else { continue }
-                decide(group, .joined(consumer, limit: limit), &engine, &reaction)
+                decide(group, .joined(consumer, limit: limit), &tx)
             case .left(let consumer, let group):
                 guard groups[group] != nil else { continue }
-                if consumer.node == view.me { update(group, &reaction) { host, _ in host.close(consumer.session) } }
-                decide(group, .left(consumer), &engine, &reaction)
+                if consumer.node == view.me { update(group) { host, _ in host.close(consumer.session) } }
+                decide(group, .left(consumer), &tx)
             case .linked(let node, let isLinked):
                 seenMembers = -1
                 for name in groups.keys.sorted() {
-                    decide(name, .linked(node, isLinked), &engine, &reaction)
-                    if isLinked { update(name, &reaction) { $0.linked(node, into: &$1) } }
+                    decide(name, .linked(node, isLinked), &tx)
+                    if isLinked { update(name) { $0.linked(node, into: &$1) } }
                 }
             }
         }

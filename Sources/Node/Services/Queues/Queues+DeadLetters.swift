@@ -2,51 +2,51 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Events that no consumer has acknowledged in all attempts.
 extension Queues {
     /// Publishes a dead letter for an event, and settles the event. A dead letter itself gets none: groups that
     /// consume each other's dead letters would produce them without end.
     mutating func deadLetter(
-        _ key: EntryKey, at position: Int, _ attempt: UInt32, of name: String, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ key: EntryKey, at position: Int, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
-        guard let options = groups[name]?.options, engine.position(of: key) != nil,
-            let id = engine.index.id(at: position)
-        else { return decide(name, .void(key), &engine, &reaction) }
-        guard !engine.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &engine, &reaction) }
+        guard let options = groups[name]?.options, tx.position(of: key) != nil,
+            let id = tx.events.index.id(at: position)
+        else { return decide(name, .void(key), &tx) }
+        guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
         let topic = JSONText.canonical(options.deadLetterTopic)
         let seed = Array("\(name)\0\(id.text)".utf8)
         // Every node computes the same id, so two nodes that publish the dead letter publish one event.
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
-        var isDone = Self.isDeadLetter(at: position, on: nil, engine)
-        if !isDone, let known = engine.index.newest(letterID, log: engine.cluster.log) {
+        var isDone = Self.isDeadLetter(at: position, on: nil, tx)
+        if !isDone, let known = tx.events.position(of: letterID) {
             // Either another node was first, or a client has computed the id and used it for an event of its own.
-            isDone = Self.isDeadLetter(at: known, on: topic, engine)
-            if !isDone { letterID = engine.newID() }
+            isDone = Self.isDeadLetter(at: known, on: topic, tx)
+            if !isDone { letterID = tx.newID() }
         }
         if !isDone {
             let attempts = Int(attempt % GroupDecider.takeoverStep)
-            let whole = Self.letter(letterID, name, options, id, attempts, event: Self.event(at: position, engine))
-            var failure = Self.post(whole, id: letterID, &engine, &reaction)
+            let whole = Self.letter(letterID, name, options, id, attempts, event: Self.event(at: position, tx))
+            var failure = Self.post(whole, id: letterID, &tx)
             if let status = failure?.status, status < 500 {
                 // The event may be too large or too deep to be wrapped.
                 let bare = Self.letter(letterID, name, options, id, attempts, event: .null)
-                failure = Self.post(bare, id: letterID, &engine, &reaction)
+                failure = Self.post(bare, id: letterID, &tx)
             }
             if let failure {
-                reaction.log(.warning, "group \(name): a dead letter is not written (\(failure.message))")
+                tx.log(.warning, "group \(name): a dead letter is not written (\(failure.message))")
                 // Only a failure of the node, such as a full disk, can pass.
-                guard failure.status < 500 else { return postpone(key, of: name, ms: 1_000, &engine, &reaction) }
+                guard failure.status < 500 else { return postpone(key, of: name, ms: 1_000, &tx) }
             }
         }
         groups[name]?.decider.counters.deadLettered += 1
-        decide(name, .void(key), &engine, &reaction)
+        decide(name, .void(key), &tx)
     }
 
     /// Whether the event at a position is a dead letter. `topic` is canonical text, or nil for any topic.
-    private static func isDeadLetter(at position: Int, on topic: [UInt8]?, _ engine: borrowing Engine) -> Bool {
-        let found: Bool? = engine.readEvent(at: position, for: .node) { json in
+    private static func isDeadLetter(at position: Int, on topic: [UInt8]?, _ tx: borrowing Transaction) -> Bool {
+        let found: Bool? = tx.events.read(at: position, for: .node) { json in
             guard let view = EventView(json), view.isDeadLetter(json) else { return false }
             guard let topic else { return true }
             return json.extracting(view.address).isEqual(to: topic)
@@ -55,19 +55,19 @@ extension Queues {
     }
 
     private mutating func postpone(
-        _ key: EntryKey, of name: String, ms: UInt64, _ engine: inout Engine, _ reaction: inout Reaction
+        _ key: EntryKey, of name: String, ms: UInt64, _ tx: inout Transaction
     ) {
         let later = GroupMessage.nack(key, attempt: 0, delayMs: ms)
-        decide(name, .received(later, from: view.me), &engine, &reaction)
+        decide(name, .received(later, from: view.me), &tx)
     }
 
     /// Returns the error if the letter was not written.
-    private static func post(_ letter: [UInt8], id: UUID, _ engine: inout Engine, _ reaction: inout Reaction)
+    private static func post(_ letter: [UInt8], id: UUID, _ tx: inout Transaction)
         -> NodeError?
     {
-        engine.meter.beginUnit()
+        tx.meter.beginUnit()
         do throws(NodeError) {
-            try engine.publish(deadLetter: letter.span.bytes, id: id, &reaction)
+            try tx.publish(deadLetter: letter.span.bytes, id: id)
             return nil
         } catch {
             return error
@@ -93,10 +93,10 @@ extension Queues {
     }
 
     /// The event that a dead letter holds; null if it does not fit.
-    private static func event(at position: Int, _ engine: borrowing Engine) -> JSONValue {
-        guard Int(engine.cluster.log.record(at: position).length) + 8_192 <= LogEntry.maximumBodyBytes else {
+    private static func event(at position: Int, _ tx: borrowing Transaction) -> JSONValue {
+        guard tx.events.byteCount(at: position) + 8_192 <= LogEntry.maximumBodyBytes else {
             return .null
         }
-        return engine.readEvent(at: position, for: .node, engine.meter.parse) ?? .null
+        return tx.events.read(at: position, for: .node, tx.meter.parse) ?? .null
     }
 }

@@ -1,39 +1,39 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Groups are documents. Each node writes its progress into them.
 extension Queues {
     /// Reads the groups whose documents have changed.
-    mutating func readGroups(_ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func readGroups(_ tx: inout Transaction) {
         var (keys, isEverything) = stale.take()
         if isEverything {
             let prefix = DocumentKind.group.prefix
-            keys = engine.documents.newest(Self.maximumGroups, prefix: prefix).map {
+            keys = tx.documents.newest(Self.maximumGroups, prefix: prefix).map {
                 Array($0.utf8.dropFirst(prefix.utf8.count))
             }
             keys = Set(keys + groups.keys.map { Array($0.utf8) }).sorted { $0.lexicographicallyPrecedes($1) }
             (seenMembers, seenLogs) = (-1, -1)
             // Events that came with the state were not offered.
             for name in groups.keys.sorted() {
-                groups[name]?.backlog = engine.cluster.log.start
+                groups[name]?.backlog = tx.cluster.log.start
                 touched.insert(name)
             }
         }
-        for key in keys { readGroup(String(decoding: key, as: UTF8.self), &engine, &reaction) }
+        for key in keys { readGroup(String(decoding: key, as: UTF8.self), &tx) }
     }
 
-    mutating func readGroup(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func readGroup(_ name: String, _ tx: inout Transaction) {
         guard GroupName.isValid(name) else { return }
         let document = DocumentKind.group.name(name)
-        guard let text = engine.documents.value(of: "options", in: document),
+        guard let text = tx.documents.value(of: "options", in: document),
             let options = GroupOptions(group: name, text), let filter = Filter(stored: options.filter)
-        else { return drop(name, &engine, &reaction) }
+        else { return drop(name, &tx) }
         var since: [ReplicaID: QueueGroup.Since] = [:]
         var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
-        for field in engine.documents.fields(of: document) {
+        for field in tx.documents.fields(of: document) {
             let parts = field.name.split(separator: "/")
             if parts.count == 2, parts[0] == "since", let maker = ReplicaID(text: parts[1]) {
                 var cursor = ByteCursor(field.value.span.bytes)
@@ -47,11 +47,11 @@ extension Queues {
         }
         // A group that was deleted and made again keeps nothing of the first one.
         if let known = groups[name]?.since, !known.contains(where: { since[$0.key]?.read == $0.value.read }) {
-            drop(name, &engine, &reaction)
+            drop(name, &tx)
         }
         if groups[name] == nil {
             guard groups.count < Self.maximumGroups else { return counters.ignored += 1 }
-            add(name, options, filter, &engine, &reaction)
+            add(name, options, filter, &tx)
         } else if let old = groups[name]?.filter, old != filter {
             index.remove(old, name)
             index.insert(filter, name)
@@ -63,15 +63,15 @@ extension Queues {
         groups[name]?.options = options
         groups[name]?.decider.options = options
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
-        for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &engine, &reaction) }
+        for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
         guard isNewer else { return }
         // More of the logs may belong to the group.
         groups[name]?.decider.startOver()
-        decide(name, .clusterChanged(view), &engine, &reaction)
+        decide(name, .clusterChanged(view), &tx)
     }
 
     private mutating func add(
-        _ name: String, _ options: GroupOptions, _ filter: Filter, _ engine: inout Engine, _ reaction: inout Reaction
+        _ name: String, _ options: GroupOptions, _ filter: Filter, _ tx: inout Transaction
     ) {
         // Without groups, the view of the cluster is not kept up to date.
         if groups.isEmpty { seenLogs = -1 }
@@ -79,17 +79,17 @@ extension Queues {
         index.insert(filter, name)
         followedEvents.insert(EventKinds(filter.kind))
         if name.hasPrefix(temporaryPrefix), idleDue == nil {
-            idleDue = reaction.now.advanced(milliseconds: Self.idleCheckMs)
+            idleDue = tx.now.advanced(milliseconds: Self.idleCheckMs)
         }
-        for (node, peer) in engine.presence.peers.sorted(by: { $0.key < $1.key }) where !peer.isLinked {
-            decide(name, .linked(node, false), &engine, &reaction)
+        for (node, peer) in tx.clients.presence.peers.sorted(by: { $0.key < $1.key }) where !peer.isLinked {
+            decide(name, .linked(node, false), &tx)
         }
-        for (consumer, limit) in engine.presence.consumers(of: name) {
-            decide(name, .joined(consumer, limit: limit), &engine, &reaction)
+        for (consumer, limit) in tx.clients.presence.consumers(of: name) {
+            decide(name, .joined(consumer, limit: limit), &tx)
         }
     }
 
-    private mutating func drop(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
+    private mutating func drop(_ name: String, _ tx: inout Transaction) {
         guard let group = groups.removeValue(forKey: name) else { return }
         index.remove(group.filter, name)
         followedEvents = groups.values.reduce(into: []) { $0.insert(EventKinds($1.filter.kind)) }
@@ -97,10 +97,10 @@ extension Queues {
         touched.remove(name)
         dropCount += 1
         for (session, consumer) in group.consumers.consumers.sorted(by: { $0.key < $1.key }) {
-            engine.presence.leave(session, name)
+            tx.clients.presence.leave(session, name)
             // The adapter joins again.
             guard consumer.acks != .byAdapter else { continue }
-            engine.send("left", to: session, ref: nil, &reaction) { out in
+            tx.clients.send("left", to: session, ref: nil) { out in
                 out.append(constant: ",\"group\":")
                 out.append(json: name)
                 out.append(constant: ",\"message\":\"the group was deleted\"")
@@ -115,20 +115,20 @@ extension Queues {
     private static let longestIdleMs: UInt64 = 3_600_000
 
     /// Deletes temporary groups that had no consumer for an hour.
-    mutating func deleteIdleGroups(_ engine: inout Engine, _ reaction: inout Reaction) {
-        let idle = idleGroups(reaction.now)
+    mutating func deleteIdleGroups(_ tx: inout Transaction) {
+        let idle = idleGroups(tx.now)
         let areThereMore = groups.keys.contains { $0.hasPrefix(temporaryPrefix) }
-        idleDue = areThereMore ? reaction.now.advanced(milliseconds: Self.idleCheckMs) : nil
-        for (since, name) in idle where since.advanced(milliseconds: Self.longestIdleMs) <= reaction.now {
+        idleDue = areThereMore ? tx.now.advanced(milliseconds: Self.idleCheckMs) : nil
+        for (since, name) in idle where since.advanced(milliseconds: Self.longestIdleMs) <= tx.now {
             let document = Array(DocumentKind.group.name(name).utf8)
-            guard engine.coordinator(of: document, preferred: nil) == engine.replica else { continue }
-            delete(name, &engine, &reaction)
+            guard tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me else { continue }
+            delete(name, &tx)
         }
     }
 
     /// Deletes the temporary group that had no consumer for the longest time.
-    mutating func deleteIdlestGroup(_ engine: inout Engine, _ reaction: inout Reaction) {
-        if let idlest = idleGroups(reaction.now).first { delete(idlest.name, &engine, &reaction) }
+    mutating func deleteIdlestGroup(_ tx: inout Transaction) {
+        if let idlest = idleGroups(tx.now).first { delete(idlest.name, &tx) }
     }
 
     /// The temporary groups without a consumer, those first that have had none for the longest time. A group that was
@@ -145,37 +145,37 @@ extension Queues {
     }
 
     /// Deletes a temporary group, unless a member is missing: its clients may consume the group.
-    private mutating func delete(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
-        guard engine.cluster.membership.members.allSatisfy({ $0.state == .alive || $0.state == .left }),
-            (try? engine.checkWritable()) != nil,
-            (try? engine.put(DocumentKind.group.name(name), [.remove], &reaction)) != nil
+    private mutating func delete(_ name: String, _ tx: inout Transaction) {
+        guard tx.cluster.membership.members.allSatisfy({ $0.state == .alive || $0.state == .left }),
+            (try? tx.cluster.checkWritable()) != nil,
+            (try? tx.put(DocumentKind.group.name(name), [.remove])) != nil
         else { return }
         expiredCount += 1
-        drop(name, &engine, &reaction)
+        drop(name, &tx)
     }
 
     // MARK: - Progress
 
     /// Writes this node's progress with a group, if it is due.
-    mutating func writeProgress(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let due = groups[name]?.writeDue, due <= reaction.now else { return }
-        groups[name]?.mayWrite = reaction.now.advanced(milliseconds: QueueGroup.writeMs)
-        guard engine.journal?.takesMore ?? true else { return groups[name]!.decider.isUrgent = false }
-        let expired = engine.expireReceipts(in: DocumentKind.group.name(name), prefix: "p/", &reaction)
+    mutating func writeProgress(_ name: String, _ tx: inout Transaction) {
+        guard let due = groups[name]?.writeDue, due <= tx.now else { return }
+        groups[name]?.mayWrite = tx.now.advanced(milliseconds: QueueGroup.writeMs)
+        guard tx.journal?.takesMore ?? true else { return groups[name]!.decider.isUrgent = false }
+        let expired = tx.expireReceipts(in: DocumentKind.group.name(name), prefix: "p/")
         for log in expired.logs { groups[name]?.decider.mine[log] = nil }
         guard let progress = groups[name]?.decider.takeProgress() else { return }
         let most = (DocumentMap.maximumChanges - Engine.mostForgotten) / (1 + Engine.mostReplaced)
         for (log, _) in progress.dropFirst(most) { groups[name]?.decider.dirty.insert(log) }
         var changes = progress.prefix(most).flatMap { log, settled in
-            engine.changes(storing: settled, for: log, in: DocumentKind.group.name(name), prefix: "p/")
+            tx.changes(storing: settled, for: log, in: DocumentKind.group.name(name), prefix: "p/")
         }
         changes += expired.changes
-        guard (try? engine.put(DocumentKind.group.name(name), changes, &reaction)) != nil else { return }
-        let bytes = engine.scratch.count
+        guard (try? tx.put(DocumentKind.group.name(name), changes)) != nil else { return }
+        let bytes = tx.scratch.count
         counters.progressWrites += 1
         counters.progressBytes += bytes
         let pauseMs = max(QueueGroup.writeMs, UInt64(bytes / QueueGroup.writeBytesPerMs))
-        groups[name]?.mayWrite = reaction.now.advanced(milliseconds: pauseMs)
+        groups[name]?.mayWrite = tx.now.advanced(milliseconds: pauseMs)
     }
 }
 

@@ -1,4 +1,4 @@
-import API
+import Kit
 
 extension Queues {
     private static let tag = Tag(name: "Queue groups", label: "groups", asksWho: false)

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Handing out events.
 extension Queues {
@@ -13,44 +13,44 @@ extension Queues {
 
     /// Does what has become due. Takes the place of `Service.advance`, which has no adapter.
     package mutating func advance(
-        _ adapter: inout some ConsumerAdapter, _ engine: inout Engine, _ reaction: inout Reaction
+        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
-        if view.me != engine.replica { reset(engine.replica) }
+        if view.me != tx.cluster.me { reset(tx.cluster.me) }
         defer { isDue = false }
-        isPaused = engine.isCatchingUp || engine.isStale
-        if !engine.isCatchingUp {
-            if !stale.isEmpty { readGroups(&engine, &reaction) }
+        isPaused = tx.cluster.isCatchingUp || tx.cluster.isStale
+        if !tx.cluster.isCatchingUp {
+            if !stale.isEmpty { readGroups(&tx) }
             // Only now, because the consumers of a dropped group have left it.
-            if engine.presence.hasChanges { followPresence(&engine, &reaction) }
+            if tx.clients.presence.hasChanges { followPresence(&tx) }
         }
         guard !isPaused else {
             // Events that come meanwhile are found again in the log.
             if let first = arrived.first {
-                if engine.isCatchingUp { stale.noteEverything() } else { scanLater(from: first.position) }
+                if tx.cluster.isCatchingUp { stale.noteEverything() } else { scanLater(from: first.position) }
             }
             return arrived.removeAll()
         }
-        if !groups.isEmpty { followCluster(&engine, &reaction) }
-        if idleDue.map({ $0 <= reaction.now }) ?? false { deleteIdleGroups(&engine, &reaction) }
-        if groupsDue.map({ $0 <= reaction.now }) ?? false {
+        if !groups.isEmpty { followCluster(&tx) }
+        if idleDue.map({ $0 <= tx.now }) ?? false { deleteIdleGroups(&tx) }
+        if groupsDue.map({ $0 <= tx.now }) ?? false {
             groupsDue = nil
-            let soon = reaction.now.advanced(milliseconds: 1)
+            let soon = tx.now.advanced(milliseconds: 1)
             for (name, group) in groups {
-                guard let due = group.wake(now: reaction.now) else { continue }
+                guard let due = group.wake(now: tx.now) else { continue }
                 if due <= soon { touched.insert(name) } else { groupsDue = .earliest(groupsDue, due) }
             }
         }
-        if !arrived.isEmpty { offerArrived(&adapter, &engine, &reaction) }
-        slice = engine.meter.slice(steps: Self.stepsPerTurn)
-        if !undelivered.isEmpty, hasPostponedDeliveries || undeliveredEnd != engine.index.end {
+        if !arrived.isEmpty { offerArrived(&adapter, &tx) }
+        slice = tx.meter.slice(steps: Self.stepsPerTurn)
+        if !undelivered.isEmpty, hasPostponedDeliveries || undeliveredEnd != tx.events.index.end {
             hasPostponedDeliveries = false
-            for name in undelivered.sorted() { deliver(name, &adapter, engine, &reaction) }
+            for name in undelivered.sorted() { deliver(name, &adapter, &tx) }
         }
-        for name in work(&adapter, &engine, &reaction) {
-            groupsDue = .earliest(groupsDue, groups[name]?.wake(now: reaction.now))
+        for name in work(&adapter, &tx) {
+            groupsDue = .earliest(groupsDue, groups[name]?.wake(now: tx.now))
         }
         if undelivered.isEmpty { hasPostponedDeliveries = false }
-        if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, reaction.now.advanced(milliseconds: 1)) }
+        if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, tx.now.advanced(milliseconds: 1)) }
     }
 
     /// This node has taken a new id, and reads everything again.
@@ -62,48 +62,48 @@ extension Queues {
 
     /// Works off the groups in which something has happened. Returns their names.
     private mutating func work(
-        _ adapter: inout some ConsumerAdapter, _ engine: inout Engine, _ reaction: inout Reaction
+        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) -> Set<String> {
-        let now = reaction.now
+        let now = tx.now
         var worked: Set<String> = []
         var budget = Self.scannedPerTurn
         // An event that is handed out to a consumer here may make room for more.
         while !touched.isEmpty || !inbox.isEmpty {
             // Acknowledged events are not handed out again.
-            receiveMessages(&adapter, &engine, &reaction)
+            receiveMessages(&adapter, &tx)
             let names = touched.sorted()
             for name in names {
-                guard beginDeciding(name, engine) else {
+                guard beginDeciding(name, tx) else {
                     touched.remove(name)
                     continue
                 }
                 worked.insert(name)
-                decide(name, .tick, &engine, &reaction)
-                update(name, &reaction) { $0.expire(now: now, into: &$1) }
-                scan(name, &budget, &adapter, &engine, &reaction)
-                handOut(name, &engine, &reaction)
+                decide(name, .tick, &tx)
+                update(name) { $0.expire(now: now, into: &$1) }
+                scan(name, &budget, &adapter, &tx)
+                handOut(name, &tx)
                 touched.remove(name)
             }
         }
         for (node, frames) in outbox.sorted(by: { $0.key < $1.key }) {
-            for frame in frames { engine.send(.groups, to: node, &reaction) { $0 += frame } }
+            for frame in frames { tx.cluster.send(.groups, to: node) { $0 += frame } }
         }
         outbox.removeAll(keepingCapacity: true)
-        for name in worked.sorted() where beginDeciding(name, engine) { writeProgress(name, &engine, &reaction) }
-        engine.settings.marker?.end()
+        for name in worked.sorted() where beginDeciding(name, tx) { writeProgress(name, &tx) }
+        tx.settings.marker?.end()
         return worked
     }
 
     /// Marks the start of work on a group for the `DecisionMarker`. Returns false in safe mode, and if the group is
     /// quarantined; it is then worked on again when it is released.
-    private mutating func beginDeciding(_ name: String, _ engine: borrowing Engine) -> Bool {
-        guard !engine.settings.isSafeMode else { return false }
-        guard engine.quarantined.isEmpty || !engine.quarantined.contains(Array(DocumentKind.group.name(name).utf8))
+    private mutating func beginDeciding(_ name: String, _ tx: borrowing Transaction) -> Bool {
+        guard !tx.settings.isSafeMode else { return false }
+        guard tx.quarantined.isEmpty || !tx.quarantined.contains(Array(DocumentKind.group.name(name).utf8))
         else {
             quarantined.insert(name)
             return false
         }
-        engine.settings.marker?.begin(.group, key: Array(name.utf8))
+        tx.settings.marker?.begin(.group, key: Array(name.utf8))
         return true
     }
 
@@ -122,9 +122,9 @@ extension Queues {
     private static let frameBytes = 64 << 10
 
     private mutating func receiveMessages(
-        _ adapter: inout some ConsumerAdapter, _ engine: inout Engine, _ reaction: inout Reaction
+        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
-        let now = reaction.now
+        let now = tx.now
         var next = 0
         while next < inbox.count {
             let (node, name, message) = inbox[next]
@@ -140,14 +140,14 @@ extension Queues {
                     send(.ack(key), of: name, to: node)
                     continue
                 }
-                update(name, &reaction) {
+                update(name) {
                     $0.assign(
                         key, attempt: attempt, to: session, deadlineMs: deadlineMs, by: node, now: now, into: &$1)
                 }
-                deliver(name, &adapter, engine, &reaction)
+                deliver(name, &adapter, &tx)
             case .revoke(let key, let attempt):
-                update(name, &reaction) { $0.revoke(key, attempt: attempt, into: &$1) }
-            case .reject, .free, .ack, .nack: decide(name, .received(message, from: node), &engine, &reaction)
+                update(name) { $0.revoke(key, attempt: attempt, into: &$1) }
+            case .reject, .free, .ack, .nack: decide(name, .received(message, from: node), &tx)
             }
         }
         inbox.removeAll(keepingCapacity: true)
@@ -155,35 +155,35 @@ extension Queues {
 
     /// Gives this node's part in coordinating a group an input, and carries out what follows.
     mutating func decide(
-        _ name: String, _ input: GroupDecider.Input, _ engine: inout Engine, _ reaction: inout Reaction
+        _ name: String, _ input: GroupDecider.Input, _ tx: inout Transaction
     ) {
         var effects: [GroupDecider.Effect] = []
-        groups[name]?.decider.handle(input, now: reaction.now, into: &effects)
-        carryOut(effects, of: name, &engine, &reaction)
+        groups[name]?.decider.handle(input, now: tx.now, into: &effects)
+        carryOut(effects, of: name, &tx)
     }
 
-    private mutating func handOut(_ name: String, _ engine: inout Engine, _ reaction: inout Reaction) {
+    private mutating func handOut(_ name: String, _ tx: inout Transaction) {
         var effects: [GroupDecider.Effect] = []
         func isWanted(_ position: Int) -> Bool {
-            guard engine.cluster.log.holds(position), engine.index.isCanonical(position) else { return false }
+            guard tx.events.holds(position), tx.events.index.isCanonical(position) else { return false }
             // A node that starts from an old backup finds its events before it learns that their log has expired.
-            let entry = engine.name(ofEntryAt: position)
-            return !engine.isExpired(entry.log, entry.sequence)
+            let entry = tx.events.name(ofEntryAt: position)
+            return !tx.isExpired(entry.log, entry.sequence)
         }
-        groups[name]?.decider.handOut(now: reaction.now, isWanted: isWanted, into: &effects)
-        carryOut(effects, of: name, &engine, &reaction)
+        groups[name]?.decider.handOut(now: tx.now, isWanted: isWanted, into: &effects)
+        carryOut(effects, of: name, &tx)
     }
 
     private mutating func carryOut(
-        _ effects: [GroupDecider.Effect], of name: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ effects: [GroupDecider.Effect], of name: String, _ tx: inout Transaction
     ) {
         touch(name)
         for effect in effects {
             switch effect {
             case .send(let node, let message): send(message, of: name, to: node)
-            case .look(let key): lookAgain(from: key, name, &engine, &reaction)
+            case .look(let key): lookAgain(from: key, name, &tx)
             case .exhausted(let key, let position, let attempt):
-                deadLetter(key, at: position, attempt, of: name, &engine, &reaction)
+                deadLetter(key, at: position, attempt, of: name, &tx)
             }
         }
     }
@@ -208,10 +208,10 @@ extension Queues {
 
     /// The same for all groups that a session consumes.
     mutating func update(
-        _ session: SessionID, _ engine: borrowing Engine, _ reaction: inout Reaction,
+        _ session: SessionID, _ tx: inout Transaction,
         _ body: (inout LocalConsumers, inout [LocalConsumers.Effect]) -> Void
     ) {
-        for name in (engine.presence.mine[session]?.groups ?? [:]).keys.sorted() { update(name, &reaction, body) }
+        for name in (tx.clients.presence.mine[session]?.groups ?? [:]).keys.sorted() { update(name, body) }
     }
 
     mutating func touch(_ name: String) {
@@ -223,50 +223,50 @@ extension Queues {
 
     /// Sends events to the consumers here that they were assigned to. Events that were not read here yet have to wait.
     private mutating func deliver(
-        _ name: String, _ adapter: inout some ConsumerAdapter, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ name: String, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
-        guard !engine.meter.isOver(slice) else { return postponeDeliveries(of: name) }
+        guard !tx.meter.isOver(slice) else { return postponeDeliveries(of: name) }
         let keys = groups[name]?.undelivered ?? []
         groups[name]?.undelivered = []
         undelivered.remove(name)
         for key in keys {
             guard let delivery = groups[name]?.consumers.deliveries[key], delivery.id == nil else { continue }
-            guard !engine.meter.isOver(slice) else {
+            guard !tx.meter.isOver(slice) else {
                 groups[name]?.undelivered.append(key)
                 postponeDeliveries(of: name)
                 continue
             }
-            guard let position = engine.position(of: key), let id = engine.index.id(at: position) else {
+            guard let position = tx.position(of: key), let id = tx.events.index.id(at: position) else {
                 groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
-                undeliveredEnd = engine.index.end
+                undeliveredEnd = tx.events.index.end
                 continue
             }
             // The event reached this node so late that the consumer could not acknowledge it in time.
-            guard delivery.until.milliseconds(since: reaction.now) > (groups[name]?.options.ackDeadlineMs ?? 0) / 4
+            guard delivery.until.milliseconds(since: tx.now) > (groups[name]?.options.ackDeadlineMs ?? 0) / 4
             else {
-                update(name, &reaction) { _ = $0.nack(key, delayMs: 0, into: &$1) }
+                update(name) { _ = $0.nack(key, delayMs: 0, into: &$1) }
                 continue
             }
             // The consumer's grants cover the filter that the group had when it joined, but not every dead letter, and
             // not another filter that the group gets when a partition heals.
-            guard engine.isReadable(position, for: engine.caller(of: delivery.session)) else {
-                update(name, &reaction) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
+            guard tx.events.isReadable(position, for: tx.caller(of: delivery.session)) else {
+                update(name) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
                 continue
             }
             let event = AssignedEvent(
                 group: name, key: key, id: id, attempt: delivery.attempt, session: delivery.session)
             guard groups[name]?.consumers.consumers[event.session]?.acks == .byAdapter else {
-                send(event, engine, &reaction)
-                update(name, &reaction) { $0.sent(key, id, into: &$1) }
+                send(event, &tx)
+                update(name) { $0.sent(key, id, into: &$1) }
                 continue
             }
-            let result = adapter.deliver(event, engine, &reaction)
-            update(name, &reaction) { $0.sent(key, id, into: &$1) }
+            let result = adapter.deliver(event, &tx)
+            update(name) { $0.sent(key, id, into: &$1) }
             switch result {
             case .sent: break
-            case .isFull: setFull(event.session, true, engine, &reaction)
-            case .isDone: update(name, &reaction) { _ = $0.ack(key, into: &$1) }
+            case .isFull: setFull(event.session, true, &tx)
+            case .isDone: update(name) { _ = $0.ack(key, into: &$1) }
             }
         }
     }
@@ -276,51 +276,51 @@ extension Queues {
         hasPostponedDeliveries = true
     }
 
-    private func send(_ event: AssignedEvent, _ engine: borrowing Engine, _ reaction: inout Reaction) {
-        engine.send("event", to: event.session, ref: nil, name: "message", &reaction) { out in
+    private func send(_ event: AssignedEvent, _ tx: inout Transaction) {
+        tx.clients.send("event", to: event.session, ref: nil, name: "message") { out in
             out.append(constant: ",\"group\":")
             out.append(json: event.group)
             out.append(constant: ",\"attempt\":")
             out.append(json: UInt64(event.attempt))
             out.append(constant: ",\"data\":")
-            if let position = engine.position(of: event.key) {
-                engine.readEvent(at: position, for: engine.caller(of: event.session)) { out.append(copying: $0) }
+            if let position = tx.position(of: event.key) {
+                tx.events.read(at: position, for: tx.caller(of: event.session)) { out.append(copying: $0) }
             }
         }
     }
 
     /// Says whether a client's connection takes more events.
     package mutating func setFull(
-        _ session: SessionID, _ isFull: Bool, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ session: SessionID, _ isFull: Bool, _ tx: inout Transaction
     ) {
-        update(session, engine, &reaction) { $0.setFull(session, isFull, into: &$1) }
+        update(session, &tx) { $0.setFull(session, isFull, into: &$1) }
     }
 
     // MARK: - Looking through the log
 
     /// Offers events that were just read to the groups that want them.
     private mutating func offerArrived(
-        _ adapter: inout some ConsumerAdapter, _ engine: inout Engine, _ reaction: inout Reaction
+        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
         var names: [String] = []
-        let offering = engine.meter.slice(steps: Self.stepsPerTurn)
+        let offering = tx.meter.slice(steps: Self.stepsPerTurn)
         var matchingSteps = 0
-        for event in arrived where engine.cluster.log.holds(event.position) {
+        for event in arrived where tx.events.holds(event.position) {
             guard matchingSteps < Meter.stepsPerPage else {
                 scanLater(from: event.position)
                 break
             }
             matchingSteps +=
-                engine.readEvent(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
+                tx.events.read(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
             for name in names {
-                guard groups[name]?.backlog == nil, !engine.meter.isOver(offering), beginDeciding(name, engine) else {
+                guard groups[name]?.backlog == nil, !tx.meter.isOver(offering), beginDeciding(name, tx) else {
                     // The group finds this event and later ones by scanning the log. A scan that was requested in this
                     // turn may begin after the event.
                     groups[name]?.scan(from: event.position)
                     touch(name)
                     continue
                 }
-                look(at: event.position, event.view, name, &adapter, &engine, &reaction)
+                look(at: event.position, event.view, name, &adapter, &tx)
             }
             names.removeAll(keepingCapacity: true)
         }
@@ -337,33 +337,32 @@ extension Queues {
 
     /// A log may hold events that were not handed out, from this entry on.
     private mutating func lookAgain(
-        from key: EntryKey, _ name: String, _ engine: inout Engine, _ reaction: inout Reaction
+        from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
-        let log = engine.cluster.log
+        let log = tx.cluster.log
         guard let first = groups[name]?.decider.first(of: key.log) else { return }
         guard let slot = log.knownSlot(of: key.log) else {
-            return decide(name, .dropped(key.log, before: .max), &engine, &reaction)
+            return decide(name, .dropped(key.log, before: .max), &tx)
         }
         let floor = log.floor(of: slot)
-        if key.sequence < floor { decide(name, .dropped(key.log, before: floor), &engine, &reaction) }
+        if key.sequence < floor { decide(name, .dropped(key.log, before: floor), &tx) }
         let from = max(key.sequence, floor, min(first, log.head(of: slot) + 1))
         guard let position = log.position(slot: slot, sequence: from) else { return }
         groups[name]?.scan(from: position)
     }
 
     private mutating func scan(
-        _ name: String, _ budget: inout Int, _ adapter: inout some ConsumerAdapter, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ name: String, _ budget: inout Int, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
-        for position in max(backlog, engine.cluster.log.start)..<max(backlog, engine.index.end) {
-            guard budget > 0, !engine.meter.isOver(slice), groups[name]?.decider.hasRoom == true else {
+        for position in max(backlog, tx.cluster.log.start)..<max(backlog, tx.events.index.end) {
+            guard budget > 0, !tx.meter.isOver(slice), groups[name]?.decider.hasRoom == true else {
                 groups[name]?.backlog = position
                 return
             }
             budget -= 1
             counters.scanned += 1
-            look(at: position, nil, name, &adapter, &engine, &reaction)
+            look(at: position, nil, name, &adapter, &tx)
         }
         groups[name]?.backlog = nil
     }
@@ -372,30 +371,29 @@ extension Queues {
     /// that the group's filter matches.
     private mutating func look(
         at position: Int, _ known: EventView?, _ name: String, _ adapter: inout some ConsumerAdapter,
-        _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) {
-        guard engine.cluster.log.holds(position), engine.index.jsonOffset(at: position) != nil else { return }
-        let record = engine.cluster.log.record(at: position)
-        let key = EntryKey(log: engine.cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
-        guard groups[name]?.decider.isSettled(key) == false, !engine.isExpired(key.log, key.sequence) else { return }
+        guard tx.events.holds(position), tx.events.index.jsonOffset(at: position) != nil else { return }
+        let record = tx.cluster.log.record(at: position)
+        let key = EntryKey(log: tx.cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
+        guard groups[name]?.decider.isSettled(key) == false, !tx.isExpired(key.log, key.sequence) else { return }
         let isOpen = groups[name]?.decider.attempt(of: key) != nil
         guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
         var affinity: Affinity?
-        if groups[name]?.includes(key, timeMs: record.time >> 16) == true, engine.index.isCanonical(position) {
+        if groups[name]?.includes(key, timeMs: record.time >> 16) == true, tx.events.index.isCanonical(position) {
             let (filter, isSticky) = (groups[name]?.filter, groups[name]?.options.sharing == .sticky)
-            affinity = engine.readEvent(at: position, for: .node) { json in
+            affinity = tx.events.read(at: position, for: .node) { json in
                 guard let view = known ?? EventView(json), known != nil || filter?.matches(view, json) == true else {
                     return nil
                 }
-                return isSticky ? adapter.affinity(of: view, json, in: name, engine) : Affinity.none
+                return isSticky ? adapter.affinity(of: view, json, in: name, tx) : Affinity.none
             }
         }
         if let affinity {
             guard groups[name]?.decider.hasRoom == true else { return groups[name]!.backlog = position }
-            decide(name, .found(key, position: position, affinity: affinity), &engine, &reaction)
+            decide(name, .found(key, position: position, affinity: affinity), &tx)
         } else if isOpen {
-            decide(name, .void(key), &engine, &reaction)
+            decide(name, .void(key), &tx)
         }
     }
 }

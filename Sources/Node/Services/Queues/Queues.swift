@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 extension DocumentKind {
     /// A queue group, by name: its options, since when it exists, and the progress of each node.
@@ -87,24 +87,24 @@ package struct Queues: Service {
     }
 
     package mutating func answer(
-        _ request: QueuesRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: QueuesRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         switch request {
-        case .groups: list(call.id, engine, &reaction)
+        case .groups: list(call.id, &tx)
         case .group(let name):
             try check(name)
-            reaction.reply(call.id, describe(name, isWhole: true, engine))
+            reaction.reply(call.id, describe(name, isWhole: true, tx))
         case .delete(let name):
-            try checkOwner(of: name, engine)
-            try engine.checkWritable()
+            try checkOwner(of: name, tx)
+            try tx.cluster.checkWritable()
             let document = DocumentKind.group.name(name)
-            guard engine.documents.exists(document) else { throw Self.unknown(name) }
-            try checkMayChange(name, engine)
-            let stamp = try engine.put(document, [.remove], &reaction)
+            guard tx.documents.exists(document) else { throw Self.unknown(name) }
+            try checkMayChange(name, tx)
+            let stamp = try tx.put(document, [.remove])
             reaction.reply(call.id, Reply(status: 204, stamp: stamp))
         case .ack(let name), .nack(let name):
             let isAck = if case .ack = request { true } else { false }
-            let (known, unknown) = try receive(isAck: isAck, of: name, body, engine, &reaction)
+            let (known, unknown) = try receive(isAck: isAck, of: name, body, &tx)
             reaction.reply(
                 call.id, .object([(isAck ? "acked" : "nacked", .number(known)), ("unknown", .texts(unknown))]))
         }
@@ -115,12 +115,12 @@ package struct Queues: Service {
     package func exists(_ name: String) -> Bool { groups[name] != nil }
 
     /// Refuses a client who names the group of another agent's Soorma stream, `soorma/AGENT/TOPIC`.
-    func checkOwner(of name: String, _ engine: borrowing Engine) throws(NodeError) {
+    func checkOwner(of name: String, _ tx: borrowing Transaction) throws(NodeError) {
         guard name.hasPrefix(temporaryPrefix) else { return }
         let rest = name.dropping(bytes: temporaryPrefix.utf8.count)
         let agent = String(rest[..<(rest.lastIndex(of: "/") ?? rest.endIndex)])
         // `~` starts the hash of a name, which could be any agent's.
-        try engine.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: agent)])
+        try tx.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: agent)])
     }
 
     /// Refuses the names of groups that are unknown here.
@@ -130,9 +130,9 @@ package struct Queues: Service {
 
     /// Refuses a caller who may not settle a group's events or delete the group. Both take events away from consumers, so
     /// they need the same grants as joining.
-    func checkMayChange(_ name: String, _ engine: borrowing Engine) throws(NodeError) {
-        try engine.check(.write, .group, name)
-        if let group = groups[name] { try engine.checkMayRead(all: group.filter) }
+    func checkMayChange(_ name: String, _ tx: borrowing Transaction) throws(NodeError) {
+        try tx.check(.write, .group, name)
+        if let group = groups[name] { try tx.events.checkMayRead(all: group.filter) }
     }
 
     private static func unknown(_ name: String) -> NodeError {
@@ -141,7 +141,7 @@ package struct Queues: Service {
 
     // MARK: - Following
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.group, let key): stale.note(key)
         case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
@@ -151,15 +151,15 @@ package struct Queues: Service {
         }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &engine, &reaction)
-        case .emptied(let session): update(session, engine, &reaction) { $0.emptied(session, into: &$1) }
-        case .overran(let session): update(session, engine, &reaction) { $0.overran(session, into: &$1) }
+        case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
+        case .emptied(let session): update(session, &tx) { $0.emptied(session, into: &$1) }
+        case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
         case .stopping:
             // The nodes that take over have to know what is done: progress is written now.
             for name in groups.keys.sorted() {
-                groups[name]?.mayWrite = reaction.now
+                groups[name]?.mayWrite = tx.now
                 touched.insert(name)
             }
         default: break
@@ -167,7 +167,7 @@ package struct Queues: Service {
     }
 
     private mutating func read(
-        _ frame: [UInt8], from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction
+        _ frame: [UInt8], from peer: ReplicaID, _ tx: inout Transaction
     ) {
         counters.frames += 1
         var cursor = ByteCursor(frame.span.bytes)
@@ -178,7 +178,7 @@ package struct Queues: Service {
             }
         } catch {
             counters.malformed += 1
-            engine.closeLink(to: peer, "a bad frame about groups (\(error))", &reaction)
+            tx.cluster.closeLink(to: peer, "a bad frame about groups (\(error))")
         }
     }
 

@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Replies {
     package static let routes: [Endpoint<RepliesRequest>] = [

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Request and reply over the bus. A client publishes an event and waits for the first event that carries its correlation id
 /// on the topic that it names for replies, whichever node accepts that event.
@@ -31,17 +32,16 @@ package struct Replies: Service {
     // MARK: - Asking
 
     package mutating func answer(
-        _ request: RepliesRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: RepliesRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         switch request {
-        case .request(let timeoutMs): try ask(.request(call.id), body, timeoutMs: timeoutMs, &engine, &reaction)
+        case .request(let timeoutMs): try ask(.request(call.id), body, timeoutMs: timeoutMs, &tx)
         }
     }
 
     /// Answers the command `request` on `/ws`.
     package mutating func perform(
-        _ command: String, of session: SessionID, _ message: SessionMessage, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ command: String, of session: SessionID, _ message: SessionMessage, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         try message.checkMembers(["event", "timeout_ms"], bytes)
         guard let event = message.value("event", bytes) else {
@@ -49,15 +49,14 @@ package struct Replies: Service {
         }
         let timeoutMs = try message.number("timeout_ms", 1...ReplyWaits.maximumTimeoutMs, bytes)
         let client = ReplyWaits.Client.session(session, ref: message.ref)
-        try ask(client, bytes.extracting(event.range), timeoutMs: timeoutMs, &engine, &reaction)
+        try ask(client, bytes.extracting(event.range), timeoutMs: timeoutMs, &tx)
     }
 
     /// Publishes an event, and lets the client wait for its reply.
     private mutating func ask(
-        _ client: ReplyWaits.Client, _ body: RawSpan, timeoutMs: Int?, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ client: ReplyWaits.Client, _ body: RawSpan, timeoutMs: Int?, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         guard waits.count + answered.count < ReplyWaits.maximum else {
             refused += 1
             throw NodeError(
@@ -70,25 +69,25 @@ package struct Replies: Service {
         guard (1...ReplyWaits.maximumTimeoutMs).contains(timeoutMs) else {
             throw .badQuery("timeout_ms", "expected a whole number from 1 to \(ReplyWaits.maximumTimeoutMs)")
         }
-        let id = try BusDraft(body).id ?? engine.newID()
+        let id = try BusDraft(body).id ?? tx.newID()
         let event = Self.addressed(body, id)
         func text(_ member: String) -> [UInt8]? { event[member]?.string.map { JSONText.canonical($0) } }
         let key = ReplyWaits.Key(topic: text("response_topic") ?? [], correlation: text("correlation_id") ?? [])
         let topic = event["response_topic"]?.string ?? ""
         var hasOwnTopic = false
-        if !engine.caller.isOperator {
-            do throws(NodeError) { try engine.checkMayRead(all: try Filter(scope: nil, topic: topic)) } catch {
-                guard topic == Self.ownTopic(id), !Self.isUsed(key, before: id, engine) else { throw error }
+        if !tx.caller.isOperator {
+            do throws(NodeError) { try tx.events.checkMayRead(all: try Filter(scope: nil, topic: topic)) } catch {
+                guard topic == Self.ownTopic(id), !Self.isUsed(key, before: id, tx) else { throw error }
                 hasOwnTopic = true
             }
         }
-        let (status, _) = try engine.postEvent(event.encoded().span.bytes, &reaction)
+        let (status, _) = try tx.posting.post(event.encoded().span.bytes)
         let wait = ReplyWaits.Wait(
             client: client, key: key, type: text("response_event"), event: id, timeoutMs: timeoutMs,
-            deadline: reaction.now.advanced(milliseconds: UInt64(timeoutMs)), hasOwnTopic: hasOwnTopic)
+            deadline: tx.now.advanced(milliseconds: UInt64(timeoutMs)), hasOwnTopic: hasOwnTopic)
         // If the client asks again under the same id, the reply may have come already.
-        if status == 200, let reply = try Self.find(wait, engine) {
-            return Self.answer(wait, reply, &engine, &reaction)
+        if status == 200, let reply = try Self.find(wait, tx) {
+            return Self.answer(wait, reply, &tx)
         }
         waits.add(wait)
     }
@@ -97,18 +96,18 @@ package struct Replies: Service {
 
     /// Whether an event that precedes a request has the same reply topic and correlation id. The client chooses the id of
     /// its request, so it could otherwise claim the topic on which another client waits.
-    private static func isUsed(_ key: ReplyWaits.Key, before request: UUID, _ engine: borrowing Engine) -> Bool {
+    private static func isUsed(_ key: ReplyWaits.Key, before request: UUID, _ tx: borrowing Transaction) -> Bool {
         var since: HybridTimestamp?
-        if let position = engine.index.newest(request, log: engine.cluster.log) {
+        if let position = tx.events.position(of: request) {
             // Without the stored request, a repetition cannot be told from the request of another client.
-            guard engine.cluster.log.holds(position) else { return true }
-            since = engine.cluster.log.stamp(at: position)
+            guard tx.events.holds(position) else { return true }
+            since = tx.events.stamp(at: position)
         }
-        for position in engine.index.candidates(trace: key.correlation.span.bytes) {
-            if let since, engine.cluster.log.stamp(at: position) >= since { continue }
+        for position in tx.events.index.candidates(trace: key.correlation.span.bytes) {
+            if let since, tx.events.stamp(at: position) >= since { continue }
             // An unfinished search proves nothing.
-            guard !engine.meter.isExhausted else { return true }
-            let isMatch: Bool? = engine.readEvent(at: position, for: .node) { json in
+            guard !tx.meter.isExhausted else { return true }
+            let isMatch: Bool? = tx.events.read(at: position, for: .node) { json in
                 guard let view = EventView(json), view.id != request, let fields = try? BusFields(json, isStored: true)
                 else { return false }
                 if json.extracting(view.address).isEqual(to: key.topic) { return true }
@@ -131,36 +130,36 @@ package struct Replies: Service {
     }
 
     /// The first reply in the log that the engine's caller may read.
-    private static func find(_ wait: ReplyWaits.Wait, _ engine: borrowing Engine) throws(NodeError) -> [UInt8]? {
-        let reader = wait.hasOwnTopic ? Caller.node : engine.caller
+    private static func find(_ wait: ReplyWaits.Wait, _ tx: borrowing Transaction) throws(NodeError) -> [UInt8]? {
+        let reader = wait.hasOwnTopic ? Caller.node : tx.caller
         var found: [Int] = []
-        for position in engine.index.candidates(trace: wait.key.correlation.span.bytes) {
-            try engine.meter.require(for: "searching the events with this correlation_id for a reply")
-            let isReply = engine.readEvent(at: position, for: reader) { json in
+        for position in tx.events.index.candidates(trace: wait.key.correlation.span.bytes) {
+            try tx.meter.require(for: "searching the events with this correlation_id for a reply")
+            let isReply = tx.events.read(at: position, for: reader) { json in
                 EventView(json).map { wait.isAnswered(by: $0, json) }
             }
             if isReply == true { found.append(position) }
         }
-        let first = found.min { engine.cluster.log.stamp(at: $0) < engine.cluster.log.stamp(at: $1) }
-        return first.flatMap { engine.readEvent(at: $0, for: reader) { $0.array } }
+        let first = found.min { tx.events.stamp(at: $0) < tx.events.stamp(at: $1) }
+        return first.flatMap { tx.events.read(at: $0, for: reader) { $0.array } }
     }
 
     // MARK: - Answering
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         guard case .event(let event) = change, !event.view.correlation.isEmpty else { return }
         arrived.append(event)
     }
 
     /// Takes out the requests that an event answers, each with the JSON of the event.
     private mutating func takeAnswered(
-        by event: AppliedEvent, _ engine: borrowing Engine
+        by event: AppliedEvent, _ tx: borrowing Transaction
     ) -> [(wait: ReplyWaits.Wait, reply: [UInt8])] {
         var answered: [(wait: ReplyWaits.Wait, reply: [UInt8])] = []
-        engine.readEvent(at: event.position, for: .node) { json in
+        tx.events.read(at: event.position, for: .node) { json in
             let found = waits.takeAnswered(by: event.view, json) { wait in
                 if wait.hasOwnTopic { return true }
-                return engine.mayRead(event.view, json, for: Self.caller(of: wait.client, engine))
+                return tx.events.mayRead(event.view, json, for: Self.caller(of: wait.client, tx))
             }
             // All requests share one copy.
             let reply = found.isEmpty ? [] : json.array
@@ -170,36 +169,36 @@ package struct Replies: Service {
         return answered
     }
 
-    private static func caller(of client: ReplyWaits.Client, _ engine: borrowing Engine) -> Caller {
+    private static func caller(of client: ReplyWaits.Client, _ tx: borrowing Transaction) -> Caller {
         switch client {
-        case .request(let id): return engine.caller(of: id)
-        case .session(let session, _): return engine.caller(of: session)
+        case .request(let id): return tx.caller(of: id)
+        case .session(let session, _): return tx.clients.caller(of: session)
         }
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func advance(_ tx: inout Transaction) {
         let events = arrived
         arrived = []
         for event in events {
-            let found = takeAnswered(by: event, engine)
+            let found = takeAnswered(by: event, tx)
             answered += found
         }
-        let slice = engine.meter.slice(steps: Meter.stepsPerUnit / 2)
+        let slice = tx.meter.slice(steps: Meter.stepsPerUnit / 2)
         var done = 0
-        while done < answered.count, !engine.meter.isOver(slice) {
-            Self.answer(answered[done].wait, answered[done].reply, &engine, &reaction)
+        while done < answered.count, !tx.meter.isOver(slice) {
+            Self.answer(answered[done].wait, answered[done].reply, &tx)
             done += 1
         }
         answered.removeFirst(done)
-        for wait in waits.takeLate(reaction.now) {
+        for wait in waits.takeLate(tx.now) {
             Self.giveUp(
                 wait, status: 504,
                 "no reply within \(wait.timeoutMs) ms; the request stays published, and a later reply comes on "
-                    + "response_topic", &engine, &reaction)
+                    + "response_topic", &tx)
         }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .abandoned(let id): forget { $0 == .request(id) }
         case .closed(let session, _): forget { if case .session(session, _) = $0 { true } else { false } }
@@ -210,7 +209,7 @@ package struct Replies: Service {
                 Self.giveUp(
                     wait, status: 503,
                     "\(why) before a reply came; the request stays published: wait for its reply at another node, with "
-                        + "the same id, or on response_topic", &engine, &reaction)
+                        + "the same id, or on response_topic", &tx)
             }
         default: break
         }
@@ -222,15 +221,15 @@ package struct Replies: Service {
     }
 
     private static func answer(
-        _ wait: ReplyWaits.Wait, _ reply: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction
+        _ wait: ReplyWaits.Wait, _ reply: [UInt8], _ tx: inout Transaction
     ) {
-        engine.meter.charge(steps: 10, bytes: 2 * reply.count)
+        tx.meter.charge(steps: 10, bytes: 2 * reply.count)
         switch wait.client {
         case .request(let id):
             reaction.reply(id) { $0 += reply }
-            engine.complete(id, isWritten: false, &reaction)
+            tx.complete(id, isWritten: false)
         case .session(let session, let ref):
-            engine.send("reply", to: session, ref: ref, &reaction) { out in
+            tx.clients.send("reply", to: session, ref: ref) { out in
                 out.append(key: "data")
                 out += reply
             }
@@ -239,7 +238,7 @@ package struct Replies: Service {
 
     /// Tells a client that no reply came. The event that it published stays.
     private static func giveUp(
-        _ wait: ReplyWaits.Wait, status: UInt16, _ message: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ wait: ReplyWaits.Wait, status: UInt16, _ message: String, _ tx: inout Transaction
     ) {
         var members: [UInt8] = []
         members.append(constant: "\"message\":")
@@ -250,9 +249,9 @@ package struct Replies: Service {
         switch wait.client {
         case .request(let id):
             reaction.reply(id, Reply(status: status)) { $0 += [UInt8(ascii: "{")] + members + [UInt8(ascii: "}")] }
-            engine.completeRefusal(id, &reaction)
+            tx.completeRefusal(id)
         case .session(let session, let ref):
-            engine.send("error", to: session, ref: ref, &reaction) { $0 += [UInt8(ascii: ",")] + members }
+            tx.clients.send("error", to: session, ref: ref) { $0 += [UInt8(ascii: ",")] + members }
         }
     }
 }

@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask of the service that waits for replies.
 package enum RepliesRequest: ServiceRequest {

@@ -2,15 +2,16 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// What models were asked and what that cost, counted by agent, model and day.
 extension Spending {
     private static let maximumSpendFields = 1_000
 
     /// What models cost: the context `prices`, `{input, output}` in dollars for a million tokens.
-    package static func prices(_ engine: borrowing Engine) -> Prices {
+    package static func prices(_ tx: borrowing Transaction) -> Prices {
         var prices = Prices()
-        for field in engine.documents.fields(of: "context/prices", prefix: "key/") {
+        for field in tx.documents.fields(of: "context/prices", prefix: "key/") {
             guard let value = (try? JSONValue(field.value))?["value"], let input = value["input"]?.double else {
                 continue
             }
@@ -23,11 +24,11 @@ extension Spending {
 
     /// Adds questions to the counts of the day. `isFirst`: they are the first of an execution.
     package static func count(
-        _ usages: [Usage], by asker: String, isFirst: Bool, _ engine: inout Engine, _ reaction: inout Reaction
+        _ usages: [Usage], by asker: String, isFirst: Bool, _ tx: inout Transaction
     ) throws(NodeError) {
         guard !usages.isEmpty else { return }
         var isFirst = isFirst
-        let document = DocumentKind.spend.name(String(ISOTime.text(milliseconds: engine.nowMs(reaction)).prefix(10)))
+        let document = DocumentKind.spend.name(String(ISOTime.text(milliseconds: tx.nowMs).prefix(10)))
         var counts: [String: SpendCount] = [:]
         for usage in usages {
             var (model, agent) = (usage.model, asker)
@@ -35,34 +36,33 @@ extension Spending {
                 let name = Array("\(model)\u{0}\(agent)".utf8)
                 var text: [UInt8] = []
                 text.append(hex: XXH64.hash(name.span.bytes), digits: 16)
-                return "\(engine.cluster.log.me)/\(String(decoding: text, as: UTF8.self))"
+                return "\(tx.cluster.myLog)/\(String(decoding: text, as: UTF8.self))"
             }
-            if engine.documents.value(of: field(), in: document) == nil, counts[field()] == nil,
-                engine.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
+            if tx.documents.value(of: field(), in: document) == nil, counts[field()] == nil,
+                tx.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
             {
                 (model, agent) = ("others", "")
             }
-            let stored = engine.documents.value(of: field(), in: document).flatMap { try? JSONValue($0) }
+            let stored = tx.documents.value(of: field(), in: document).flatMap { try? JSONValue($0) }
             var count = counts[field()] ?? stored.flatMap { SpendCount($0) } ?? SpendCount(model: model, agent: agent)
             count.add(usage)
             if isFirst { count.executions += 1 }
             isFirst = false
             counts[field()] = count
         }
-        try engine.putOrCreate(
-            document, counts.sorted { $0.key < $1.key }.map { .set(field: $0.key, value: $0.value.json.encoded()) },
-            &reaction)
+        try tx.putOrCreate(
+            document, counts.sorted { $0.key < $1.key }.map { .set(field: $0.key, value: $0.value.json.encoded()) })
     }
 
-    static func summary(_ engine: borrowing Engine) -> JSONValue {
-        let prices = prices(engine)
+    static func summary(_ tx: borrowing Transaction) -> JSONValue {
+        let prices = prices(tx)
         var (total, unpriced, executions) = (Sum(), Usage.zero, 0)
         var (byModel, byAgent, byDay) = ([String: Sum](), [String: Sum](), [String: Sum]())
-        for key in engine.keys(of: .spend) {
+        for key in tx.keys(of: .spend) {
             let day = String(decoding: key, as: UTF8.self)
-            for field in engine.documents.fields(of: DocumentKind.spend.name(day)) {
+            for field in tx.documents.fields(of: DocumentKind.spend.name(day)) {
                 let stored = field.value
-                guard let count = engine.meter.parse(stored.span.bytes).flatMap({ SpendCount($0) }) else { continue }
+                guard let count = tx.meter.parse(stored.span.bytes).flatMap({ SpendCount($0) }) else { continue }
                 let cost = prices.cost(of: count.usage)
                 if cost == nil { unpriced = unpriced + count.usage }
                 total.add(count, cost)

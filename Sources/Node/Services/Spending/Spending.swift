@@ -1,9 +1,8 @@
-import API
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Prices, what was spent, and budgets that hold although nodes cannot see each other (docs/guides/models.md).
 ///
@@ -46,32 +45,32 @@ package struct Spending: Service {
     package init() {}
 
     package mutating func answer(
-        _ request: SpendingRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: SpendingRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         switch request {
-        case .summary: reaction.reply(call.id, Self.summary(engine))
+        case .summary: reaction.reply(call.id, Self.summary(tx))
         case .budgets(let page):
             let (nowMs, fields) = (
-                engine.nowMs(reaction), engine.documents.fields(of: "context/budgets", prefix: "key/")
+                tx.nowMs, tx.documents.fields(of: "context/budgets", prefix: "key/")
             )
-            let list = try page.json(of: fields.map { Array($0.name.utf8.dropFirst(4)) }, within: engine.meter) {
-                let stored = engine.documents.value(of: "key/\($0)", in: "context/budgets") ?? []
-                engine.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
-                return Budget($0, engine.documents).map { Self.view(of: $0, nowMs, engine) }
+            let list = try page.json(of: fields.map { Array($0.name.utf8.dropFirst(4)) }, within: tx.meter) {
+                let stored = tx.documents.value(of: "key/\($0)", in: "context/budgets") ?? []
+                tx.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
+                return Budget($0, tx.documents).map { Self.view(of: $0, nowMs, tx) }
             }
             reaction.reply(call.id) { $0 += list }
-        case .reserve(let agent): try reserve(agent, call, body, &engine, &reaction)
+        case .reserve(let agent): try reserve(agent, call, body, &tx)
         }
     }
 
-    private static func view(of budget: Budget, _ nowMs: UInt64, _ engine: borrowing Engine) -> JSONValue {
+    private static func view(of budget: Budget, _ nowMs: UInt64, _ tx: borrowing Transaction) -> JSONValue {
         let document = budget.document(budget.period.name(nowMs))
         var members: [(key: String, value: JSONValue)] = [
             ("agent", .string(budget.agent)), ("per", .string(budget.period.rawValue)),
         ]
         for unit in Budget.Unit.allCases {
             guard let limit = budget.limits[unit] else { continue }
-            let left = engine.documents.counter(unit.rawValue, of: document).map { UInt64(max(0, $0.value)) } ?? limit
+            let left = tx.documents.counter(unit.rawValue, of: document).map { UInt64(max(0, $0.value)) } ?? limit
             func shown(_ amount: UInt64) -> JSONValue {
                 unit == .usd ? .number("\(Double(amount) / 1_000_000)") : .number(Int(amount))
             }
@@ -83,18 +82,18 @@ package struct Spending: Service {
     // MARK: - Reserving
 
     private mutating func reserve(
-        _ agent: String, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ agent: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let body = try RequestBody(bytes)
         let usage = Usage(
             model: try body.requiredText("model"), promptTokens: try body.number("promptTokens", Usage.reportable) ?? 0,
             completionTokens: try body.number("completionTokens", Usage.reportable) ?? 0)
-        guard let budget = Budget(agent, engine.documents) else { return reaction.reply(call.id, .object([])) }
+        guard let budget = Budget(agent, tx.documents) else { return reaction.reply(call.id, .object([])) }
         var amounts: [Budget.Unit: UInt64] = [:]
         if budget.limits[.tokens] != nil { amounts[.tokens] = UInt64(usage.tokens) }
         if budget.limits[.usd] != nil {
-            guard let cost = Self.prices(engine).microdollars(for: usage) else {
+            guard let cost = Self.prices(tx).microdollars(for: usage) else {
                 throw NodeError(
                     status: 429,
                     message:
@@ -104,64 +103,64 @@ package struct Spending: Service {
             amounts[.usd] = cost + 1
         }
         let question = Question(budget: budget, amounts: amounts)
-        guard let id = try take(question, &engine, &reaction) else {
-            let wanted = question.wanted(engine.nowMs(reaction))
-            return try waiting.add(call.id, question, for: wanted, &engine, &reaction)
+        guard let id = try take(question, &tx) else {
+            let wanted = question.wanted(tx.nowMs)
+            return try waiting.add(call.id, question, for: wanted, &tx)
         }
         reaction.reply(call.id, .object([("id", .string(id))]))
     }
 
     /// Takes the amounts from this node's share; nil if that is too small.
     private mutating func take(
-        _ question: Question, _ engine: inout Engine, _ reaction: inout Reaction
+        _ question: Question, _ tx: inout Transaction
     ) throws(NodeError) -> String? {
-        let wanted = question.wanted(engine.nowMs(reaction))
-        try open(question.budget, &engine, &reaction)
+        let wanted = question.wanted(tx.nowMs)
+        try open(question.budget, &tx)
         var changes: [DocumentMap.Change] = []
         for (name, amount) in wanted.amounts {
-            guard var counter = engine.counter(name, of: wanted.document), counter.spend(amount, by: engine.replica)
+            guard var counter = BoundedCounter(name, of: wanted.document, tx), counter.spend(amount, by: tx.cluster.me)
             else { return nil }
             // Refunded reservations stay in this total. From 2⁵³ on it would be read as zero, which renews the budget.
-            guard counter[engine.replica].spent <= UInt64(Usage.maximum) else { return nil }
-            changes.append(counter.change(name, in: wanted.document, engine))
+            guard counter[tx.cluster.me].spent <= UInt64(Usage.maximum) else { return nil }
+            changes.append(counter.change(name, in: wanted.document, tx))
         }
-        try engine.put(wanted.document, changes, &reaction)
+        try tx.put(wanted.document, changes)
         number += 1
         counters.reserved += 1
         reservations[number] = Reservation(
             document: wanted.document, amounts: question.amounts,
-            until: reaction.now.advanced(milliseconds: Self.settleMs))
+            until: tx.now.advanced(milliseconds: Self.settleMs))
         if reservations.count > Self.maximumReservations {
-            reservations = reservations.filter { $0.value.until > reaction.now }
+            reservations = reservations.filter { $0.value.until > tx.now }
         }
-        return "\(engine.replica):\(number)"
+        return "\(tx.cluster.me):\(number)"
     }
 
     /// Makes the first shares of this period and the next one, if this node has to. Half is for it, and half for all others, who
     /// may be cut off later.
-    private func open(_ budget: Budget, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) {
-        guard engine.cluster.log.node(of: budget.owner) == engine.replica else { return }
-        let nowMs = engine.nowMs(reaction)
-        let others = engine.presentNodes.filter { $0 != engine.replica }.sorted()
-        for document in budget.documents(nowMs) where !engine.documents.exists(document) {
+    private func open(_ budget: Budget, _ tx: inout Transaction) throws(NodeError) {
+        guard tx.cluster.node(of: budget.owner) == tx.cluster.me else { return }
+        let nowMs = tx.nowMs
+        let others = tx.cluster.presentNodes.filter { $0 != tx.cluster.me }.sorted()
+        for document in budget.documents(nowMs) where !tx.documents.exists(document) {
             let changes = budget.limits.sorted { $0.key.rawValue < $1.key.rawValue }.map { unit, limit in
-                BoundedCounter.opening(unit.rawValue, amount: limit, by: engine.replica, sharedWith: others)
+                BoundedCounter.opening(unit.rawValue, amount: limit, by: tx.cluster.me, sharedWith: others)
             }
-            try engine.create(document, changes + [BoundedCounter.noTakeOver], &reaction)
+            try tx.create(document, changes + [BoundedCounter.noTakeOver])
         }
     }
 
     /// Gives all shares of this node to a peer before it leaves. No other node may take them afterwards.
-    private func handOver(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let peer = engine.presentNodes.subtracting([engine.replica]).min() else { return }
-        let nowMs = engine.nowMs(reaction)
-        for budget in Budget.all(engine.documents) {
+    private func handOver(_ tx: inout Transaction) {
+        guard let peer = tx.cluster.presentNodes.subtracting([tx.cluster.me]).min() else { return }
+        let nowMs = tx.nowMs
+        for budget in Budget.all(tx.documents) {
             let everything = budget.limits.keys.map(\.rawValue).sorted().map { (name: $0, amount: UInt64.max) }
             for document in budget.documents(nowMs) {
                 do throws(NodeError) {
-                    try engine.give(SharesWanted(document, everything), to: peer, &reaction)
+                    try tx.give(SharesWanted(document, everything), to: peer)
                 } catch {
-                    reaction.log(.warning, "this node keeps its part of \(document): \(error.message)")
+                    tx.log(.warning, "this node keeps its part of \(document): \(error.message)")
                 }
             }
         }
@@ -169,52 +168,52 @@ package struct Spending: Service {
 
     // MARK: - Waiting
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .frame(SharesWanted.frame, let peer, let bytes):
             guard let wanted = try? SharesWanted(bytes.span.bytes),
-                let budget = Budget(of: wanted.document, engine.documents)
+                let budget = Budget(of: wanted.document, tx.documents)
             else { return }
             do throws(NodeError) {
-                try engine.checkWritable()
-                try open(budget, &engine, &reaction)
-                try engine.give(wanted, to: peer, &reaction)
+                try tx.cluster.checkWritable()
+                try open(budget, &tx)
+                try tx.give(wanted, to: peer)
             } catch {
-                reaction.log(.warning, "a peer gets nothing of a budget: \(error.message)")
+                tx.log(.warning, "a peer gets nothing of a budget: \(error.message)")
             }
         case .abandoned(let id): waiting.remove(id)
         case .stopping(let why):
-            handOver(&engine, &reaction)
+            handOver(&tx)
             for question in waiting.takeAll() {
-                engine.refuseDeferred(
-                    question.id, NodeError(status: 503, message: "\(why); ask another node"), &reaction)
+                tx.refuseDeferred(
+                    question.id, NodeError(status: 503, message: "\(why); ask another node"))
             }
         default: break
         }
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for question in waiting.takeReady(engine, reaction.now) {
+    package mutating func advance(_ tx: inout Transaction) {
+        for question in waiting.takeReady(tx.now) {
             do throws(NodeError) {
-                if let taken = try take(question.content, &engine, &reaction) {
+                if let taken = try take(question.content, &tx) {
                     reaction.reply(question.id, .object([("id", .string(taken))]))
-                    engine.complete(question.id, isWritten: true, &reaction)
-                } else if question.isLate(reaction.now) {
+                    tx.complete(question.id, isWritten: true)
+                } else if question.isLate(tx.now) {
                     counters.refused += 1
-                    throw refusal(question.content, engine, reaction)
+                    throw refusal(question.content, tx)
                 } else {
-                    waiting.keep(question, for: question.content.wanted(engine.nowMs(reaction)), &engine, &reaction)
+                    waiting.keep(question, for: question.content.wanted(tx.nowMs), &tx)
                 }
             } catch {
-                engine.refuseDeferred(question.id, error, &reaction)
+                tx.refuseDeferred(question.id, error)
             }
         }
     }
 
-    private func refusal(_ question: Question, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError
+    private func refusal(_ question: Question, _ tx: borrowing Transaction) -> NodeError
     {
-        let (budget, wanted) = (question.budget, question.wanted(engine.nowMs(reaction)))
-        guard engine.documents.exists(wanted.document) else {
+        let (budget, wanted) = (question.budget, question.wanted(tx.nowMs))
+        guard tx.documents.exists(wanted.document) else {
             return NodeError(
                 status: 429,
                 message:
@@ -223,11 +222,11 @@ package struct Spending: Service {
         }
         var absent: Set<ReplicaID> = []
         for (name, amount) in wanted.amounts {
-            guard let counter = engine.counter(name, of: wanted.document), counter.value >= amount else {
+            guard let counter = BoundedCounter(name, of: wanted.document, tx), counter.value >= amount else {
                 absent = []
                 break
             }
-            absent.formUnion(counter.holders.filter { $0 != engine.replica && !engine.isPresent($0) })
+            absent.formUnion(counter.holders.filter { $0 != tx.cluster.me && !tx.cluster.isPresent($0) })
         }
         guard !absent.isEmpty else {
             return NodeError(
@@ -237,7 +236,7 @@ package struct Spending: Service {
             status: 429,
             message:
                 "the budget of \(budget.agent.shown) is used up here, and the rest is held by "
-                + "\(engine.shownNames(absent.sorted())), which is not reachable; ask there or wait for it: no other node "
+                + "\(tx.cluster.names(of: absent.sorted())), which is not reachable; ask there or wait for it: no other node "
                 + "may spend its part")
     }
 
@@ -247,26 +246,26 @@ package struct Spending: Service {
 
     /// Gives back what was put aside and not needed. Only the node that has put it aside can, and only once.
     package mutating func settle(
-        _ id: String, _ usage: Usage?, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, _ usage: Usage?, _ tx: inout Transaction
     ) throws(NodeError) {
         let parts = id.split(separator: ":")
-        guard parts.count == 2, parts[0] == "\(engine.replica)", let number = Int(parts[1]),
+        guard parts.count == 2, parts[0] == "\(tx.cluster.me)", let number = Int(parts[1]),
             let reservation = reservations.removeValue(forKey: number)
         else { return }
-        let cost = usage.map { Self.prices(engine).microdollars(for: $0) ?? 0 } ?? 0
+        let cost = usage.map { Self.prices(tx).microdollars(for: $0) ?? 0 } ?? 0
         var changes: [DocumentMap.Change] = []
         for (unit, amount) in reservation.amounts.sorted(by: { $0.key.rawValue < $1.key.rawValue }) {
-            guard var counter = engine.counter(unit.rawValue, of: reservation.document) else { continue }
+            guard var counter = BoundedCounter(unit.rawValue, of: reservation.document, tx) else { continue }
             let used = unit == .usd ? cost : UInt64(usage?.tokens ?? 0)
             if used <= amount {
-                counter.add(amount - used, by: engine.replica)
+                counter.add(amount - used, by: tx.cluster.me)
             } else {
                 // The provider has given more than was asked for.
-                _ = counter.spend(min(used - amount, counter.share(of: engine.replica)), by: engine.replica)
+                _ = counter.spend(min(used - amount, counter.share(of: tx.cluster.me)), by: tx.cluster.me)
             }
-            changes.append(counter.change(unit.rawValue, in: reservation.document, engine))
+            changes.append(counter.change(unit.rawValue, in: reservation.document, tx))
         }
-        if !changes.isEmpty { try engine.put(reservation.document, changes, &reaction) }
+        if !changes.isEmpty { try tx.put(reservation.document, changes) }
     }
 
     package func measure(into out: inout MetricsWriter) {

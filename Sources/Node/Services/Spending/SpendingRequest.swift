@@ -1,6 +1,6 @@
-import API
 import Engine
 import JSON
+import Kit
 
 /// What a client can ask about money and tokens.
 package enum SpendingRequest: ServiceRequest {

@@ -1,8 +1,8 @@
 import CRDT
 import Engine
-import Deciding
 import Gossip
 import JSON
+import Kit
 
 /// What somebody wants to become of a task. The task's coordinator decides it; the request's body travels beside it.
 ///

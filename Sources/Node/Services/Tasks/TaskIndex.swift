@@ -1,5 +1,5 @@
 import CRDT
-import Deciding
+import Kit
 
 /// Finds tasks for lists, and counts them. Names are bytes.
 struct TaskIndex: Sendable {

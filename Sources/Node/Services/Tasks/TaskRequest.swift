@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about tasks, and about how well agents did them.
 package enum TaskRequest: ServiceRequest {

@@ -1,8 +1,8 @@
-import CRDT
 import Accounts
-import Deciding
+import CRDT
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
     /// A task, by its id: what was posted and what coordinators decided about it (`TaskState`).

@@ -1,9 +1,9 @@
 import Accounts
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// What tasks pay, what agents ask for them, and which agents do them best (docs/guides/market.md).
 extension Tasks {
@@ -23,75 +23,75 @@ extension Tasks {
     private static let othersPayMs: UInt64 = 10_000
 
     /// Tries again to post tasks whose reward this node could not spend before.
-    mutating func placeUnpaid(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for request in unpaid.takeReady(engine, reaction.now) {
+    mutating func placeUnpaid(_ tx: inout Transaction) {
+        for request in unpaid.takeReady(tx.now) {
             let terms = request.content.terms
             do throws(NodeError) {
-                if let known = try? state(of: terms.id, engine) {
+                if let known = try? state(of: terms.id, tx) {
                     guard known.terms == terms else { throw .conflict("task \(terms.id.shown) was posted meanwhile") }
-                    reaction.reply(request.id, Self.view(of: known, engine))
-                    engine.complete(request.id, isWritten: false, &reaction)
-                } else if let answer = try place(request.content, &engine, &reaction) {
+                    reaction.reply(request.id, Self.view(of: known, tx))
+                    tx.complete(request.id, isWritten: false)
+                } else if let answer = try place(request.content, &tx) {
                     reaction.reply(request.id, answer.reply, answer.view)
-                    engine.complete(request.id, isWritten: true, &reaction)
-                } else if request.isLate(reaction.now) {
-                    throw Accounts.unreachable(terms.reward, of: terms.createdBy, engine)
+                    tx.complete(request.id, isWritten: true)
+                } else if request.isLate(tx.now) {
+                    throw Accounts.unreachable(terms.reward, of: terms.createdBy, tx)
                 } else {
-                    unpaid.keep(request, for: request.content.wanted, &engine, &reaction)
+                    unpaid.keep(request, for: request.content.wanted, &tx)
                 }
             } catch {
-                engine.refuseDeferred(request.id, error, &reaction)
+                tx.refuseDeferred(request.id, error)
             }
         }
     }
 
     /// Whether some node still holds a part of a task's reward.
-    func owes(_ state: TaskState, _ engine: borrowing Engine) -> Bool {
+    func owes(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
         guard state.terms.reward > 0 else { return false }
-        return engine.counter(TaskState.rewardName, of: DocumentKind.task.name(state.terms.id)).map { $0.value > 0 }
+        return tx.counter(TaskState.rewardName, of: DocumentKind.task.name(state.terms.id)).map { $0.value > 0 }
             ?? false
     }
 
     /// Pays for a task that is over with what this node holds of its reward, or returns that to whoever posted it. Each node
     /// spends only its own part, so nothing is paid twice. Returns when to look again, in milliseconds since the Unix epoch,
     /// if something of the reward is left.
-    func settle(_ state: TaskState, _ engine: inout Engine, _ reaction: inout Reaction) -> UInt64? {
-        let (name, nowMs) = (DocumentKind.task.name(state.terms.id), engine.nowMs(reaction))
-        guard state.terms.reward > 0, var reward = engine.counter(TaskState.rewardName, of: name), reward.value > 0
+    func settle(_ state: TaskState, _ tx: inout Transaction) -> UInt64? {
+        let (name, nowMs) = (DocumentKind.task.name(state.terms.id), tx.nowMs)
+        guard state.terms.reward > 0, var reward = BoundedCounter(TaskState.rewardName, of: name, tx), reward.value > 0
         else {
             return nil
         }
-        let (me, share) = (engine.replica, reward.share(of: engine.replica))
+        let (me, share) = (tx.cluster.me, reward.share(of: tx.cluster.me))
         guard share > 0 else { return nowMs + Self.othersPayMs }
-        guard engine.canDecide else { return nowMs + Self.paysLaterMs }
+        guard tx.cluster.canDecide else { return nowMs + Self.paysLaterMs }
         // Both sides of a partition may have posted it. Then one part pays, and the other one returns.
         let payer = reward.slots.filter { $0.value.added > 0 }.keys.min() ?? me
         let pays = payer == me || reward[me].inherited[payer] != nil
         let worker = pays && state.paid == .null ? state.result?.agent : nil
         // Whoever is away may have a result, or may have renewed a claim that has failed here.
-        guard worker != nil || !engine.mayBePartitioned else { return nowMs + Self.paysLaterMs }
+        guard worker != nil || !tx.cluster.mayBePartitioned else { return nowMs + Self.paysLaterMs }
         let price = worker.map { min(state.price(of: $0), Int(share)) } ?? 0
         _ = reward.spend(share, by: me)
-        var changes = [reward.change(TaskState.rewardName, in: DocumentKind.task.name(state.terms.id), engine)]
+        var changes = [reward.change(TaskState.rewardName, in: DocumentKind.task.name(state.terms.id), tx)]
         if let worker {
             let paid = JSONValue.object([("agent_id", .string(worker)), ("amount", .number(price))])
             changes.append(.set(field: "\(TaskState.paidPrefix)\(me)", value: paid.encoded()))
         }
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        tx.beginRequest()
+        defer { tx.endRequest() }
         do throws(NodeError) {
-            try engine.put(name, changes, &reaction)
-            try Accounts.release(Int(share), of: state.terms.createdBy, &engine, &reaction)
+            try tx.put(name, changes)
+            try Accounts.release(Int(share), of: state.terms.createdBy, &tx)
             if let worker, price > 0 {
                 let reason = Accounts.Reason(.reward, other: state.terms.createdBy, task: state.terms.id)
-                try Accounts.add(price, to: worker, reason, &engine, &reaction)
+                try Accounts.add(price, to: worker, reason, &tx)
             }
             if Int(share) > price {
                 let reason = Accounts.Reason(.returned, task: state.terms.id)
-                try Accounts.add(Int(share) - price, to: state.terms.createdBy, reason, &engine, &reaction)
+                try Accounts.add(Int(share) - price, to: state.terms.createdBy, reason, &tx)
             }
         } catch {
-            reaction.log(.error, "the reward of task \(state.terms.id.shown): \(error.message)")
+            tx.log(.error, "the reward of task \(state.terms.id.shown): \(error.message)")
         }
         return reward.value == 0 ? nil : nowMs + Self.othersPayMs
     }
@@ -100,20 +100,20 @@ extension Tasks {
 
     /// Notes for how much an agent would do a task.
     mutating func bid(
-        _ task: String, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ task: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
-        let (state, body) = (try state(of: task, engine), try RequestBody(bytes))
-        guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
+        try tx.cluster.checkWritable()
+        let (state, body) = (try state(of: task, tx), try RequestBody(bytes))
+        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that would do the task")
         }
         guard let price = try body.number("price", TaskTerms.rewards) else {
             throw .invalid(field: "price", "required, for how many credits it would do the task")
         }
-        try engine.checkAgent(agent)
-        try Self.checkSkills(of: agent, state.terms, engine)
+        try tx.agents.check(agent)
+        try Self.checkSkills(of: agent, state.terms, tx)
         try state.terms.checkIsFor(agent)
-        let nowMs = engine.nowMs(reaction)
+        let nowMs = tx.nowMs
         guard let until = state.bidsUntilMs, nowMs < until else {
             throw .conflict(
                 "task \(task.shown) takes no bids \(state.terms.choice == .bids ? "any more" : "(choose: bids)")"
@@ -127,14 +127,13 @@ extension Tasks {
             throw .conflict("\(state.bids.count) agents have bid for task \(task.shown), which is the most")
         }
         let bid = Bid(agent: agent, price: price, note: try body.text("note"), atMs: nowMs)
-        let stamp = try engine.put(
-            DocumentKind.task.name(task), [.set(field: TaskState.bidPrefix + agent, value: bid.json.encoded())],
-            &reaction)
-        try engine.publish(
+        let stamp = try tx.put(
+            DocumentKind.task.name(task), [.set(field: TaskState.bidPrefix + agent, value: bid.json.encoded())])
+        try tx.publish(
             topic: Self.topic, "TaskBid", source: agent, correlation: task,
-            [("taskId", .string(task)), ("agentId", .string(agent)), ("price", .number(price))], &reaction)
+            [("taskId", .string(task)), ("agentId", .string(agent)), ("price", .number(price))])
         reaction.reply(
-            call.id, Reply(status: 200, stamp: stamp), Self.view(of: try self.state(of: task, engine), engine))
+            call.id, Reply(status: 200, stamp: stamp), Self.view(of: try self.state(of: task, tx), tx))
     }
 
     // MARK: - Paths
@@ -152,30 +151,30 @@ extension Tasks {
 
     /// How well an agent did tasks lately that require these capabilities, from 0 to 1.
     package static func strength(
-        of agent: String, for terms: TaskTerms, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        of agent: String, for terms: TaskTerms, _ tx: borrowing Transaction
     ) -> Double {
         let agent = JSONText.canonical(agent)
         return terms.skills.map { skill in
             let scope = JSONText.canonical(scope(skill))
-            let reading = engine.signals.reading(
-                scope: scope.span.bytes, pattern: agent.span.bytes, atMs: engine.cluster.stampMs(reaction.now))
+            let reading = tx.events.signals.reading(
+                scope: scope.span.bytes, pattern: agent.span.bytes, atMs: tx.cluster.stampMs)
             return reading?.strength ?? unknownStrength
         }.min() ?? 1
     }
 
     /// Strengthens the paths to an agent that has done a task, or weakens them, where paths decide.
     static func mark(
-        _ merit: Merit, of agent: String, _ terms: TaskTerms, _ engine: inout Engine, _ reaction: inout Reaction
+        _ merit: Merit, of agent: String, _ terms: TaskTerms, _ tx: inout Transaction
     ) throws(NodeError) {
         guard terms.choice == .signals else { return }
         for skill in terms.skills {
             let (scope, pattern) = (JSONText.canonical(scope(skill)), JSONText.canonical(agent))
-            let known = engine.signals.reading(
-                scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: engine.cluster.stampMs(reaction.now))
+            let known = tx.events.signals.reading(
+                scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: tx.cluster.stampMs)
             let strength = known?.strength ?? unknownStrength
             let wanted = merit == .completed ? min(1, strength + reward) : max(weakest, strength * punishment)
-            try engine.judge(
-                agent, in: Self.scope(skill), by: wanted - (known?.strength ?? 0), trace: terms.id, &reaction)
+            try tx.posting.adjustSignal(
+                agent, in: Self.scope(skill), by: wanted - (known?.strength ?? 0), trace: terms.id)
         }
     }
 }

@@ -1,6 +1,5 @@
-import API
-import Deciding
 import JSON
+import Kit
 
 extension Tasks {
     private static let tag = Tag(name: "Tasks", label: "tasks")

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// What is said about a task while an agent does it: events on `tasks.<id>.output` and `tasks.<id>.input`. And clients that wait
 /// for a task.
@@ -33,24 +33,23 @@ extension Tasks {
 
     /// Notes what the agent of a task wants to know, until somebody tells it; nil once it goes on.
     package static func noteQuestion(
-        _ question: JSONValue?, of task: String, attempt: Int? = nil, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ question: JSONValue?, of task: String, attempt: Int? = nil, _ tx: inout Transaction
     ) throws(NodeError) {
         let (name, field) = (DocumentKind.task.name(task), TaskState.questionField)
         if let question, let attempt {
             let value = JSONValue.object([("question", question), ("attempt", .number(attempt))])
-            try engine.put(name, [.set(field: field, value: value.encoded())], &reaction)
-        } else if engine.documents.value(of: field, in: name) != nil {
-            try engine.put(name, [.unset(field: field)], &reaction)
+            try tx.put(name, [.set(field: field, value: value.encoded())])
+        } else if tx.documents.value(of: field, in: name) != nil {
+            try tx.put(name, [.unset(field: field)])
         }
     }
 
     /// Tells the agent of a task something, for example what it has asked.
     mutating func tell(
-        _ task: String, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ task: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
-        let (state, body) = (try state(of: task, engine), try RequestBody(bytes))
+        try tx.cluster.checkWritable()
+        let (state, body) = (try state(of: task, tx), try RequestBody(bytes))
         guard !state.status.isFinal else {
             throw .conflict("task \(task.shown) is \(state.status.rawValue); nobody works on it any more")
         }
@@ -62,45 +61,44 @@ extension Tasks {
         } else {
             throw .invalid(field: "text", "required, what to tell the agent; or data, any JSON")
         }
-        let by = try call.caller.agent(or: try body.text("agent_id"), "agent_id") ?? engine.settings.name
-        try engine.publish(
+        let by = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") ?? tx.settings.name
+        try tx.publish(
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: task,
-            [("taskId", .string(task))] + told, &reaction)
-        try Self.noteQuestion(nil, of: task, &engine, &reaction)
-        reaction.reply(call.id, Self.view(of: try self.state(of: task, engine), engine))
+            [("taskId", .string(task))] + told)
+        try Self.noteQuestion(nil, of: task, &tx)
+        reaction.reply(call.id, Self.view(of: try self.state(of: task, tx), tx))
     }
 
     // MARK: - Waiting
 
     /// Answers with a task, at once or when it is over or its agent asks something.
     mutating func show(
-        _ task: String, waitMs: Int, _ call: Call, _ engine: inout Engine, _ reaction: inout Reaction
+        _ task: String, waitMs: Int, _ call: Call, _ tx: inout Transaction
     ) throws(NodeError) {
-        let state = try state(of: task, engine)
-        guard waitMs > 0, !state.needsAttention else { return reaction.reply(call.id, Self.view(of: state, engine)) }
-        try waits.add(call.id, for: .answer(task), until: reaction.now.advanced(milliseconds: UInt64(waitMs)))
+        let state = try state(of: task, tx)
+        guard waitMs > 0, !state.needsAttention else { return reaction.reply(call.id, Self.view(of: state, tx)) }
+        try waits.add(call.id, for: .answer(task), until: tx.now.advanced(milliseconds: UInt64(waitMs)))
     }
 
     /// Answers with what has happened to a task since `cursor`, or waits for the next that does.
     mutating func showEvents(
-        of task: String, after cursor: String?, waitMs: Int, _ call: Call, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        of task: String, after cursor: String?, waitMs: Int, _ call: Call, _ tx: inout Transaction
     ) throws(NodeError) {
-        _ = try state(of: task, engine)
+        _ = try state(of: task, tx)
         var covered = VersionVector()
         if let cursor {
             do throws(DecodeError) {
-                covered = engine.cluster.log.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
+                covered = tx.cluster.log.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
             } catch {
                 throw .badQuery("cursor", "expected the cursor of an earlier answer, unchanged (\(error))")
             }
         }
-        let page = page(of: task, after: covered, for: call.caller, engine)
+        let page = page(of: task, after: covered, for: tx.caller, tx)
         guard page.events.isEmpty, page.next == nil, waitMs > 0 else {
-            return try reply(call.id, task, page, &engine, &reaction)
+            return try reply(call.id, task, page, &tx)
         }
-        try waits.add(call.id, for: .news(task), until: reaction.now.advanced(milliseconds: UInt64(waitMs)))
-        covered.merge(engine.cluster.log.vector)
+        try waits.add(call.id, for: .news(task), until: tx.now.advanced(milliseconds: UInt64(waitMs)))
+        covered.merge(tx.events.vector)
         cursors[call.id] = covered
     }
 
@@ -109,11 +107,11 @@ extension Tasks {
     private typealias Page = (events: [[UInt8]], next: VersionVector?)
 
     /// The positions of the events that may be about a task, in the order of the log.
-    private func candidates(_ task: String, _ engine: borrowing Engine) -> [Int] {
+    private func candidates(_ task: String, _ tx: borrowing Transaction) -> [Int] {
         let (id, input) = (JSONText.canonical(task), JSONText.canonical(Self.topic(of: task, .input)))
         let all =
-            engine.index.candidates(trace: id.span.bytes) + engine.index.candidates(.bus, address: input.span.bytes)
-        engine.meter.charge(steps: all.count)
+            tx.events.index.candidates(trace: id.span.bytes) + tx.events.index.candidates(.bus, address: input.span.bytes)
+        tx.meter.charge(steps: all.count)
         return Set(all).sorted()
     }
 
@@ -126,10 +124,10 @@ extension Tasks {
     /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have the
     /// same correlation id, and anybody may publish those.
     private func read<Result>(
-        _ position: Int, about task: String, for reader: Caller, _ engine: borrowing Engine,
+        _ position: Int, about task: String, for reader: Caller, _ tx: borrowing Transaction,
         _ body: (RawSpan) -> Result?
     ) -> Result? {
-        engine.readEvent(at: position, for: reader) { json in
+        tx.events.read(at: position, for: reader) { json in
             guard let view = EventView(json), view.kind == .bus else { return nil }
             let topic = JSONText.text(canonical: json.extracting(view.address))
             let isInput = topic == Self.topic(of: task, .input)
@@ -141,25 +139,25 @@ extension Tasks {
         }
     }
 
-    private func page(of task: String, after covered: VersionVector, for caller: Caller, _ engine: borrowing Engine)
+    private func page(of task: String, after covered: VersionVector, for caller: Caller, _ tx: borrowing Transaction)
         -> Page
     {
-        let (reader, positions) = (Self.reader(caller), candidates(task, engine))
+        let (reader, positions) = (Self.reader(caller), candidates(task, tx))
         var (events, cursor) = ([(stamp: HybridTimestamp, json: [UInt8])](), covered)
-        let slice = engine.meter.slice()
+        let slice = tx.meter.slice()
         var next: VersionVector?
-        for position in positions where engine.cluster.log.holds(position) {
-            let entry = engine.name(ofEntryAt: position)
+        for position in positions where tx.events.holds(position) {
+            let entry = tx.events.name(ofEntryAt: position)
             guard entry.sequence > covered[entry.log] else { continue }
-            guard !engine.meter.isOver(slice) else {
+            guard !tx.meter.isOver(slice) else {
                 next = cursor
                 break
             }
             // The entries of one log have rising positions, so the cursor skips none.
             cursor.advance(entry.log, to: entry.sequence)
-            guard let json = read(position, about: task, for: reader, engine, { $0.array }) else { continue }
-            engine.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
-            events.append((engine.cluster.log.stamp(at: position), json))
+            guard let json = read(position, about: task, for: reader, tx, { $0.array }) else { continue }
+            tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
+            events.append((tx.events.stamp(at: position), json))
         }
         return (events.sorted { $0.stamp < $1.stamp }.map(\.json), next)
     }
@@ -167,12 +165,12 @@ extension Tasks {
     /// The output of a task's agent since it was given the task, as one text; nil if there is none, or if it is not all text.
     ///
     /// - Throws: 422 if there is too much of it.
-    package func said(about task: String, _ engine: borrowing Engine) throws(NodeError) -> JSONValue? {
-        let positions = candidates(task, engine).filter { engine.cluster.log.holds($0) }
+    package func said(about task: String, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue? {
+        let positions = candidates(task, tx).filter { tx.events.holds($0) }
         var texts: [String] = []
-        for (position, _) in positions.map({ ($0, engine.cluster.log.stamp(at: $0)) }).sorted(by: { $0.1 > $1.1 }) {
-            try engine.meter.require(for: "joining the task's output to a result (send `result` instead)")
-            guard let event = read(position, about: task, for: Self.reader(engine.caller), engine, engine.meter.parse)
+        for (position, _) in positions.map({ ($0, tx.events.stamp(at: $0)) }).sorted(by: { $0.1 > $1.1 }) {
+            try tx.meter.require(for: "joining the task's output to a result (send `result` instead)")
+            guard let event = read(position, about: task, for: Self.reader(tx.caller), tx, tx.meter.parse)
             else { continue }
             if event["topic"]?.string == Self.topic, event["type"]?.string == "TaskClaimed" { break }
             guard event["topic"]?.string == Self.topic(of: task, .output), event["type"]?.string == "chunk" else {
@@ -185,11 +183,11 @@ extension Tasks {
     }
 
     private mutating func reply(
-        _ request: RequestID, _ task: String, _ page: Page, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: RequestID, _ task: String, _ page: Page, _ tx: inout Transaction
     ) throws(NodeError) {
-        let view = Self.view(of: try state(of: task, engine), engine).encoded()
+        let view = Self.view(of: try state(of: task, tx), tx).encoded()
         var cursor: [UInt8] = []
-        if let next = page.next { CompactVector(next).encode(into: &cursor) } else { cursor = engine.readingText() }
+        if let next = page.next { CompactVector(next).encode(into: &cursor) } else { cursor = tx.readingText() }
         reaction.reply(request) { out in
             var object = JSONObjectWriter(&out)
             object.add("task", json: view, into: &out)
@@ -204,8 +202,8 @@ extension Tasks {
     }
 
     /// Notes an event if somebody waits for news of its task.
-    mutating func noteNews(_ event: AppliedEvent, _ engine: borrowing Engine) {
-        let task: String? = engine.readEvent(at: event.position, for: .node) { json in
+    mutating func noteNews(_ event: AppliedEvent, _ tx: borrowing Transaction) {
+        let task: String? = tx.events.read(at: event.position, for: .node) { json in
             guard event.view.correlation.isEmpty else {
                 return JSONText.text(canonical: json.extracting(event.view.correlation))
             }
@@ -213,26 +211,26 @@ extension Tasks {
             return parts.count == 3 && parts[0] == "tasks" && parts[2] == "input" ? String(parts[1]) : nil
         }
         guard let task, waits.awaits(.news(task)),
-            read(event.position, about: task, for: .node, engine, { _ in true }) != nil
+            read(event.position, about: task, for: .node, tx, { _ in true }) != nil
         else { return }
         news.insert(task)
     }
 
     /// Answers the requests for whose tasks something has happened, and those whose time is up.
-    mutating func answerWaits(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for task in exchange(&news, with: []) { waits.hurry(all: .news(task), reaction.now) }
-        while let (id, awaited) = waits.nextLate(reaction.now, engine.meter) {
+    mutating func answerWaits(_ tx: inout Transaction) {
+        for task in exchange(&news, with: []) { waits.hurry(all: .news(task), tx.now) }
+        while let (id, awaited) = waits.nextLate(tx.now, tx.meter) {
             do throws(NodeError) {
                 switch awaited {
-                case .answer(let task): reaction.reply(id, Self.view(of: try state(of: task, engine), engine))
+                case .answer(let task): reaction.reply(id, Self.view(of: try state(of: task, tx), tx))
                 case .news(let task):
                     let cursor = cursors.removeValue(forKey: id) ?? VersionVector()
                     try reply(
-                        id, task, page(of: task, after: cursor, for: engine.caller(of: id), engine), &engine, &reaction)
+                        id, task, page(of: task, after: cursor, for: tx.caller(of: id), tx), &tx)
                 }
-                engine.complete(id, isWritten: false, &reaction)
+                tx.complete(id, isWritten: false)
             } catch {
-                engine.refuseDeferred(id, error, &reaction)
+                tx.refuseDeferred(id, error)
             }
         }
     }

@@ -1,10 +1,9 @@
-import API
 import Accounts
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Tasks (docs/guides/tasks.md): an agent posts one, others claim it for a while, and complete it or give it up.
 ///
@@ -27,7 +26,7 @@ package struct Tasks: DecidingService {
     static let topic = "TaskEvents"
 
     package var commands = ForwardedCommands<TaskCommand>()
-    private var documents = DocumentsToCheck(.task, maximumHeld: TaskIndex.maximum / 2)
+    private var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
     private(set) var index = TaskIndex()
     private var decoded = DecodedDocuments<TaskState>()
     /// Tasks that have changed since `takeChanged`.
@@ -53,48 +52,48 @@ package struct Tasks: DecidingService {
     // MARK: - Requests
 
     package mutating func answer(
-        _ request: TaskRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: TaskRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         func submit(_ action: TaskCommand.Action, _ task: String) throws(NodeError) {
             let command = TaskCommand(action, task)
             // A command that no node could carry out is refused here.
-            _ = try command.read(body, by: call.caller, at: engine.settings.name)
-            _ = try state(of: task, engine)
-            try self.submit(command, call, body, &engine, &reaction)
+            _ = try command.read(body, by: tx.caller, at: tx.settings.name)
+            _ = try state(of: task, tx)
+            try self.submit(command, call, body, &tx)
         }
         switch request {
-        case .post: try post(call, body, &engine, &reaction)
+        case .post: try post(call, body, &tx)
         case .tasks(let status, let skill, let agent, let person, let before, let limit):
             let found = try find(
-                status: status, skill: skill, agent: agent, for: person, before: before, limit: limit, call.caller,
-                engine.documents.leads)
+                status: status, skill: skill, agent: agent, for: person, before: before, limit: limit, tx.caller,
+                tx.documents.leads)
             var last: [UInt8]?
-            reaction.reply(call.id, list: found, within: engine.meter) { key, out in
+            reaction.reply(call.id, list: found, within: tx.meter) { key, out in
                 last = key
-                guard let state = try? Self.read(String(decoding: key, as: UTF8.self), engine).state else {
+                guard let state = try? Self.read(String(decoding: key, as: UTF8.self), tx).state else {
                     return false
                 }
-                out += Self.view(of: state, engine).encoded()
+                out += Self.view(of: state, tx).encoded()
                 return true
             } cut: { reply in
                 reply.more = last.flatMap { index.all[$0]?.created }
             }
-        case .task(let task, let waitMs): try show(task, waitMs: waitMs, call, &engine, &reaction)
+        case .task(let task, let waitMs): try show(task, waitMs: waitMs, call, &tx)
         case .events(let task, let cursor, let waitMs):
-            try showEvents(of: task, after: cursor, waitMs: waitMs, call, &engine, &reaction)
-        case .tell(let task): try tell(task, call, body, &engine, &reaction)
+            try showEvents(of: task, after: cursor, waitMs: waitMs, call, &tx)
+        case .tell(let task): try tell(task, call, body, &tx)
         case .cancel(let task): try submit(.cancel, task)
         case .claim(let task): try submit(.claim, task)
         case .complete(let task): try submit(.complete, task)
         case .fail(let task): try submit(.fail, task)
         case .rate(let task): try submit(.rate, task)
-        case .bid(let task): try bid(task, call, body, &engine, &reaction)
+        case .bid(let task): try bid(task, call, body, &tx)
         case .reputation(let agent):
-            try engine.checkAgent(agent)
-            let found = engine.reputation(of: agent)
+            try tx.agents.check(agent)
+            let found = Reputation(of: agent, tx)
             let reasons = found.reasons.filter { reason in
                 guard let merit = reason["merit"]?.string.flatMap(Merit.init) else { return false }
-                return engine.may(.read, merit.kind, reason["about"]?.string ?? "")
+                return tx.may(.read, merit.kind, reason["about"]?.string ?? "")
             }
             let counts = Self.shownMerits.map { ($0.name, JSONValue.number("\(found[$0.merit])")) }
             reaction.reply(
@@ -106,11 +105,11 @@ package struct Tasks: DecidingService {
     }
 
     private mutating func post(
-        _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let body = try RequestBody(bytes)
-        guard let creator = try call.caller.agent(or: try body.text("created_by"), "created_by") else {
+        guard let creator = try tx.caller.agent(or: try body.text("created_by"), "created_by") else {
             throw .invalid(field: "created_by", "required, the agent that needs the task done")
         }
         let given = try body.text("id")
@@ -118,21 +117,21 @@ package struct Tasks: DecidingService {
         guard given?.utf8.contains(UInt8(ascii: ":")) != true else {
             throw .invalid(field: "id", "ids with a colon name the steps of executions; choose one without")
         }
-        let terms = try TaskTerms(body, id: given ?? engine.newID().text, createdBy: creator)
-        try engine.check(.write, .task, terms.id)
+        let terms = try TaskTerms(body, id: given ?? tx.newID().text, createdBy: creator)
+        try tx.check(.write, .task, terms.id)
         for agent in terms.reservedFor {
-            try engine.checkIsNotDenied(.write, .agent, agent)
-            try engine.checkAgent(agent)
+            try tx.checkIsNotDenied(.write, .agent, agent)
+            try tx.agents.check(agent)
         }
-        if given != nil, let known = try? state(of: terms.id, engine) {
-            try engine.check(.read, .task, terms.id)
+        if given != nil, let known = try? state(of: terms.id, tx) {
+            try tx.check(.read, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(
                     "task \(terms.id.shown) exists with another content; post a different one under a new id")
             }
-            return reaction.reply(call.id, Reply(status: 200, stamp: known.created), Self.view(of: known, engine))
+            return reaction.reply(call.id, Reply(status: 200, stamp: known.created), Self.view(of: known, tx))
         }
-        let nowMs = engine.nowMs(reaction)
+        let nowMs = tx.nowMs
         if let deadline = terms.deadlineMs, deadline <= nowMs {
             throw .invalid(field: "deadline", "has passed: it is \(ISOTime.text(milliseconds: nowMs)) here")
         }
@@ -144,28 +143,28 @@ package struct Tasks: DecidingService {
                     + "forgotten after a week")
         }
         let posting = Posting(call: call, terms: terms)
-        guard let answer = try place(posting, &engine, &reaction) else {
-            return try unpaid.add(call.id, posting, for: posting.wanted, &engine, &reaction)
+        guard let answer = try place(posting, &tx) else {
+            return try unpaid.add(call.id, posting, for: posting.wanted, &tx)
         }
         reaction.reply(call.id, answer.reply, answer.view)
     }
 
     /// Puts aside the reward of a task, and writes the task. Returns nil if this node may not spend so much yet.
     mutating func place(
-        _ posting: Posting, _ engine: inout Engine, _ reaction: inout Reaction
+        _ posting: Posting, _ tx: inout Transaction
     ) throws(NodeError) -> (reply: Reply, view: JSONValue)? {
         let (terms, creator) = (posting.terms, posting.terms.createdBy)
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        tx.beginRequest()
+        defer { tx.endRequest() }
         var changes = [DocumentMap.Change.create, .set(field: TaskState.termsField, value: terms.json.encoded())]
         if terms.reward > 0 {
             let reason = Accounts.Reason(.reserved, task: terms.id)
-            guard try Accounts.take(terms.reward, from: creator, reason, &engine, &reaction) else { return nil }
+            guard try Accounts.take(terms.reward, from: creator, reason, &tx) else { return nil }
             var reward = BoundedCounter()
-            reward.add(UInt64(terms.reward), by: engine.replica)
-            changes.append(reward.change(TaskState.rewardName, in: DocumentKind.task.name(terms.id), engine))
+            reward.add(UInt64(terms.reward), by: tx.cluster.me)
+            changes.append(reward.change(TaskState.rewardName, in: DocumentKind.task.name(terms.id), tx))
         }
-        let stamp = try engine.put(DocumentKind.task.name(terms.id), changes, &reaction)
+        let stamp = try tx.put(DocumentKind.task.name(terms.id), changes)
         var fields: [(key: String, value: JSONValue)] = [
             ("taskId", .string(terms.id)), ("createdBy", .string(creator)), ("description", .string(terms.description)),
             ("skillsRequired", .texts(terms.skills)),
@@ -173,10 +172,10 @@ package struct Tasks: DecidingService {
         if !terms.reservedFor.isEmpty { fields.append(("assignedTo", .texts(terms.reservedFor))) }
         if let deadline = terms.deadlineMs { fields.append(("deadline", .time(deadline))) }
         if terms.reward > 0 { fields.append(("reward", .number(terms.reward))) }
-        try publish("TaskPosted", terms.id, source: creator, fields, &engine, &reaction)
+        try publish("TaskPosted", terms.id, source: creator, fields, &tx)
         return (
             Reply(status: 201, stamp: stamp),
-            Self.view(of: TaskState(terms, created: stamp, atMs: engine.wallMs(of: stamp)), engine)
+            Self.view(of: TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp)), tx)
         )
     }
 
@@ -205,26 +204,26 @@ package struct Tasks: DecidingService {
     }
 
     /// A task as this node has read it.
-    package mutating func state(of task: String, _ engine: borrowing Engine) throws(NodeError) -> TaskState {
+    package mutating func state(of task: String, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
         let name = DocumentKind.task.name(task)
-        if let version = engine.documents.version(of: name), let known = decoded[name, version] { return known }
-        let (state, bytes) = try Self.read(task, engine)
-        note(state, bytes: bytes, engine)
+        if let version = tx.documents.version(of: name), let known = decoded[name, version] { return known }
+        let (state, bytes) = try Self.read(task, tx)
+        note(state, bytes: bytes, tx)
         return state
     }
 
-    private mutating func note(_ state: TaskState, bytes: Int, _ engine: borrowing Engine) {
+    private mutating func note(_ state: TaskState, bytes: Int, _ tx: borrowing Transaction) {
         let name = DocumentKind.task.name(state.terms.id)
-        if let version = engine.documents.version(of: name) { decoded.note(name, version, state, bytes: bytes) }
+        if let version = tx.documents.version(of: name) { decoded.note(name, version, state, bytes: bytes) }
     }
 
     private static func read(
-        _ task: String, _ engine: borrowing Engine
+        _ task: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> (state: TaskState, bytes: Int) {
         let name = DocumentKind.task.name(task)
-        let fields = engine.documents.fields(of: name)
-        engine.meter.charge(steps: fields.parseSteps)
-        guard let created = engine.documents.created(name), let state = TaskState(fields, created: created) else {
+        let fields = tx.documents.fields(of: name)
+        tx.meter.charge(steps: fields.parseSteps)
+        guard let created = tx.documents.created(name), let state = TaskState(fields, created: created) else {
             throw .notFound(
                 "unknown task \(task.shown): post it with POST /api/tasks; if that was done at another node, send that "
                     + "answer's Hypha-Clock along")
@@ -232,7 +231,7 @@ package struct Tasks: DecidingService {
         return (state, fields.byteCount)
     }
 
-    static func view(of state: TaskState, _ engine: borrowing Engine) -> JSONValue {
+    static func view(of state: TaskState, _ tx: borrowing Transaction) -> JSONValue {
         let (terms, highest, claimed, result) = (state.terms, state.highest, state.claimed, state.result)
         let assigned = state.agent.map { [$0] } ?? terms.reservedFor
         let retryMs = state.status == .waiting ? highest?.lease.untilMs : nil
@@ -259,43 +258,43 @@ package struct Tasks: DecidingService {
                     })
             ),
             ("question", state.question ?? .null), ("last_updated", .time(state.updatedMs)),
-            ("decided_by", .string(engine.shownName(coordinator(of: terms.id, engine)))),
+            ("decided_by", .string(tx.cluster.name(of: coordinator(of: terms.id, tx)))),
         ]
         let view = JSONValue.object(members + terms.market + terms.extras)
-        engine.meter.charge(steps: view.valueCount, bytes: terms.description.utf8.count)
+        tx.meter.charge(steps: view.valueCount, bytes: terms.description.utf8.count)
         return view
     }
 
     // MARK: - Deciding
 
-    package func coordinator(of command: TaskCommand, _ engine: borrowing Engine) -> ReplicaID {
-        Self.coordinator(of: command.task, engine)
+    package func coordinator(of command: TaskCommand, _ tx: borrowing Transaction) -> ReplicaID {
+        Self.coordinator(of: command.task, tx)
     }
 
-    private static func coordinator(of task: String, _ engine: borrowing Engine) -> ReplicaID {
+    private static func coordinator(of task: String, _ tx: borrowing Transaction) -> ReplicaID {
         let name = DocumentKind.task.name(task)
-        return engine.coordinator(of: Array(name.utf8), preferred: engine.documents.created(name)?.replica)
+        return tx.cluster.coordinator(of: Array(name.utf8), preferred: tx.documents.created(name)?.replica)
     }
 
-    package mutating func isStrict(_ command: TaskCommand, _ engine: borrowing Engine) -> Bool {
-        command.action == .claim && (try? state(of: command.task, engine))?.terms.strict == true
+    package mutating func isStrict(_ command: TaskCommand, _ tx: borrowing Transaction) -> Bool {
+        command.action == .claim && (try? state(of: command.task, tx))?.terms.strict == true
     }
 
     private static func decider(
-        of state: TaskState, decides: Bool, _ engine: inout Engine, _ reaction: borrowing Reaction
+        of state: TaskState, decides: Bool, _ tx: inout Transaction
     ) -> TaskDecider {
-        TaskDecider(state, ClusterView(&engine, decides: decides, isStrict: state.terms.strict, reaction))
+        TaskDecider(state, ClusterView(&tx, decides: decides, isStrict: state.terms.strict, reaction))
     }
 
     package mutating func decide(
-        _ command: TaskCommand, by caller: Caller, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ command: TaskCommand, by caller: Caller, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Decision {
-        let (agent, input) = try command.read(body, by: caller, at: engine.settings.name)
-        let state = try state(of: command.task, engine)
+        let (agent, input) = try command.read(body, by: caller, at: tx.settings.name)
+        let state = try state(of: command.task, tx)
         switch command.action {
         case .claim, .complete, .fail:
-            try engine.checkAgent(agent ?? "")
-            if command.action == .claim { try Self.checkSkills(of: agent ?? "", state.terms, engine) }
+            try tx.agents.check(agent ?? "")
+            if command.action == .claim { try Self.checkSkills(of: agent ?? "", state.terms, tx) }
         case .cancel, .rate:
             guard let agent = agent ?? caller.participant, !agent.isSame(as: state.terms.createdBy) else { break }
             // Whoever did the work may judge whoever posted it.
@@ -305,31 +304,31 @@ package struct Tasks: DecidingService {
                 message: "task \(command.task.shown) was posted by \(state.terms.createdBy.shown), who alone may "
                     + "\(command.action) it; \(agent.shown) may not")
         }
-        var decider = Self.decider(of: state, decides: true, &engine, reaction)
+        var decider = Self.decider(of: state, decides: true, &tx)
         var effects: [TaskDecider.Effect] = []
         try decider.handle(input, into: &effects)
-        let stamp = try carryOut(effects, of: decider, &engine, &reaction)
-        guard !isStrict(command, engine) else { return .proposal(stamp: stamp) }
-        return Decision(Self.view(of: try self.state(of: command.task, engine), engine), stamp: stamp)
+        let stamp = try carryOut(effects, of: decider, &tx)
+        guard !isStrict(command, tx) else { return .proposal(stamp: stamp) }
+        return Decision(Self.view(of: try self.state(of: command.task, tx), tx), stamp: stamp)
     }
 
     package mutating func response(
-        to command: TaskCommand, by caller: Caller, _ body: RawSpan, _ engine: borrowing Engine
+        to command: TaskCommand, by caller: Caller, _ body: RawSpan, _ tx: borrowing Transaction
     ) throws(NodeError) -> JSONValue? {
-        let state = try state(of: command.task, engine)
-        let agent = try command.read(body, by: caller, at: engine.settings.name).agent ?? ""
+        let state = try state(of: command.task, tx)
+        let agent = try command.read(body, by: caller, at: tx.settings.name).agent ?? ""
         guard let claim = state.claimed, claim.agent.isSame(as: agent) else {
             throw .conflict(
                 "the claim of \(agent.shown) ended before it was confirmed, and \(command.subject) is "
                     + "\(state.status.rawValue) now; claim it again, or another one")
         }
-        return claim.isProposal ? nil : Self.view(of: state, engine)
+        return claim.isProposal ? nil : Self.view(of: state, tx)
     }
 
     /// Refuses an agent that lacks a required skill: a capability or a resource.
-    static func checkSkills(of agent: String, _ terms: TaskTerms, _ engine: borrowing Engine) throws(NodeError) {
+    static func checkSkills(of agent: String, _ terms: TaskTerms, _ tx: borrowing Transaction) throws(NodeError) {
         var missing: [String] = []
-        for skill in terms.skills where !engine.hasSkill(skill, agent) { missing.append(skill) }
+        for skill in terms.skills where !tx.agents.hasSkill(skill, agent) { missing.append(skill) }
         guard !missing.isEmpty else { return }
         throw NodeError(
             status: 403,
@@ -342,23 +341,23 @@ package struct Tasks: DecidingService {
     /// Writes and publishes what was decided, all of it together. Returns the stamp of the task's document.
     @discardableResult
     private mutating func carryOut(
-        _ effects: [TaskDecider.Effect], of decider: TaskDecider, _ engine: inout Engine, _ reaction: inout Reaction
+        _ effects: [TaskDecider.Effect], of decider: TaskDecider, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard !effects.isEmpty else { return nil }
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        tx.beginRequest()
+        defer { tx.endRequest() }
         let name = DocumentKind.task.name(decider.id)
         guard !effects.contains(.forget) else {
             // A node that is away may still have to pay somebody.
-            return owes(decider.state, engine) ? nil : try engine.forgetFinished(name, &reaction)
+            return owes(decider.state, tx) ? nil : try tx.cluster.forgetFinished(name)
         }
         var fields = FieldChanges()
         for case .set(let field, let value) in effects { fields.set(field, value.encoded()) }
-        let stamp = try engine.put(name, fields.changes(of: name, in: engine.documents), &reaction)
+        let stamp = try tx.put(name, fields.changes(of: name, in: tx.documents))
         // What was written need not be read again.
         var state = decider.state
-        state.noteWritten(at: engine.wallMs(of: stamp))
-        note(state, bytes: 0, engine)
+        state.noteWritten(at: tx.wallMs(of: stamp))
+        note(state, bytes: 0, tx)
         for effect in effects {
             switch effect {
             // Whoever does its own tasks has earned nothing by that.
@@ -366,11 +365,11 @@ package struct Tasks: DecidingService {
             where decider.state.agent == decider.state.terms.createdBy:
                 break
             case .count(let merit, let agent, let by, let note):
-                try engine.count(merit, of: agent, about: decider.id, by: by, note: note, &reaction)
+                try tx.count(merit, of: agent, about: decider.id, by: by, note: note)
                 if merit == .completed || merit == .failed {
-                    try Self.mark(merit, of: agent, decider.state.terms, &engine, &reaction)
+                    try Self.mark(merit, of: agent, decider.state.terms, &tx)
                 }
-            case .publish(let event): try publish(event, about: decider.state.terms, &engine, &reaction)
+            case .publish(let event): try publish(event, about: decider.state.terms, &tx)
             case .set, .forget: break
             }
         }
@@ -378,9 +377,9 @@ package struct Tasks: DecidingService {
     }
 
     private mutating func publish(
-        _ event: TaskDecider.Announcement, about terms: TaskTerms, _ engine: inout Engine, _ reaction: inout Reaction
+        _ event: TaskDecider.Announcement, about terms: TaskTerms, _ tx: inout Transaction
     ) throws(NodeError) {
-        let by = event.by ?? engine.settings.name
+        let by = event.by ?? tx.settings.name
         var fields: [(key: String, value: JSONValue)] = [
             ("taskId", .string(terms.id)), ("createdBy", .string(terms.createdBy)),
         ]
@@ -392,37 +391,36 @@ package struct Tasks: DecidingService {
         if let reason = event.reason { fields.append(("reason", .string(reason))) }
         if let rating = event.rating { fields.append(("rating", .number(rating))) }
         fields.append(("isFinal", .bool(event.isFinal)))
-        try publish(event.type, terms.id, source: by, fields, &engine, &reaction)
+        try publish(event.type, terms.id, source: by, fields, &tx)
     }
 
     private mutating func publish(
         _ type: String, _ task: String, source: String, _ fields: [(key: String, value: JSONValue)],
-        _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.publish(topic: Self.topic, type, source: source, correlation: task, fields, &reaction)
+        try tx.publish(topic: Self.topic, type, source: source, correlation: task, fields)
         published[type, default: 0] += 1
     }
 
     // MARK: - Following the log
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         documents.note(change)
         switch change {
         // The agent may have retired: its tasks are open again.
         case .document(.agent, let agent): for task in index.claimed(by: agent) { documents.note(task) }
         case .everything: index = TaskIndex()
-        case .event(let event): noteNews(event, engine)
+        case .event(let event): noteNews(event, tx)
         case .document: break
         }
     }
 
     package mutating func notice(
-        _ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction
+        _ occurrence: Occurrence, _ tx: inout Transaction
     ) {
         documents.note(occurrence)
         switch occurrence {
-        case .closing(let id): waits.hurry(id, reaction.now)
+        case .closing(let id): waits.hurry(id, tx.now)
         case .abandoned(let id):
             waits.remove(id)
             cursors[id] = nil
@@ -430,24 +428,23 @@ package struct Tasks: DecidingService {
         case .stopping(let why):
             cursors = [:]
             for (id, _) in waits.takeAll() {
-                engine.refuseDeferred(
-                    id, NodeError(status: 503, message: "\(why); the task goes on: ask another node"), &reaction)
+                tx.refuseDeferred(
+                    id, NodeError(status: 503, message: "\(why); the task goes on: ask another node"))
             }
             for posting in unpaid.takeAll() {
-                engine.refuseDeferred(
-                    posting.id, NodeError(status: 503, message: "\(why), and nothing was posted; ask another node"),
-                    &reaction)
+                tx.refuseDeferred(
+                    posting.id, NodeError(status: 503, message: "\(why), and nothing was posted; ask another node"))
             }
         default: break
         }
-        noticeCommands(occurrence, &engine, &reaction)
+        noticeCommands(occurrence, &tx)
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        advanceCommands(&engine, &reaction)
-        while let (key, dueMs) = documents.next(engine, reaction) { check(key, dueMs, &engine, &reaction) }
-        answerWaits(&engine, &reaction)
-        placeUnpaid(&engine, &reaction)
+    package mutating func advance(_ tx: inout Transaction) {
+        advanceCommands(&tx)
+        while let (key, dueMs) = documents.next(tx) { check(key, dueMs, &tx) }
+        answerWaits(&tx)
+        placeUnpaid(&tx)
     }
 
     package var wake: Instant? {
@@ -458,53 +455,53 @@ package struct Tasks: DecidingService {
 
     /// Updates the lists, reports and revokes double claims, ends what is due, and sets the next timer.
     private mutating func check(
-        _ key: [UInt8], _ dueMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction
+        _ key: [UInt8], _ dueMs: UInt64?, _ tx: inout Transaction
     ) {
         let task = String(decoding: key, as: UTF8.self)
         changed.insert(key)
-        guard let state = try? state(of: task, engine) else {
+        guard let state = try? state(of: task, tx) else {
             index.note(key, nil)
-            waits.hurry(all: .answer(task), reaction.now)
+            waits.hurry(all: .answer(task), tx.now)
             return documents.forget(key, reaction)
         }
-        let decides = Self.coordinator(of: task, engine) == engine.replica
-        var decider = Self.decider(of: state, decides: decides, &engine, reaction)
+        let decides = Self.coordinator(of: task, tx) == tx.cluster.me
+        var decider = Self.decider(of: state, decides: decides, &tx)
         var (dueMs, keptUntilMs) = (dueMs, UInt64?.none)
         if dueMs != nil, state.status.isFinal, let end = state.dueMs {
-            keptUntilMs = documents.keptUntilMs(key, dueMs: end, keptMs: TaskState.keptMs, engine, reaction)
+            keptUntilMs = documents.keptUntilMs(key, dueMs: end, keptMs: TaskState.keptMs, tx)
             dueMs = keptUntilMs == nil ? end : nil
         }
-        if engine.canDecide {
-            if let since = engine.partitions.sinceMs {
-                for conflict in decider.conflicts(sinceMs: since) { engine.noteConflict(conflict) }
+        if tx.cluster.canDecide {
+            if let since = tx.cluster.partitionedSinceMs {
+                for conflict in decider.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
             }
             do throws(NodeError) {
                 var effects: [TaskDecider.Effect] = []
                 if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
-                    engine.isStoredByMajority(decisionOf: claim.node, TaskState.claimPrefix, of: .task, task, &reaction)
+                    tx.isStoredByMajority(decisionOf: claim.node, TaskState.claimPrefix, of: .task, task)
                 {
                     try decider.handle(.confirm, into: &effects)
                 }
                 if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
-                let hasRetired = state.claimed.map { !engine.isAgent($0.agent) } ?? false
+                let hasRetired = state.claimed.map { !tx.agents.exists($0.agent) } ?? false
                 try decider.handle(.check(agentHasRetired: hasRetired), into: &effects)
-                try carryOut(effects, of: decider, &engine, &reaction)
+                try carryOut(effects, of: decider, &tx)
             } catch {
-                reaction.log(.warning, "task \(task.shown): \(error.message)")
+                tx.log(.warning, "task \(task.shown): \(error.message)")
                 return documents.forget(key, reaction)
             }
         }
         let status = decider.state.status
         // The timer is set again when the majority is back.
         let due = dueMs != nil && decider.lacksMajority && !status.isFinal ? nil : decider.state.dueMs
-        if decider.state.needsAttention { waits.hurry(all: .answer(task), reaction.now) }
-        let owedMs = status.isFinal ? settle(decider.state, &engine, &reaction) : nil
+        if decider.state.needsAttention { waits.hurry(all: .answer(task), tx.now) }
+        let owedMs = status.isFinal ? settle(decider.state, &tx) : nil
         index.note(key, TaskIndex.Entry(decider.state))
         // A task that has ended is removed by whichever node is its coordinator by then.
         documents.follow(
             key,
             isLive: !status.isFinal && (due != nil || state.terms.strict) || decider.awaitsRevocation || owedMs != nil,
-            dueMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil), engine, reaction)
+            dueMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil), tx)
     }
 
     // MARK: - Handing out
@@ -516,47 +513,46 @@ package struct Tasks: DecidingService {
     }
 
     /// Whether this node decides about a task now.
-    package func decides(about task: String, _ engine: borrowing Engine) -> Bool {
-        engine.canDecide && Self.coordinator(of: task, engine) == engine.replica
+    package func decides(about task: String, _ tx: borrowing Transaction) -> Bool {
+        tx.cluster.canDecide && Self.coordinator(of: task, tx) == tx.cluster.me
     }
 
     /// Gives a task to an agent that waits for work, or again to one that has connected elsewhere.
     package mutating func give(
-        _ task: String, to agent: String, at seat: ConsumerID?, _ engine: inout Engine, _ reaction: inout Reaction
+        _ task: String, to agent: String, at seat: ConsumerID?, _ tx: inout Transaction
     ) throws(NodeError) {
-        try decide(seat == nil ? .award(agent) : .claim(agent, leaseMs: nil, at: seat), task, &engine, &reaction)
+        try decide(seat == nil ? .award(agent) : .claim(agent, leaseMs: nil, at: seat), task, &tx)
     }
 
     /// The agent that was given a task has not come back.
     package mutating func takeBack(
-        _ task: String, _ engine: inout Engine, _ reaction: inout Reaction
-    ) throws(NodeError) { try decide(.lost, task, &engine, &reaction) }
+        _ task: String, _ tx: inout Transaction
+    ) throws(NodeError) { try decide(.lost, task, &tx) }
 
     private mutating func decide(
-        _ input: TaskDecider.Input, _ task: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ input: TaskDecider.Input, _ task: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        var decider = Self.decider(of: try state(of: task, engine), decides: true, &engine, reaction)
+        var decider = Self.decider(of: try state(of: task, tx), decides: true, &tx)
         var effects: [TaskDecider.Effect] = []
         try decider.handle(input, into: &effects)
-        try carryOut(effects, of: decider, &engine, &reaction)
+        try carryOut(effects, of: decider, &tx)
     }
 
     /// Tells the coordinator that nobody waits here any more for a task that it has given away.
     package func giveBack(
-        _ task: String, _ token: FencingToken, _ engine: inout Engine, _ reaction: inout Reaction
+        _ task: String, _ token: FencingToken, _ tx: inout Transaction
     ) throws(NodeError) {
-        let field = TaskState.backPrefix + engine.replica.description
-        try engine.put(
-            DocumentKind.task.name(task), [.set(field: field, value: JSONValue.number(token.rawValue).encoded())],
-            &reaction)
+        let field = TaskState.backPrefix + tx.cluster.me.description
+        try tx.put(
+            DocumentKind.task.name(task), [.set(field: field, value: JSONValue.number(token.rawValue).encoded())])
     }
 
     /// Notes how far an agent has come.
     package func keep(
-        _ note: JSONValue, of task: String, _ engine: inout Engine, _ reaction: inout Reaction
+        _ note: JSONValue, of task: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.put(
-            DocumentKind.task.name(task), [.set(field: TaskState.noteField, value: note.encoded())], &reaction)
+        try tx.put(
+            DocumentKind.task.name(task), [.set(field: TaskState.noteField, value: note.encoded())])
     }
 
     // MARK: - Metrics

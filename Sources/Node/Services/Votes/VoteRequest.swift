@@ -1,5 +1,6 @@
-import API
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about votes.
 package enum VoteRequest: ServiceRequest {
@@ -48,7 +49,7 @@ extension Votes {
             parameters: [
                 .query("chat_id", .text(), "Only votes in this chat."),
                 .query("before", .text(), "Only votes older than this: a vote's id, a stamp, or a time."),
-                .limit(default: Query.defaultLimit),
+                .limit(default: Paging.defaultLimit),
             ], answers: [.ok("Votes.", .array(.named("Vote")))],
             make: { _, query, _ in
                 let page = try query.page()

@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
     /// A vote, by its id (`VoteState`).

@@ -1,9 +1,9 @@
 import CRDT
 import Chats
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Votes (docs/guides/votes.md), among the members of a chat or all agents of the cluster.
 ///
@@ -24,7 +24,7 @@ package struct Votes: Service {
         let chat: String?
     }
 
-    private var documents = DocumentsToCheck(.vote, maximumHeld: Votes.maximum / 2)
+    private var documents = ReconcileQueue(.vote, maximumHeld: Votes.maximum / 2)
     private var all = DocumentsByAge<Entry>()
     private var waits = LongPolls<String>()
     private var refused = 0
@@ -37,39 +37,39 @@ package struct Votes: Service {
     // MARK: - Requests
 
     package mutating func answer(
-        _ request: VoteRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: VoteRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        if request.traits.kind == .write { try engine.checkWritable() }
+        if request.traits.kind == .write { try tx.cluster.checkWritable() }
         switch request {
-        case .open: try open(call, body, &engine, &reaction)
+        case .open: try open(call, body, &tx)
         case .votes(let chat, let before, let limit):
             let end = before.flatMap {
-                all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, engine.documents.leads)
+                all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, tx.documents.leads)
             }
             if let before, end == nil {
                 throw .badQuery(
                     "before", "expected the id of a vote that is known here, a stamp or a time, found \(before.shown)")
             }
             let found = all.newest(limit, before: end) { entry in
-                chat.map { $0 == entry.chat } ?? true && Self.may(.read, entry.chat, call.caller, engine)
+                chat.map { $0 == entry.chat } ?? true && Self.may(.read, entry.chat, tx.caller, tx)
             }
-            let meter = engine.meter
+            let meter = tx.meter
             reaction.reply(call.id, list: found, within: meter) { key, out in
-                guard let state = VoteState(String(decoding: key, as: UTF8.self), engine.documents) else {
+                guard let state = VoteState(String(decoding: key, as: UTF8.self), tx.documents) else {
                     return false
                 }
                 out += Self.render(state, meter)
                 return true
             }
         case .vote(let id, let waitMs):
-            let state = try state(of: id, for: call.caller, engine)
+            let state = try state(of: id, for: tx.caller, tx)
             guard waitMs > 0, state.status == .open else { return reaction.reply(call.id, state.json) }
-            try waits.add(call.id, for: id, until: reaction.now.advanced(milliseconds: UInt64(waitMs)))
-        case .cast(let id): try cast(id, call, body, &engine, &reaction)
+            try waits.add(call.id, for: id, until: tx.now.advanced(milliseconds: UInt64(waitMs)))
+        case .cast(let id): try cast(id, call, body, &tx)
         case .cancel(let id):
-            let state = try state(of: id, for: call.caller, engine)
-            try Self.check(.write, state.terms.chat, call.caller, engine)
-            guard call.caller.participant.map({ $0.isSame(as: state.terms.by) }) ?? true else {
+            let state = try state(of: id, for: tx.caller, tx)
+            try Self.check(.write, state.terms.chat, tx.caller, tx)
+            guard tx.caller.participant.map({ $0.isSame(as: state.terms.by) }) ?? true else {
                 throw NodeError(
                     status: 403,
                     message: "vote \(id.shown) was opened by \(state.terms.by.shown), who alone may cancel it")
@@ -80,58 +80,58 @@ package struct Votes: Service {
                 }
                 return reaction.reply(call.id, state.json)
             }
-            let by = call.caller.agent ?? engine.settings.name
-            let stamp = try engine.put(
+            let by = tx.caller.agent ?? tx.settings.name
+            let stamp = try tx.put(
                 DocumentKind.vote.name(id),
-                [.set(field: VoteState.cancelledField, value: JSONValue.string(by).encoded())], &reaction)
-            try publish("VoteCancelled", try self.state(of: id, for: call.caller, engine), &engine, &reaction)
+                [.set(field: VoteState.cancelledField, value: JSONValue.string(by).encoded())])
+            try publish("VoteCancelled", try self.state(of: id, for: tx.caller, tx), &tx)
             reaction.reply(
-                call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: call.caller, engine).json)
+                call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: tx.caller, tx).json)
         }
     }
 
     /// Whether the caller may see or hold votes, of a chat or of the cluster.
     private static func may(
-        _ verb: Grant.Verb, _ chat: String?, _ caller: Caller, _ engine: borrowing Engine
-    ) -> Bool { (try? check(verb, chat, caller, engine)) != nil }
+        _ verb: Grant.Verb, _ chat: String?, _ caller: Caller, _ tx: borrowing Transaction
+    ) -> Bool { (try? check(verb, chat, caller, tx)) != nil }
 
     private static func check(
-        _ verb: Grant.Verb, _ chat: String?, _ caller: Caller, _ engine: borrowing Engine
+        _ verb: Grant.Verb, _ chat: String?, _ caller: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        guard let chat else { return try engine.check(verb, .cluster, "votes") }
-        try engine.check(verb, .chat, chat)
-        if let agent = caller.participant { try checkIsMember(agent, of: chat, engine) }
+        guard let chat else { return try tx.check(verb, .cluster, "votes") }
+        try tx.check(verb, .chat, chat)
+        if let agent = caller.participant { try checkIsMember(agent, of: chat, tx) }
     }
 
     private func state(
-        of id: String, for caller: Caller, _ engine: borrowing Engine
+        of id: String, for caller: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> VoteState {
-        guard let state = VoteState(id, engine.documents) else {
+        guard let state = VoteState(id, tx.documents) else {
             throw .notFound(
                 "unknown vote \(id.shown): open it with POST /api/votes; if that was done at another node, send that answer's "
                     + "Hypha-Clock along")
         }
-        try Self.check(.read, state.terms.chat, caller, engine)
+        try Self.check(.read, state.terms.chat, caller, tx)
         return state
     }
 
     private mutating func open(
-        _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        let (body, nowMs) = (try RequestBody(bytes), engine.nowMs(reaction))
-        let by = try call.caller.agent(or: try body.text("created_by"), "created_by") ?? engine.settings.name
+        let (body, nowMs) = (try RequestBody(bytes), tx.nowMs)
+        let by = try tx.caller.agent(or: try body.text("created_by"), "created_by") ?? tx.settings.name
         let given = try body.text("id")
-        let terms = try VoteTerms(body, id: given ?? engine.newID().text, by: by, nowMs: nowMs)
+        let terms = try VoteTerms(body, id: given ?? tx.newID().text, by: by, nowMs: nowMs)
         if let chat = terms.chat {
-            try engine.check(.write, .chat, chat)
-            guard engine.documents.exists(DocumentKind.chat.name(chat)) else {
+            try tx.check(.write, .chat, chat)
+            guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
                 throw .notFound("unknown chat \(chat.shown)")
             }
         }
-        try Self.check(.write, terms.chat, call.caller, engine)
-        for agent in terms.voters { try engine.checkAgent(agent) }
-        if given != nil, let known = VoteState(terms.id, engine.documents) {
-            try Self.check(.read, known.terms.chat, call.caller, engine)
+        try Self.check(.write, terms.chat, tx.caller, tx)
+        for agent in terms.voters { try tx.agents.check(agent) }
+        if given != nil, let known = VoteState(terms.id, tx.documents) {
+            try Self.check(.read, known.terms.chat, tx.caller, tx)
             guard known.terms.question == terms.question, known.terms.options == terms.options,
                 known.terms.by.isSame(as: by)
             else {
@@ -154,36 +154,36 @@ package struct Votes: Service {
             )
         }
         let value = JSONValue.object(terms.fields).encoded()
-        let stamp = try engine.create(
-            DocumentKind.vote.name(terms.id), [.set(field: VoteState.termsField, value: value)], &reaction)
-        let state = VoteState(terms, created: stamp, engine.documents.leads)
-        try publish("VoteOpened", state, &engine, &reaction)
+        let stamp = try tx.create(
+            DocumentKind.vote.name(terms.id), [.set(field: VoteState.termsField, value: value)])
+        let state = VoteState(terms, created: stamp, tx.documents.leads)
+        try publish("VoteOpened", state, &tx)
         reaction.reply(call.id, Reply(status: 201, stamp: stamp), state.json)
     }
 
-    private static func checkIsMember(_ agent: String, of chat: String, _ engine: borrowing Engine) throws(NodeError) {
-        guard engine.isMember(agent, of: chat) else {
+    private static func checkIsMember(_ agent: String, of chat: String, _ tx: borrowing Transaction) throws(NodeError) {
+        guard tx.isMember(agent, of: chat) else {
             throw NodeError(
                 status: 403, message: "\(agent.shown) is no member of chat \(chat.shown), where this vote is held")
         }
     }
 
     private mutating func cast(
-        _ id: String, _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        let (state, body) = (try state(of: id, for: call.caller, engine), try RequestBody(bytes))
-        guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
+        let (state, body) = (try state(of: id, for: tx.caller, tx), try RequestBody(bytes))
+        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that votes")
         }
-        try engine.checkAgent(agent)
+        try tx.agents.check(agent)
         let terms = state.terms
-        try Self.check(.write, terms.chat, call.caller, engine)
+        try Self.check(.write, terms.chat, tx.caller, tx)
         if !terms.voters.isEmpty {
             guard terms.voters.contains(where: { $0.isSame(as: agent) }) else {
                 throw NodeError(status: 403, message: "\(agent.shown) is not among the voters of vote \(id.shown)")
             }
         } else if let chat = terms.chat {
-            try Self.checkIsMember(agent, of: chat, engine)
+            try Self.checkIsMember(agent, of: chat, tx)
         }
         let given = try body.requiredText("option")
         guard let option = terms.options.first(where: { $0.isSame(as: given) }) else {
@@ -191,7 +191,7 @@ package struct Votes: Service {
                 field: "option",
                 "expected one of \(terms.options.prefix(20).joined(separator: ", ")), found \(given.shown)")
         }
-        guard state.status == .open, engine.nowMs(reaction) < terms.deadlineMs else {
+        guard state.status == .open, tx.nowMs < terms.deadlineMs else {
             throw .conflict("vote \(id.shown) has ended; \(agent.shown) comes too late")
         }
         let isNew = !state.ballots.contains { $0.agent.isSame(as: agent) }
@@ -200,16 +200,16 @@ package struct Votes: Service {
         else {
             throw .conflict("\(state.ballots.count) agents have voted on \(id.shown), which is the most")
         }
-        let stamp = try engine.put(
+        let stamp = try tx.put(
             DocumentKind.vote.name(id),
-            [.set(field: VoteState.ballotPrefix + agent, value: JSONValue.string(option).encoded())], &reaction)
-        reaction.reply(call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: call.caller, engine).json)
+            [.set(field: VoteState.ballotPrefix + agent, value: JSONValue.string(option).encoded())])
+        reaction.reply(call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: tx.caller, tx).json)
     }
 
     /// Publishes a change of a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat has
     /// only the id and the status.
     private func publish(
-        _ type: String, _ state: VoteState, _ engine: inout Engine, _ reaction: inout Reaction
+        _ type: String, _ state: VoteState, _ tx: inout Transaction
     ) throws(NodeError) {
         let terms = state.terms
         var fields: [(key: String, value: JSONValue)] = [
@@ -217,41 +217,41 @@ package struct Votes: Service {
         ]
         if let chat = terms.chat {
             let change = type == "VoteOpened" ? "vote_opened" : type == "VoteEnded" ? "vote_ended" : "vote_cancelled"
-            return try Chats.publishUpdate(of: chat, change, nil, by: terms.by, fields, &engine, &reaction)
+            return try Chats.publishUpdate(of: chat, change, nil, by: terms.by, fields, &tx)
         }
         fields.append(("question", .string(terms.question)))
         fields.append(("outcome", .optional(state.outcome)))
         fields.append(("counts", .object(state.counts.map { ($0.key, .number($0.value)) })))
         fields.append(("late", .texts(state.late)))
-        try engine.publish(topic: Self.topic, type, source: terms.by, correlation: terms.id, fields, &reaction)
+        try tx.publish(topic: Self.topic, type, source: terms.by, correlation: terms.id, fields)
     }
 
     // MARK: - Following the log
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         documents.note(change)
         if case .everything = change { all = DocumentsByAge() }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         documents.note(occurrence)
         switch occurrence {
-        case .closing(let id): waits.hurry(id, reaction.now)
+        case .closing(let id): waits.hurry(id, tx.now)
         case .abandoned(let id):
             waits.remove(id)
         case .stopping(let why):
             for (id, _) in waits.takeAll() {
-                engine.refuseDeferred(
-                    id, NodeError(status: 503, message: "\(why); the vote goes on: ask another node"), &reaction)
+                tx.refuseDeferred(
+                    id, NodeError(status: 503, message: "\(why); the vote goes on: ask another node"))
             }
         default: break
         }
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        while let (key, dueMs) = documents.next(engine, reaction) { check(key, dueMs, &engine, &reaction) }
-        while let (request, vote) = waits.nextLate(reaction.now, engine.meter) {
-            reply(request, vote, &engine, &reaction)
+    package mutating func advance(_ tx: inout Transaction) {
+        while let (key, dueMs) = documents.next(tx) { check(key, dueMs, &tx) }
+        while let (request, vote) = waits.nextLate(tx.now, tx.meter) {
+            reply(request, vote, &tx)
         }
     }
 
@@ -265,70 +265,70 @@ package struct Votes: Service {
         return json
     }
 
-    private func reply(_ request: RequestID, _ vote: String, _ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let state = VoteState(vote, engine.documents) else {
-            return engine.refuseDeferred(request, .notFound("vote \(vote.shown) is gone"), &reaction)
+    private func reply(_ request: RequestID, _ vote: String, _ tx: inout Transaction) {
+        guard let state = VoteState(vote, tx.documents) else {
+            return tx.refuseDeferred(request, .notFound("vote \(vote.shown) is gone"))
         }
         // The agent may have been removed from the chat while it waited.
-        if let chat = state.terms.chat, let agent = engine.caller(of: request).participant {
-            do throws(NodeError) { try Self.checkIsMember(agent, of: chat, engine) } catch {
-                return engine.refuseDeferred(request, error, &reaction)
+        if let chat = state.terms.chat, let agent = tx.caller(of: request).participant {
+            do throws(NodeError) { try Self.checkIsMember(agent, of: chat, tx) } catch {
+                return tx.refuseDeferred(request, error)
             }
         }
-        let json = Self.render(state, engine.meter)
+        let json = Self.render(state, tx.meter)
         reaction.reply(request) { $0 += json }
-        engine.complete(request, isWritten: false, &reaction)
+        tx.complete(request, isWritten: false)
     }
 
     /// Counts when the time is over or all have voted, and says so once.
     private mutating func check(
-        _ key: [UInt8], _ dueMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction
+        _ key: [UInt8], _ dueMs: UInt64?, _ tx: inout Transaction
     ) {
         let id = String(decoding: key, as: UTF8.self)
-        guard var state = VoteState(id, engine.documents) else {
+        guard var state = VoteState(id, tx.documents) else {
             _ = all.note(key, nil)
             return documents.forget(key, reaction)
         }
         let name = DocumentKind.vote.name(id)
-        let decides = engine.coordinator(of: Array(name.utf8), preferred: state.created.replica) == engine.replica
+        let decides = tx.cluster.coordinator(of: Array(name.utf8), preferred: state.created.replica) == tx.cluster.me
         let keptUntilMs =
             state.status == .open
-            ? nil : documents.keptUntilMs(key, dueMs: state.dueMs, keptMs: VoteState.keptMs, engine, reaction)
-        if decides, engine.canDecide {
+            ? nil : documents.keptUntilMs(key, dueMs: state.dueMs, keptMs: VoteState.keptMs, tx)
+        if decides, tx.cluster.canDecide {
             do throws(NodeError) {
-                engine.beginRequest()
-                defer { engine.endRequest(&reaction) }
+                tx.beginRequest()
+                defer { tx.endRequest() }
                 if dueMs != nil, state.status != .open, keptUntilMs == nil {
-                    try engine.forgetFinished(name, &reaction)
+                    try tx.cluster.forgetFinished(name)
                     return
                 }
-                if state.status == .open, dueMs == state.dueMs || hasEverybodyVoted(state, engine) {
+                if state.status == .open, dueMs == state.dueMs || hasEverybodyVoted(state, tx) {
                     let result = VoteResult(
-                        log: engine.cluster.log.me, ballots: state.ballots,
-                        atMs: max(dueMs ?? 0, engine.nowMs(reaction)))
+                        log: tx.cluster.myLog, ballots: state.ballots,
+                        atMs: max(dueMs ?? 0, tx.nowMs))
                     let field = VoteState.resultPrefix + result.log.description
-                    try engine.put(
-                        name, [.set(field: field, value: result.json.encoded())], &reaction)
-                    state = VoteState(id, engine.documents) ?? state
+                    try tx.put(
+                        name, [.set(field: field, value: result.json.encoded())])
+                    state = VoteState(id, tx.documents) ?? state
                 }
                 if state.result != nil, state.cancelledBy == nil, state.told != state.tally {
                     let told = state.tally.encoded()
-                    try engine.put(name, [.set(field: VoteState.toldField, value: told)], &reaction)
-                    try publish("VoteEnded", state, &engine, &reaction)
+                    try tx.put(name, [.set(field: VoteState.toldField, value: told)])
+                    try publish("VoteEnded", state, &tx)
                 }
             } catch {
-                reaction.log(.warning, "vote \(id.shown): \(error.message)")
+                tx.log(.warning, "vote \(id.shown): \(error.message)")
                 return documents.forget(key, reaction)
             }
         }
         _ = all.note(key, Entry(created: state.created, status: state.status, chat: state.terms.chat))
-        if state.status != .open { waits.hurry(all: id, reaction.now) }
-        documents.follow(key, isLive: true, dueMs: keptUntilMs ?? (decides ? state.dueMs : nil), engine, reaction)
+        if state.status != .open { waits.hurry(all: id, tx.now) }
+        documents.follow(key, isLive: true, dueMs: keptUntilMs ?? (decides ? state.dueMs : nil), tx)
     }
 
-    private func hasEverybodyVoted(_ state: VoteState, _ engine: borrowing Engine) -> Bool {
+    private func hasEverybodyVoted(_ state: VoteState, _ tx: borrowing Transaction) -> Bool {
         let voters =
-            state.terms.voters.isEmpty ? state.terms.chat.map { engine.members(of: $0) } ?? [] : state.terms.voters
+            state.terms.voters.isEmpty ? state.terms.chat.map { tx.members(of: $0) } ?? [] : state.terms.voters
         guard !voters.isEmpty, state.ballots.count >= voters.count else { return false }
         let voted = Set(state.ballots.map(\.agent))
         return voters.allSatisfy { voted.contains($0) }

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Finds the events that the parts of one execution wait for, as far as its authors may see them.
 struct EventFinder {
@@ -23,20 +24,20 @@ struct EventFinder {
     /// Events after `untilMs` do not count, and with `agent` only those from that source do.
     mutating func first(
         on topic: String, correlation: String?, from agent: String? = nil, untilMs: UInt64 = .max,
-        _ engine: borrowing Engine
+        _ tx: borrowing Transaction
     ) -> JSONValue? {
         let address = JSONText.canonical(topic)
         let positions =
-            correlation.map { candidates(correlation: $0, engine)[topic] ?? [] } ?? candidates(on: topic, engine)
-        for position in positions where engine.wallMs(of: engine.cluster.log.stamp(at: position)) <= untilMs {
-            let event = engine.readEvent(at: position, for: mandate.starter) { json -> JSONValue? in
+            correlation.map { candidates(correlation: $0, tx)[topic] ?? [] } ?? candidates(on: topic, tx)
+        for position in positions where tx.wallMs(of: tx.events.stamp(at: position)) <= untilMs {
+            let event = tx.events.read(at: position, for: mandate.starter) { json -> JSONValue? in
                 guard let view = EventView(json), view.kind == .bus, json.extracting(view.address).isEqual(to: address),
                     agent.map({ Self.isSource(JSONText.text(canonical: json.extracting(view.agent)) ?? "", $0) })
                         ?? true
                 else { return nil }
-                return engine.meter.parse(json)
+                return tx.meter.parse(json)
             }
-            if let event, mandate.mayRead(position, engine) { return event }
+            if let event, mandate.mayRead(position, tx) { return event }
         }
         return nil
     }
@@ -50,30 +51,30 @@ struct EventFinder {
         return source.isSame(as: agent) || isProcess(source, of: agent) || isProcess(agent, of: source)
     }
 
-    private static func oldestFirst(_ positions: [Int], _ engine: borrowing Engine) -> [Int] {
-        positions.map { (engine.cluster.log.stamp(at: $0), $0) }.sorted { $0.0 < $1.0 }.map(\.1)
+    private static func oldestFirst(_ positions: [Int], _ tx: borrowing Transaction) -> [Int] {
+        positions.map { (tx.events.stamp(at: $0), $0) }.sorted { $0.0 < $1.0 }.map(\.1)
     }
 
-    private mutating func candidates(on topic: String, _ engine: borrowing Engine) -> [Int] {
+    private mutating func candidates(on topic: String, _ tx: borrowing Transaction) -> [Int] {
         if let known = onTopic[topic] { return known }
-        let all = engine.index.candidates(.bus, address: JSONText.canonical(topic).span.bytes)
-        engine.meter.charge(steps: all.count / 2)
+        let all = tx.events.index.candidates(.bus, address: JSONText.canonical(topic).span.bytes)
+        tx.meter.charge(steps: all.count / 2)
         let recent = Self.oldestFirst(
-            all.filter { engine.cluster.log.stamp(at: $0).milliseconds + Self.earlyMs > since.milliseconds }.suffix(
+            all.filter { tx.events.stamp(at: $0).milliseconds + Self.earlyMs > since.milliseconds }.suffix(
                 Self.maximumCandidates),
-            engine)
+            tx)
         onTopic[topic] = recent
         return recent
     }
 
     /// The events with a correlation id, by topic.
-    private mutating func candidates(correlation: String, _ engine: borrowing Engine) -> [String: [Int]] {
+    private mutating func candidates(correlation: String, _ tx: borrowing Transaction) -> [String: [Int]] {
         if let known = correlated[correlation] { return known }
         let wanted = JSONText.canonical(correlation)
         var found: [String: [Int]] = [:]
-        let all = engine.index.candidates(trace: wanted.span.bytes, most: Self.maximumCandidates)
-        for position in Self.oldestFirst(all, engine) {
-            let topic = engine.readEvent(at: position, for: mandate.starter) { json -> String? in
+        let all = tx.events.index.candidates(trace: wanted.span.bytes, most: Self.maximumCandidates)
+        for position in Self.oldestFirst(all, tx) {
+            let topic = tx.events.read(at: position, for: mandate.starter) { json -> String? in
                 guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: wanted) else {
                     return nil
                 }

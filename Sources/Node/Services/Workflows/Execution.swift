@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// An execution as a document says, and what follows from that: which steps are over, what each is given, and what comes next. A fold, so
 /// every node finds the same, and whoever takes over needs no hand-over.
@@ -453,7 +453,7 @@ package struct Execution: Sendable {
         func text(_ template: Template?) throws(NodeError) -> String? {
             guard let template else { return nil }
             if let constant = template.constant { return constant }
-            return try template.render(in: scope(part, budget), limit: 2 * RequestBody.maximumTextBytes).plain
+            return try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes).plain
         }
         var named = part
         named.target = try text(work(part).target)

@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// Decides how one execution goes on, as a value: in goes what the document says and what has happened, out comes what is to be written.
 ///
@@ -150,7 +150,7 @@ struct ExecutionDecider: Sendable {
         var claim = new(part, .failed)
         // It takes the place of an outcome that was copied from a child.
         if execution.copiedEnding(part) != nil { claim.acts += 1 }
-        claim.reason = String(decoding: reason.utf8.prefix(RequestBody.maximumTextBytes), as: UTF8.self)
+        claim.reason = String(decoding: reason.utf8.prefix(Name.maximumBytes), as: UTF8.self)
         return claim
     }
 

@@ -1,9 +1,9 @@
 import Access
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 extension DocumentKind {
     /// One run of a workflow.
@@ -44,8 +44,8 @@ enum ExecutionField {
     static let end = "end/"
 
     /// The name of the field that this node writes now.
-    static func own(_ prefix: String, _ part: String? = nil, _ engine: borrowing Engine) -> String {
-        "\(prefix)\(prefix == claim ? engine.replica : engine.cluster.log.me)" + (part.map { "/\($0)" } ?? "")
+    static func own(_ prefix: String, _ part: String? = nil, _ tx: borrowing Transaction) -> String {
+        "\(prefix)\(prefix == claim ? tx.cluster.me : tx.cluster.myLog)" + (part.map { "/\($0)" } ?? "")
     }
 
     /// Takes `<prefix><writer>[/<part>]` apart.

@@ -1,6 +1,6 @@
 import Access
 import CRDT
-import Deciding
+import Kit
 
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {

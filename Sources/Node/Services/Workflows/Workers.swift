@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Agents that take work, over which connections, and what they have. All nodes know the same, as presence and claims say it.
 struct Workers: Sendable {
@@ -28,9 +29,9 @@ struct Workers: Sendable {
         /// Each of these must allow `write agent` for it.
         var restrictions: [Grants] = []
 
-        func fits(_ agent: String, _ engine: borrowing Engine) -> Bool {
-            guard agents.isEmpty || agents.contains(agent), !isIntroduced || engine.isAgent(agent) else { return false }
-            for skill in skills where !engine.hasSkill(skill, agent) { return false }
+        func fits(_ agent: String, _ tx: borrowing Transaction) -> Bool {
+            guard agents.isEmpty || agents.contains(agent), !isIntroduced || tx.agents.exists(agent) else { return false }
+            for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
             return restrictions.allSatisfy { $0.allows(.write, .agent, JSONText.canonical(agent).span.bytes) }
         }
 
@@ -72,10 +73,10 @@ struct Workers: Sendable {
     mutating func noteChange() { isStale = true }
 
     /// Follows who is connected. Returns executions that may go on.
-    mutating func refresh(_ engine: borrowing Engine, _ now: Instant) -> [[UInt8]] {
+    mutating func refresh(_ tx: borrowing Transaction, _ now: Instant) -> [[UInt8]] {
         guard isStale, now >= mayRefresh else { return [] }
         isStale = false
-        let sessions = engine.presence.sessions(now: now)
+        let sessions = tx.clients.presence.sessions(now: now)
         // Each worker takes a microsecond. Collecting changes keeps that to a tenth of the time, and with many sessions to
         // once in a turn.
         let pause = workers.count >= 64 ? workers.count * 10 : sessions.count >= 64 ? 1 : 0
@@ -97,7 +98,7 @@ struct Workers: Sendable {
         // Also those that hold on to a part of an agent which may be back.
         for (seat, worker) in workers.sorted(by: { $0.key < $1.key }) where hasChanged(seat) {
             concerned.formUnion(orphans[worker.agent] ?? [])
-            concerned.formUnion(take(for: seat, engine))
+            concerned.formUnion(take(for: seat, tx))
         }
         return concerned.sorted { $0.lexicographicallyPrecedes($1) }
     }
@@ -107,7 +108,7 @@ struct Workers: Sendable {
 
     /// Notes who does which parts of an execution now. Returns executions that may go on, as somebody has room again.
     mutating func note(
-        _ key: [UInt8], _ parts: [String: ConsumerID], orphans lost: Set<String>, _ engine: borrowing Engine
+        _ key: [UInt8], _ parts: [String: ConsumerID], orphans lost: Set<String>, _ tx: borrowing Transaction
     ) -> [[UInt8]] {
         var freed: Set<ConsumerID> = []
         let id = String(decoding: key, as: UTF8.self)
@@ -121,15 +122,15 @@ struct Workers: Sendable {
             orphans = orphans.filter { !$0.value.isEmpty }
         }
         for agent in lost { orphans[agent, default: []].insert(key) }
-        return freed.sorted().flatMap { take(for: $0, engine) }
+        return freed.sorted().flatMap { take(for: $0, tx) }
     }
 
     /// Agents that can do something and have room, each where it has most, in order of their names.
-    func free(_ need: Need, _ engine: borrowing Engine) -> [(seat: ConsumerID, agent: String, load: Int)] {
+    func free(_ need: Need, _ tx: borrowing Transaction) -> [(seat: ConsumerID, agent: String, load: Int)] {
         (need.agents.isEmpty ? Array(byAgent.keys) : need.agents).sorted().compactMap { agent in
-            guard let seats = byAgent[agent], need.fits(agent, engine) else { return nil }
+            guard let seats = byAgent[agent], need.fits(agent, tx) else { return nil }
             func rank(_ seat: ConsumerID) -> (Int, Int) {
-                (workers[seat]?.room ?? 0, seat.node == engine.replica ? 1 : 0)
+                (workers[seat]?.room ?? 0, seat.node == tx.cluster.me ? 1 : 0)
             }
             let best = seats.filter { rank($0).0 > 0 }.max { rank($0) != rank($1) ? rank($0) < rank($1) : $0 > $1 }
             return best.map { seat in
@@ -141,13 +142,13 @@ struct Workers: Sendable {
     /// The agent for a part: one of this node if there is any, and of those the one with the most room.
     /// `given` is the number of parts that each is about to be given besides.
     func find(
-        _ need: Need, given: [ConsumerID: Int] = [:], _ engine: borrowing Engine
+        _ need: Need, given: [ConsumerID: Int] = [:], _ tx: borrowing Transaction
     ) -> (seat: ConsumerID, agent: String)? {
-        let me = engine.replica
+        let me = tx.cluster.me
         let agents = need.agents.isEmpty ? byAgent.keys.sorted() : need.agents
-        engine.meter.charge(steps: 4 * agents.count)
+        tx.meter.charge(steps: 4 * agents.count)
         var seats: [ConsumerID] = []
-        for agent in agents where byAgent[agent] != nil && need.fits(agent, engine) { seats += byAgent[agent] ?? [] }
+        for agent in agents where byAgent[agent] != nil && need.fits(agent, tx) { seats += byAgent[agent] ?? [] }
         func room(_ seat: ConsumerID) -> Int { (workers[seat]?.room ?? 0) - (given[seat] ?? 0) }
         let free = seats.filter { room($0) > 0 }
         func rank(_ seat: ConsumerID) -> (Int, Int) { (seat.node == me ? 1 : 0, room(seat)) }
@@ -157,9 +158,9 @@ struct Workers: Sendable {
 
     /// Where an agent is connected, with or without room.
     func seat(of agent: String) -> ConsumerID? { byAgent[agent]?.min() }
-    func isThere(_ need: Need, _ engine: borrowing Engine) -> Bool {
+    func isThere(_ need: Need, _ tx: borrowing Transaction) -> Bool {
         (need.agents.isEmpty ? Array(byAgent.keys) : need.agents).contains {
-            byAgent[$0] != nil && need.fits($0, engine)
+            byAgent[$0] != nil && need.fits($0, tx)
         }
     }
 
@@ -177,9 +178,9 @@ struct Workers: Sendable {
     mutating func stopWaiting(_ key: [UInt8]) { wanted[key] = nil }
 
     /// Takes out as many executions as a worker has room for.
-    private mutating func take(for seat: ConsumerID, _ engine: borrowing Engine) -> [[UInt8]] {
+    private mutating func take(for seat: ConsumerID, _ tx: borrowing Transaction) -> [[UInt8]] {
         guard let worker = workers[seat], worker.room > 0 else { return [] }
-        let needs = queues.keys.filter { $0.fits(worker.agent, engine) }
+        let needs = queues.keys.filter { $0.fits(worker.agent, tx) }
         var found: [[UInt8]] = []
         for need in needs.map({ ($0.text + "\($0.restrictions.map(\.all))", $0) }).sorted(by: { $0.0 < $1.0 }).map(\.1)
         {

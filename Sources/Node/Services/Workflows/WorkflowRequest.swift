@@ -1,5 +1,6 @@
-import API
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about workflows, their executions, and work.
 package enum WorkflowRequest: ServiceRequest {

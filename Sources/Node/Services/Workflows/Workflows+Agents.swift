@@ -1,9 +1,9 @@
 import Access
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 import Spending
 import Tasks
 
@@ -12,106 +12,106 @@ extension Workflows {
     /// Performs the commands of agents on `/ws`: `work`, and what they say of their tasks.
     package mutating func perform(
         _ command: String, of session: SessionID, _ message: SessionMessage, _ bytes: RawSpan, _ tasks: inout Tasks,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
         if command == "channels" {
             try message.checkMembers([], bytes)
-            try engine.check(Self.watching)
+            try tx.check(Self.watching)
             watchers[session] = .channels
-            if message.ref != nil { engine.send("channels", to: session, ref: message.ref, &reaction) }
+            if message.ref != nil { tx.clients.send("channels", to: session, ref: message.ref) }
             return
         }
-        guard let agent = engine.sessions[session]?.agent else {
+        guard let agent = tx.clients.sessions[session]?.agent else {
             throw .invalid(
                 "say who you are first: {\"type\":\"identify\",\"agent\":\"NAME\"}, or connect with ?agent=NAME")
         }
         guard command != "work" else {
             try message.checkMembers(["max"], bytes)
-            try engine.check(WorkflowRequest.work)
-            if engine.isGateway(agent) { try engine.checkMayBeGateway() }
+            try tx.check(WorkflowRequest.work)
+            if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
             let most = try message.number("max", 0...Presence.maximumLimit, bytes) ?? 1
             if most == 0 {
-                engine.presence.leave(session, Workers.group)
+                tx.clients.presence.leave(session, Workers.group)
             } else {
-                engine.presence.join(session, Workers.group, limit: most)
+                tx.clients.presence.join(session, Workers.group, limit: most)
             }
             workers.noteChange()
-            if message.ref != nil { engine.send("working", to: session, ref: message.ref, &reaction) }
+            if message.ref != nil { tx.clients.send("working", to: session, ref: message.ref) }
             return
         }
         guard let verb = WorkflowRequest.Verb(rawValue: command) else { return }
-        var caller = engine.caller
+        var caller = tx.caller
         caller.agent = agent
         let call = Call(SessionCall(session, ref: message.ref, done: verb.done), caller: caller)
         let task = try RequestBody(bytes).requiredText("task")
-        try report(task, verb, call, bytes, &tasks, &engine, &reaction)
+        try report(task, verb, call, bytes, &tasks, &tx)
         if verb.isFinal { sent[session]?[task] = nil }
     }
 
     /// The execution and the part that a task is; nil for one that was posted by itself.
-    package static func part(_ task: String, _ engine: borrowing Engine) -> (execution: String, part: String)? {
+    package static func part(_ task: String, _ tx: borrowing Transaction) -> (execution: String, part: String)? {
         guard let colon = task.lastIndex(of: ":") else { return nil }
         let (id, part) = (String(task[..<colon]), String(task[task.index(after: colon)...]))
-        return engine.documents.exists(DocumentKind.execution.name(id)) ? (id, part) : nil
+        return tx.documents.exists(DocumentKind.execution.name(id)) ? (id, part) : nil
     }
 
     /// Takes what an agent says of a task, at whichever node it says so.
     mutating func report(
         _ task: String, _ verb: WorkflowRequest.Verb, _ call: Call, _ bytes: RawSpan, _ tasks: inout Tasks,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
         let body = try RequestBody(bytes)
         try Usage.check(body["usage"] ?? .null)
-        guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
+        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that does the task")
         }
-        if let (id, part) = Self.part(task, engine) {
-            try engine.checkWritable()
+        if let (id, part) = Self.part(task, tx) {
+            try tx.cluster.checkWritable()
             try report(
-                task, try execution(id, for: engine.caller, engine), part, verb, body, by: agent, &engine, &reaction)
+                task, try execution(id, for: tx.caller, tx), part, verb, body, by: agent, &tx)
         } else {
-            try engine.check(TaskRequest.complete(task).needs)
+            try tx.check(TaskRequest.complete(task).needs)
             // The coordinator of the task decides, and its answer is the client's.
             switch verb {
             case .complete:
-                flush(task, &engine, &reaction)
-                guard body["result"] == nil, let said = try tasks.said(about: task, engine) else {
-                    return try tasks.answer(.complete(task), call, bytes, &engine, &reaction)
+                flush(task, &tx)
+                guard body["result"] == nil, let said = try tasks.said(about: task, tx) else {
+                    return try tasks.answer(.complete(task), call, bytes, &tx)
                 }
                 let whole = JSONValue.object(body.members.filter { $0.key != "result" } + [("result", said)]).encoded()
-                return try tasks.answer(.complete(task), call, whole.span.bytes, &engine, &reaction)
+                return try tasks.answer(.complete(task), call, whole.span.bytes, &tx)
             case .fail:
-                flush(task, &engine, &reaction)
-                return try tasks.answer(.fail(task), call, bytes, &engine, &reaction)
+                flush(task, &tx)
+                return try tasks.answer(.fail(task), call, bytes, &tx)
             case .checkpoint, .log, .output, .ask:
-                try engine.checkWritable()
-                let claim = try tasks.state(of: task, engine).claimed
+                try tx.cluster.checkWritable()
+                let claim = try tasks.state(of: task, tx).claimed
                 guard let claim, claim.agent.isSame(as: agent), try body.token() ?? claim.token == claim.token else {
                     throw .conflict("\(agent.shown) does not do task \(task.shown) now; its claim may have ended")
                 }
                 if verb == .checkpoint {
-                    try tasks.keep(body["value"] ?? .null, of: task, &engine, &reaction)
+                    try tasks.keep(body["value"] ?? .null, of: task, &tx)
                 } else {
-                    try say(task, verb, body, nil, by: agent, &engine, &reaction)
+                    try say(task, verb, body, nil, by: agent, &tx)
                 }
                 let question = verb == .ask ? body["question"] : nil
-                try Tasks.noteQuestion(question, of: task, attempt: claim.attempt, &engine, &reaction)
+                try Tasks.noteQuestion(question, of: task, attempt: claim.attempt, &tx)
             }
         }
-        if let session = call.session { return engine.answer(session, refusal: nil, &reaction) }
+        if let session = call.session { return tx.answer(session, refusal: nil) }
         reaction.reply(call.id, .object([("id", .string(task)), ("status", .string("\(verb.done)"))]))
     }
 
     private mutating func report(
         _ task: String, _ known: Execution, _ part: String, _ verb: WorkflowRequest.Verb, _ body: RequestBody,
-        by agent: String, _ engine: inout Engine, _ reaction: inout Reaction
+        by agent: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.check(.write, .task, known.terms.workflow)
+        try tx.check(.write, .task, known.terms.workflow)
         let claims = known.claims[part] ?? []
         guard claims.contains(where: { ([$0.agent] + $0.earlierAgents).contains { $0.isSame(as: agent) } }) else {
             throw .conflict("\(agent.shown) was not given \(task.shown), as far as this node has read")
         }
-        if verb == .log { return try say(task, verb, body, known, by: agent, &engine, &reaction) }
+        if verb == .log { return try say(task, verb, body, known, by: agent, &tx) }
         guard let token = try body.token() else {
             throw .invalid(field: "token", "required, the token that came with the task")
         }
@@ -144,67 +144,67 @@ extension Workflows {
             result.retryMs = try body.number("retry_after_ms", 0...86_400_000).map { UInt64($0) }
             result.isFinal = try body.bool("retry") == false
             result.isLost = try body.bool("lost") ?? false
-        case .output, .ask, .log: return try say(task, verb, body, known, by: agent, &engine, &reaction)
+        case .output, .ask, .log: return try say(task, verb, body, known, by: agent, &tx)
         case .checkpoint:
             let note = JSONValue.object([
                 ("basis", known.resultBasis(part)?.json ?? .null), ("value", body["value"] ?? .null),
             ])
-            return try write(note, ExecutionField.own(ExecutionField.note, part, engine), of: known, &engine, &reaction)
+            return try write(note, ExecutionField.own(ExecutionField.note, part, tx), of: known, &tx)
         }
-        flush(task, &engine, &reaction)
-        try put(result, part, known, &engine, &reaction)
+        flush(task, &tx)
+        try put(result, part, known, &tx)
     }
 
     /// Writes a client's value into an execution, if that has room for it.
     private mutating func write(
-        _ value: JSONValue, _ field: String, of execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+        _ value: JSONValue, _ field: String, of execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) {
         let (name, text) = (DocumentKind.execution.name(execution.id), value.encoded())
-        let replaced = engine.documents.value(of: field, in: name).map { Meter.steps(toParse: $0.span.bytes) } ?? 0
+        let replaced = tx.documents.value(of: field, in: name).map { Meter.steps(toParse: $0.span.bytes) } ?? 0
         if text.count > 1_024 {
             try execution.checkRoom(for: text, added: -replaced)
-            try checkRoom(for: execution.terms.author, isNew: false, engine)
+            try checkRoom(for: execution.terms.author, isNew: false, tx)
         }
-        try engine.put(name, [.set(field: field, value: text)], &reaction)
+        try tx.put(name, [.set(field: field, value: text)])
         index.reserve(text.count, for: Array(execution.id.utf8), of: execution.terms.author.account)
     }
 
     mutating func put(
-        _ result: PartResult, _ part: String, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+        _ result: PartResult, _ part: String, _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) {
         var result = result
         result.basis = execution.resultBasis(part)
         try write(
-            result.json, ExecutionField.own(ExecutionField.result, part, engine), of: execution, &engine, &reaction)
+            result.json, ExecutionField.own(ExecutionField.result, part, tx), of: execution, &tx)
         // What the gateway has counted, the agent need not say.
         if result.usage != .null, execution.usages[part] == nil {
             let isFirst =
                 execution.usages.isEmpty && execution.results.values.allSatisfy { $0.allSatisfy { $0.usage == .null } }
-            try Spending.count(Usage.all(in: result.usage), by: result.agent, isFirst: isFirst, &engine, &reaction)
+            try Spending.count(Usage.all(in: result.usage), by: result.agent, isFirst: isFirst, &tx)
         }
         publish(
             "step", execution.id, execution.terms,
             [
                 ("step", .string(part)), ("agentId", .string(result.agent)),
                 ("status", .string(result.value == nil ? "failed" : "completed")), ("reason", .optional(result.reason)),
-            ], &engine, &reaction)
+            ], &tx)
     }
 
     /// A request waits for work.
     mutating func claim(
-        _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let body = try RequestBody(bytes, mayBeEmpty: true)
-        guard let agent = try call.caller.agent(or: try body.text("agent_id"), "agent_id") else {
+        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
             throw .invalid(field: "agent_id", "required, the agent that wants work")
         }
-        if engine.isGateway(agent) { try engine.checkMayBeGateway() }
+        if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
         let most = try body.number("max", 1...1_000) ?? 1
         let waitMs = UInt64(try body.number("wait_ms", 0...600_000) ?? 0)
-        try waits.add(call.id, for: .work, until: reaction.now.advanced(milliseconds: max(waitMs, 20)))
+        try waits.add(call.id, for: .work, until: tx.now.advanced(milliseconds: max(waitMs, 20)))
         let session = Workers.poll(call.id)
-        engine.presence.open(session, agent: agent, isStream: true, nowMs: engine.nowMs(reaction))
-        engine.presence.join(session, Workers.group, limit: most)
+        tx.clients.presence.open(session, agent: agent, isStream: true, nowMs: tx.nowMs)
+        tx.clients.presence.join(session, Workers.group, limit: most)
         workers.noteChange()
         missed.remove(call.id)
     }
@@ -212,69 +212,68 @@ extension Workflows {
     // MARK: - Giving
 
     /// Sends the agents here the parts of an execution that they were given, and tells them what nobody needs any more.
-    mutating func deliver(_ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func deliver(_ execution: Execution, _ tx: inout Transaction) {
         var current: Set<String> = []
-        let slice = engine.meter.slice()
+        let slice = tx.meter.slice()
         for part in execution.open {
             // Another node may have lost sight of an agent that is still connected here.
             if let claim = execution.claim(part.name), claim.state == .running, claim.isProvisional,
                 execution.claims[part.name]?.contains(where: {
-                    $0.seat?.node == engine.replica && $0.acts == claim.acts
+                    $0.seat?.node == tx.cluster.me && $0.acts == claim.acts
                 }) == true
             {
                 current.insert("\(execution.id):\(part.name)")
             }
             guard let claim = execution.claim(part.name), claim.state == .running, let seat = claim.seat,
-                seat.node == engine.replica
+                seat.node == tx.cluster.me
             else { continue }
             let task = "\(execution.id):\(part.name)"
             current.insert(task)
             // The claim stays until the coordinator has seen the failure.
             guard execution.failure(part.name) == nil else { continue }
             if claim.isProposal {
-                holdPoll(seat.session, engine, reaction)
+                holdPoll(seat.session, tx)
                 continue
             }
-            guard !engine.meter.isOver(slice) else {
+            guard !tx.meter.isOver(slice) else {
                 documents.note(Array(execution.id.utf8))
                 continue
             }
-            let isWanted = hand(task, claim.token, to: claim.agent, at: seat.session, &engine, &reaction) {
+            let isWanted = hand(task, claim.token, to: claim.agent, at: seat.session, &tx) {
                 engine in
-                Self.task(task, part, claim, execution, Self.prompt(of: part, claim, execution, engine), engine.meter)
+                Self.task(task, part, claim, execution, Self.prompt(of: part, claim, execution, tx), tx.meter)
             }
-            if !isWanted { release(part.name, claim, execution, &engine, &reaction) }
+            if !isWanted { release(part.name, claim, execution, &tx) }
         }
         let prefix = "\(execution.id):"
         for (session, tasks) in sent {
             for task in tasks.keys.sorted() where task.hasPrefix(prefix) && !current.contains(task) {
                 let isDone = execution.result(task.dropping(bytes: prefix.utf8.count)) != nil
-                withdraw(task, from: session, isDone: isDone, &engine, &reaction)
+                withdraw(task, from: session, isDone: isDone, &tx)
             }
         }
     }
 
     /// Keeps a request for work open until a majority has had the time to store the claim that was proposed for it.
-    mutating func holdPoll(_ session: SessionID, _ engine: borrowing Engine, _ reaction: borrowing Reaction) {
+    mutating func holdPoll(_ session: SessionID, _ tx: borrowing Transaction) {
         guard Workers.isPoll(session) else { return }
-        let due = reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs)
+        let due = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs)
         waits.extendOnce(Workers.request(session), until: due)
     }
 
     /// Sends an agent here a task that it was given, once. Returns false if the agent did not wait long enough.
     mutating func hand(
-        _ task: String, _ token: FencingToken, to agent: String, at session: SessionID, _ engine: inout Engine,
-        _ reaction: inout Reaction, _ data: (borrowing Engine) -> JSONValue
+        _ task: String, _ token: FencingToken, to agent: String, at session: SessionID, _ tx: inout Transaction, _ data: (borrowing Transaction) -> JSONValue
     ) -> Bool {
         guard sent[session]?[task] != token else { return true }
         if Workers.isPoll(session) {
             let request = Workers.request(session)
             guard waits.contains(request) else { return sent[session]?[task] != nil || !missed.contains(request) }
-            ready[session, default: []].append(data(engine))
+            ready[session, default: []].append(data(tx))
         } else {
-            guard engine.sessions[session]?.agent == agent else { return true }
-            let text = data(engine).encoded()
-            engine.send("task", to: session, ref: nil, &reaction) { out in
+            guard tx.clients.sessions[session]?.agent == agent else { return true }
+            let text = data(tx).encoded()
+            tx.clients.send("task", to: session, ref: nil) { out in
                 out.append(key: "data")
                 out += text
             }
@@ -285,12 +284,12 @@ extension Workflows {
 
     /// An agent here has a task no more.
     mutating func withdraw(
-        _ task: String, from session: SessionID, isDone: Bool, _ engine: inout Engine, _ reaction: inout Reaction
+        _ task: String, from session: SessionID, isDone: Bool, _ tx: inout Transaction
     ) {
         sent[session]?[task] = nil
         if sent[session]?.isEmpty ?? false, Workers.isPoll(session) { sent[session] = nil }
-        guard !isDone, engine.sessions[session] != nil else { return }
-        engine.send("cancel", to: session, ref: nil, &reaction) { out in
+        guard !isDone, tx.clients.sessions[session] != nil else { return }
+        tx.clients.send("cancel", to: session, ref: nil) { out in
             out.append(key: "task")
             out.append(json: task)
         }
@@ -298,22 +297,22 @@ extension Workflows {
 
     /// Nobody waits here any more for what an agent was given.
     private func release(
-        _ part: String, _ claim: PartClaim, _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+        _ part: String, _ claim: PartClaim, _ execution: Execution, _ tx: inout Transaction
     ) {
         var result = PartResult(token: claim.token, agent: claim.agent, value: nil)
         (result.reason, result.isLost) = ("\(claim.agent.shown) did not wait any longer", true)
         result.basis = execution.resultBasis(part)
         let change = DocumentMap.Change.set(
-            field: ExecutionField.own(ExecutionField.result, part, engine), value: result.json.encoded())
-        _ = try? engine.put(DocumentKind.execution.name(execution.id), [change], &reaction)
+            field: ExecutionField.own(ExecutionField.result, part, tx), value: result.json.encoded())
+        _ = try? tx.put(DocumentKind.execution.name(execution.id), [change])
     }
 
     /// What a gateway needs to do a part in the place of its agent: `{agent, model, systemPrompt, …}`.
     private static func prompt(
-        of part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ engine: borrowing Engine
+        of part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ tx: borrowing Transaction
     ) -> JSONValue? {
         guard case .agent = execution.work(part), let agent = part.target else { return nil }
-        guard !agent.isSame(as: claim.agent), case .object(let members) = settings(agent, engine) else { return nil }
+        guard !agent.isSame(as: claim.agent), case .object(let members) = settings(agent, tx) else { return nil }
         return .object([("agent", .string(agent))] + members)
     }
 
@@ -334,22 +333,22 @@ extension Workflows {
     }
 
     /// Answers requests for work with what their agents were given.
-    mutating func answerPolls(_ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func answerPolls(_ tx: inout Transaction) {
         let all = ready.sorted { $0.key < $1.key }
         ready = [:]
         for (session, tasks) in all where waits.remove(Workers.request(session)) != nil {
-            endPoll(Workers.request(session), tasks, &engine, &reaction)
+            endPoll(Workers.request(session), tasks, &tx)
         }
     }
 
     mutating func endPoll(
-        _ request: RequestID, _ tasks: [JSONValue], _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: RequestID, _ tasks: [JSONValue], _ tx: inout Transaction
     ) {
         missed.insert(request)
-        engine.presence.close(Workers.poll(request))
+        tx.clients.presence.close(Workers.poll(request))
         workers.noteChange()
         reaction.reply(request, .array(tasks))
-        engine.complete(request, isWritten: false, &reaction)
+        tx.complete(request, isWritten: false)
     }
 }
 

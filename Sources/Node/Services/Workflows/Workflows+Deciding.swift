@@ -1,59 +1,59 @@
 import Access
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Lets executions go on for which this node decides.
 extension Workflows {
-    mutating func check(_ key: [UInt8], _ timerMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func check(_ key: [UInt8], _ timerMs: UInt64?, _ tx: inout Transaction) {
         let id = String(decoding: key, as: UTF8.self)
         workers.stopWaiting(key)
         index.release(key)
-        guard let execution = try? execution(id, for: .node, engine) else {
+        guard let execution = try? execution(id, for: .node, tx) else {
             index.note(key, nil)
             expiredWaits.note(key, [])
-            for other in workers.note(key, [:], orphans: [], engine) { goOn(other) }
+            for other in workers.note(key, [:], orphans: [], tx) { goOn(other) }
             return documents.forget(key, reaction)
         }
         let name = DocumentKind.execution.name(id)
-        noteSeats(key, execution, engine)
-        let decides = engine.coordinator(of: Array(name.utf8), preferred: execution.created.replica) == engine.replica
-        reviewChildren(of: execution, engine)
+        noteSeats(key, execution, tx)
+        let decides = tx.cluster.coordinator(of: Array(name.utf8), preferred: execution.created.replica) == tx.cluster.me
+        reviewChildren(of: execution, tx)
         let keptUntilMs = execution.end.flatMap {
-            documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, engine, reaction)
+            documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, tx)
         }
         // An execution that has ended is removed by whichever node is its coordinator by then.
         var dueMs = keptUntilMs ?? execution.end.map { $0.atMs + Self.keptMs }
-        if engine.canDecide, let since = engine.partitions.sinceMs {
-            for conflict in execution.conflicts(sinceMs: since) { engine.noteConflict(conflict) }
+        if tx.cluster.canDecide, let since = tx.cluster.partitionedSinceMs {
+            for conflict in execution.conflicts(sinceMs: since) { tx.cluster.noteConflict(conflict) }
         }
-        if decides, engine.canDecide {
+        if decides, tx.cluster.canDecide {
             if execution.end != nil, keptUntilMs == nil {
-                _ = try? engine.forgetFinished(name, &reaction)
+                _ = try? tx.cluster.forgetFinished(name)
                 return
             }
             let isStrict = execution.end == nil && execution.workflow.steps.contains(where: \.isStrict)
             var decider = ExecutionDecider(
-                execution, ClusterView(&engine, decides: true, isStrict: isStrict, dueMs: timerMs, reaction))
+                execution, ClusterView(&tx, decides: true, isStrict: isStrict, dueMs: timerMs, reaction))
             var retryMs: UInt64?
             do throws(NodeError) {
                 // The write comes back as a change of the document. Lists and agents must not wait for the last of many.
-                var hasWritten = try markOrphan(key, execution, &engine, &reaction)
-                if !hasWritten { hasWritten = try revise(decider, key, &engine, &reaction) }
-                if !hasWritten, execution.end == nil { hasWritten = try decide(&decider, key, &engine, &reaction) }
+                var hasWritten = try markOrphan(key, execution, &tx)
+                if !hasWritten { hasWritten = try revise(decider, key, &tx) }
+                if !hasWritten, execution.end == nil { hasWritten = try decide(&decider, key, &tx) }
                 if hasWritten {
-                    return follow(key, execution, &engine, &reaction)
+                    return follow(key, execution, &tx)
                 }
             } catch {
-                reaction.log(.warning, "execution \(id.shown): \(error.message)")
-                retryMs = engine.nowMs(reaction) + 1_000
+                tx.log(.warning, "execution \(id.shown): \(error.message)")
+                retryMs = tx.nowMs + 1_000
             }
             dueMs = retryMs ?? keptUntilMs ?? decider.dueMs
         }
-        follow(key, execution, &engine, &reaction)
-        documents.follow(key, isLive: execution.end == nil, dueMs: dueMs, engine, reaction)
+        follow(key, execution, &tx)
+        documents.follow(key, isLive: execution.end == nil, dueMs: dueMs, tx)
     }
 
     /// Decides the next steps of an execution and writes them. Returns whether it wrote anything.
@@ -63,32 +63,32 @@ extension Workflows {
     ///
     /// - Throws: 503 if this node cannot write now.
     private mutating func decide(
-        _ decider: inout ExecutionDecider, _ key: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction
+        _ decider: inout ExecutionDecider, _ key: [UInt8], _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         do throws(NodeError) {
-            let mandate = try mandate(of: execution.terms, engine, reaction)
-            if let end = Self.cancellation(ofStrayRun: execution, engine) {
-                return try carryOut([end], of: decider, key, mandate, &engine, &reaction)
+            let mandate = try mandate(of: execution.terms, tx)
+            if let end = Self.cancellation(ofStrayRun: execution, tx) {
+                return try carryOut([end], of: decider, key, mandate, &tx)
             }
             // The decider's own claims count, too. They may exceed the limit for results a little.
             try execution.checkRoom(for: [], added: -Execution.maximumWeight / 4)
             var effects: [ExecutionDecider.Effect] = []
-            var facts = facts(execution, mandate, engine)
+            var facts = facts(execution, mandate, tx)
             for part in execution.open where decider.cluster.majority.isHere {
                 guard let claim = execution.claim(part.name), claim.isProposal else { continue }
                 let field = "\(ExecutionField.claim)\(claim.node)/\(part.name)"
-                if engine.isStoredByMajority(field, of: .execution, execution.id, &reaction) {
+                if tx.isStoredByMajority(field, of: .execution, execution.id) {
                     facts.stored.insert(part.name)
                 }
             }
             decider.check(facts, into: &effects)
             listen(key, execution)
-            return try carryOut(effects, of: decider, key, mandate, &engine, &reaction)
+            return try carryOut(effects, of: decider, key, mandate, &tx)
         } catch {
             guard error.status != 503 else { throw error }
             let end = ExecutionDecider.Effect.end(ExecutionEnd(status: .failed, error: error.message))
-            return try carryOut([end], of: decider, key, Mandate(callers: []), &engine, &reaction)
+            return try carryOut([end], of: decider, key, Mandate(callers: []), &tx)
         }
     }
 
@@ -105,7 +105,7 @@ extension Workflows {
 
     /// Notes who does what of an execution, besides what was just given. Others may go on with whoever is free.
     mutating func noteSeats(
-        _ key: [UInt8], _ execution: Execution, given: [String: ConsumerID] = [:], _ engine: borrowing Engine
+        _ key: [UInt8], _ execution: Execution, given: [String: ConsumerID] = [:], _ tx: borrowing Transaction
     ) {
         var (seats, orphans) = (given, Set<String>())
         for part in execution.open where given[part.name] == nil {
@@ -118,17 +118,17 @@ extension Workflows {
                 orphans.insert(claim.agent)
             }
         }
-        for other in workers.note(key, seats, orphans: orphans, engine) { goOn(other) }
+        for other in workers.note(key, seats, orphans: orphans, tx) { goOn(other) }
     }
 
     /// Updates the lists, and serves the agents and clients of this node.
     private mutating func follow(
-        _ key: [UInt8], _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+        _ key: [UInt8], _ execution: Execution, _ tx: inout Transaction
     ) {
         let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution))
         index.note(key, entry)
         expiredWaits.note(key, execution.expiredWaits)
-        if execution.isOrphan || !isUnneeded(key, execution, engine) { deliver(execution, &engine, &reaction) }
+        if execution.isOrphan || !isUnneeded(key, execution, tx) { deliver(execution, &tx) }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
             documents.note(Array(parent.id.utf8))
         }
@@ -136,43 +136,43 @@ extension Workflows {
         for topic in listening.keys where listening[topic]?.remove(key) != nil && listening[topic]?.isEmpty == true {
             listening[topic] = nil
         }
-        waits.hurry(all: .end(execution.id), reaction.now)
+        waits.hurry(all: .end(execution.id), tx.now)
     }
 
     /// Finds the outcomes of children and events, and the parts that the authors may not do.
     private mutating func facts(
-        _ execution: Execution, _ mandate: Mandate, _ engine: borrowing Engine
+        _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
     ) -> ExecutionDecider.Facts {
         var facts = ExecutionDecider.Facts(workers: workers.workers)
         var events = EventFinder(since: execution.created, mandate)
-        let slice = engine.meter.slice()
-        engine.meter.charge(steps: 20 * execution.open.count)
+        let slice = tx.meter.slice()
+        tx.meter.charge(steps: 20 * execution.open.count)
         for part in execution.open {
             let work = execution.work(part)
             do throws(NodeError) {
                 guard work.target == nil || part.target != nil else {
                     throw .conflict("its agent or topic is too long")
                 }
-                try mandate.check(work, target: part.target, engine)
+                try mandate.check(work, target: part.target, tx)
             } catch {
                 facts.refusals[part.name] = error.message
                 continue
             }
             guard let claim = execution.claim(part.name), claim.state != .failed else { continue }
             // Writing the outcomes that were found leads to another decision.
-            guard facts.outcomes.isEmpty || !engine.meter.isOver(slice) else {
+            guard facts.outcomes.isEmpty || !tx.meter.isOver(slice) else {
                 facts.unknown.insert(part.name)
                 continue
             }
             switch work {
-            case .workflow: facts.outcomes[part.name] = outcome(ofChildFor: part, execution, engine)
+            case .workflow: facts.outcomes[part.name] = outcome(ofChildFor: part, execution, tx)
             case .event:
-                let event = events.first(on: part.target ?? "", correlation: part.correlation, engine)
+                let event = events.first(on: part.target ?? "", correlation: part.correlation, tx)
                 facts.outcomes[part.name] = event.map { .value($0) }
             case .request where claim.state == .running:
                 let asked = Self.correlation(execution, part, claim.attempt)
                 guard
-                    let data = events.first(on: Self.answerTopic, correlation: asked, from: part.target, engine)?[
+                    let data = events.first(on: Self.answerTopic, correlation: asked, from: part.target, tx)?[
                         "data"]
                 else { continue }
                 let hasFailed = data["status"]?.string == "failed" || data["success"] == .bool(false)
@@ -185,11 +185,11 @@ extension Workflows {
     }
 
     mutating func outcome(
-        ofChildFor part: Execution.Part, _ execution: Execution, _ engine: borrowing Engine
+        ofChildFor part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction
     ) -> ExecutionDecider.PartOutcome? {
         let id = Self.child(for: part, execution)
         guard index.all[Array(id.utf8)]?.status.isFinal == true,
-            let child = try? self.execution(id, for: .node, engine),
+            let child = try? self.execution(id, for: .node, tx),
             let end = child.end, let ending = child.ending, !child.isOrphan
         else { return nil }
         // The id of a child is no cryptographic hash.
@@ -220,12 +220,12 @@ extension Workflows {
     }
 
     /// Who can do a part. Where its agent is a model and a prompt, and no program takes work under that name, a gateway does it.
-    func need(of part: Execution.Part, _ execution: Execution, _ engine: borrowing Engine) -> Workers.Need {
+    func need(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Workers.Need {
         let need = Self.need(of: part, execution)
-        guard let agent = need.agents.first, !workers.isThere(need, engine),
-            engine.documents.exists(DocumentKind.prompt.name(agent))
+        guard let agent = need.agents.first, !workers.isThere(need, tx),
+            tx.documents.exists(DocumentKind.prompt.name(agent))
         else { return need }
-        return Workers.Need(skills: [Engine.gatewaySkill])
+        return Workers.Need(skills: [AgentDirectory.gatewaySkill])
     }
 
     static func need(of part: Execution.Part, _ execution: Execution) -> Workers.Need {

@@ -1,9 +1,9 @@
 import Access
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// Carries out the decisions about an execution.
@@ -36,85 +36,85 @@ extension Workflows {
     /// others again. A part whose effect is refused fails. Returns whether anything was written.
     mutating func carryOut(
         _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         guard !effects.isEmpty else { return false }
-        let (execution, slice) = (decider.execution, engine.meter.slice())
+        let (execution, slice) = (decider.execution, tx.meter.slice())
         var decided = Decided()
         var (current, failed): (String?, String?) = (nil, nil)
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        tx.beginRequest()
+        defer { tx.endRequest() }
         for effect in effects where failed == nil || effect.part != failed {
-            let isFull = decided.bytes > Self.maximumOtherBytes || engine.meter.isOver(slice)
+            let isFull = decided.bytes > Self.maximumOtherBytes || tx.meter.isOver(slice)
             if effect.part != current, isFull, !decided.changes.isEmpty { break }
             current = effect.part
             do throws(NodeError) {
-                try carryOut(effect, of: decider, key, mandate, &decided, &engine, &reaction)
+                try carryOut(effect, of: decider, key, mandate, &decided, &tx)
             } catch {
                 guard error.status != 503, let part = effect.part else { throw error }
                 failed = part
                 decided.set(
-                    ExecutionField.own(ExecutionField.claim, part, engine),
+                    ExecutionField.own(ExecutionField.claim, part, tx),
                     decider.fail(part, error.message).json.encoded())
             }
         }
         guard !decided.changes.isEmpty else { return false }
-        try engine.put(DocumentKind.execution.name(execution.id), decided.changes, &reaction)
+        try tx.put(DocumentKind.execution.name(execution.id), decided.changes)
         index.reserve(decided.bytes, for: key, of: execution.terms.author.account)
-        if !decided.seats.isEmpty { noteSeats(key, execution, given: decided.seats, engine) }
+        if !decided.seats.isEmpty { noteSeats(key, execution, given: decided.seats, tx) }
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }
-            publish(type, execution.id, execution.terms, fields, &engine, &reaction)
+            publish(type, execution.id, execution.terms, fields, &tx)
         }
         return true
     }
 
     private mutating func carryOut(
         _ effect: ExecutionDecider.Effect, of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
-        _ decided: inout Decided, _ engine: inout Engine, _ reaction: inout Reaction
+        _ decided: inout Decided, _ tx: inout Transaction
     ) throws(NodeError) {
         let execution = decider.execution
         switch effect {
         case .claim(let part, let claim):
-            decided.set(ExecutionField.own(ExecutionField.claim, part, engine), claim.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.claim, part, tx), claim.json.encoded())
         case .result(let part, let result):
             let value = try Self.encode(result.json, "the result")
             try execution.checkRoom(for: value, added: decided.weight)
-            if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, engine) }
-            decided.set(ExecutionField.own(ExecutionField.result, part, engine), value)
+            if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, tx) }
+            decided.set(ExecutionField.own(ExecutionField.result, part, tx), value)
         case .offer(let part, let attempt, let lost):
             if execution.workflow.steps[part.step].isStrict, !decider.cluster.majority.isHere { return }
             var wanted = Self.need(of: part, execution)
             wanted.restrictions = mandate.restrictions
             guard !decided.unmet.contains(wanted) else { return }
             // A gateway stands in for the agent that was named, whose grant was checked.
-            var need = need(of: part, execution, engine)
+            var need = need(of: part, execution, tx)
             if need == Self.need(of: part, execution) { need = wanted }
-            guard let (seat, agent) = workers.find(need, given: decided.given, engine) else {
+            guard let (seat, agent) = workers.find(need, given: decided.given, tx) else {
                 decided.unmet.insert(wanted)
                 workers.wait(key, for: need)
                 // Where that is a gateway, a program that takes work under the agent's name may come first.
                 return workers.wait(key, for: wanted)
             }
             // The node of the agent renders the input again, and must not fail then.
-            _ = try execution.input(part, engine.meter)
+            _ = try execution.input(part, tx.meter)
             counters.given += 1
             if lost > 0 { counters.lost += 1 }
             let claim = decider.give(part, to: agent, at: seat, attempt: attempt, lost: lost)
-            decided.set(ExecutionField.own(ExecutionField.claim, part.name, engine), claim.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.claim, part.name, tx), claim.json.encoded())
             decided.seats[part.name] = seat
             decided.given[seat, default: 0] += 1
-        case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &engine, &reaction)
+        case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &tx)
         case .request(let part, let type, let attempt):
-            try request(part, type, attempt, execution, as: mandate.starter, &engine, &reaction)
+            try request(part, type, attempt, execution, as: mandate.starter, &tx)
         case .ask(let part, let question):
-            let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, engine.meter)
-            engine.meter.charge(bytes: 4 * text.encoded().count)
+            let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
+            tx.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
         case .end(var end):
             if end.status == .completed { _ = try Self.encode(execution.output, "the output") }
             end.atMs = decider.cluster.nowMs
-            decided.set(ExecutionField.own(ExecutionField.end, nil, engine), end.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.end, nil, tx), end.json.encoded())
             decided.events.append(
                 ("ended", [("status", .string(end.status.rawValue)), ("error", .optional(end.error))]))
         }
@@ -132,11 +132,10 @@ extension Workflows {
 
     /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.
     private mutating func begin(
-        child name: String, for part: Execution.Part, _ execution: Execution, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        child name: String, for part: Execution.Part, _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) {
         let (id, parent) = (Self.child(for: part, execution), execution.terms)
-        guard !engine.documents.exists(DocumentKind.execution.name(id)) else { return documents.note(Array(id.utf8)) }
+        guard !tx.documents.exists(DocumentKind.execution.name(id)) else { return documents.note(Array(id.utf8)) }
         guard parent.depth < Self.maximumDepth else {
             throw .conflict("workflows within workflows may be \(Self.maximumDepth) deep")
         }
@@ -147,24 +146,24 @@ extension Workflows {
                 "a tree of executions has at most \(Self.maximumDescendants), and this branch has \(parent.descendants) of "
                     + "them left; use fewer levels or shorter lists")
         }
-        let (version, _) = try workflow(name, engine)
-        let definer = Self.definer(of: name, engine)
+        let (version, _) = try workflow(name, tx)
+        let definer = Self.definer(of: name, tx)
         let terms = ExecutionTerms(
-            workflow: name, version: version, input: try execution.input(part, engine.meter), by: parent.by,
+            workflow: name, version: version, input: try execution.input(part, tx.meter), by: parent.by,
             author: parent.author,
             definers: parent.definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer],
             parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1, basis: execution.basis(part),
             descendants: share - 1)
-        try begin(id, terms, &engine, &reaction)
+        try begin(id, terms, &tx)
     }
 
     /// Asks an agent by an event, as agents of Soorma's SDK are asked. Only an operator's events have the workflow's name
     /// as their source.
     private func request(
         _ part: Execution.Part, _ type: String, _ attempt: Int, _ execution: Execution, as author: Caller,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        let input = try execution.input(part, engine.meter)
+        let input = try execution.input(part, tx.meter)
         var data: [(key: String, value: JSONValue)] = [("input", input)]
         if case .object(let members) = input { data = members }
         let asked = Self.correlation(execution, part, attempt)
@@ -180,8 +179,8 @@ extension Workflows {
             ("user_id", .string(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by)),
             ("data", .object(data)),
         ]).encoded()
-        _ = try engine.acting(as: author) { (engine) throws(NodeError) in
-            try engine.postEvent(event.span.bytes, &reaction)
+        _ = try tx.acting(as: author) { (tx) throws(NodeError) in
+            try tx.posting.post(event.span.bytes)
         }
     }
 }

@@ -1,16 +1,16 @@
 import Access
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// A new execution that takes over what another one has: to go on after a mistake, or to see what would have been.
 extension Workflows {
     mutating func fork(
-        _ id: String, _ call: Call, _ body: RequestBody, _ engine: inout Engine, _ reaction: inout Reaction
+        _ id: String, _ call: Call, _ body: RequestBody, _ tx: inout Transaction
     ) throws(NodeError) {
-        let old = try execution(id, for: engine.caller, engine)
-        try engine.check(.write, .task, old.terms.workflow)
+        let old = try execution(id, for: tx.caller, tx)
+        try tx.check(.write, .task, old.terms.workflow)
         let steps = old.workflow.steps
         let from = try body.requiredText("from")
         guard let first = steps.firstIndex(where: { $0.id == from }) else {
@@ -21,12 +21,12 @@ extension Workflows {
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         let terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: body["input"] ?? old.terms.input,
-            by: call.caller.agent ?? call.caller.subject ?? "", author: Author(call.caller, engine),
+            by: tx.caller.agent ?? tx.caller.subject ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: old.terms.definition, forkOf: id)
-        try mandate(of: terms, engine, reaction).check(old.workflow, engine)
+        try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
         var visited: [String: Bool] = [:]
-        let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, engine) }
+        let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
         var results: [(part: String, result: PartResult)] = []
         for part in old.results.keys.sorted() {
             guard let known = old.part(part), !known.isUndo, !isNew[known.step], !asks[known.step],
@@ -50,35 +50,35 @@ extension Workflows {
                         message: "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
                 }
                 results.removeAll { $0.part == step }
-                let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: engine.replica)
+                let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
                 results.append((step, PartResult(token: token, agent: terms.by, value: value)))
             }
         }
-        let new = engine.newID().text
+        let new = tx.newID().text
         let fields = results.map { part, result in
             // The tokens were counted when they were used.
             var free = result
             free.usage = .null
             (free.basis, free.childEnding) = (nil, nil)
             return DocumentMap.Change.set(
-                field: ExecutionField.own(ExecutionField.result, part, engine), value: free.json.encoded())
+                field: ExecutionField.own(ExecutionField.result, part, tx), value: free.json.encoded())
         }
-        let stamp = try begin(new, terms, fields: fields, &engine, &reaction)
+        let stamp = try begin(new, terms, fields: fields, &tx)
         reaction.reply(
-            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, for: call.caller, engine), engine))
+            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, for: tx.caller, tx), tx))
     }
 
     /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so far.
     private mutating func asks(
-        _ work: Step.Work, _ known: inout [String: Bool], depth: Int = 0, _ engine: borrowing Engine
+        _ work: Step.Work, _ known: inout [String: Bool], depth: Int = 0, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
         guard case .workflow(let name) = work else { return if case .approval = work { true } else { false } }
         if let answer = known[name] { return answer }
-        try engine.meter.require(steps: 1_000, for: "looking for approvals in the workflows of this execution")
+        try tx.meter.require(steps: 1_000, for: "looking for approvals in the workflows of this execution")
         // A workflow that is unknown, too deep or part of a cycle may contain one.
         known[name] = true
-        guard depth < Self.maximumDepth, let (_, child) = try? workflow(name, engine) else { return true }
-        for step in child.steps where try asks(step.work, &known, depth: depth + 1, engine) { return true }
+        guard depth < Self.maximumDepth, let (_, child) = try? workflow(name, tx) else { return true }
+        for step in child.steps where try asks(step.work, &known, depth: depth + 1, tx) { return true }
         known[name] = false
         return false
     }

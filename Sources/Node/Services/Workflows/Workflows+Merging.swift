@@ -1,17 +1,17 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Follows the changes that a merge makes outside an execution's own document: in its parent, in its children, and in
 /// the events that it has stopped waiting for.
 extension Workflows {
     /// Whether an execution's parent no longer leads to it. The parent is read once; `reviewChildren` has later changes.
-    mutating func isUnneeded(_ key: [UInt8], _ execution: Execution, _ engine: borrowing Engine) -> Bool {
+    mutating func isUnneeded(_ key: [UInt8], _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         guard let link = ExecutionIndex.ParentLink(execution.terms) else { return false }
         if let known = index.isUnneeded[key] { return known }
-        guard let parent = try? self.execution(link.id, for: .node, engine) else { return execution.isOrphan }
+        guard let parent = try? self.execution(link.id, for: .node, tx) else { return execution.isOrphan }
         let isUnneeded = !parent.needsChild(for: link.part, basis: link.basis)
         index.isUnneeded[key] = isUnneeded
         return isUnneeded
@@ -19,22 +19,21 @@ extension Workflows {
 
     /// Writes that a child has become an orphan, or is needed again. Returns whether it wrote anything.
     mutating func markOrphan(
-        _ key: [UInt8], _ execution: Execution, _ engine: inout Engine, _ reaction: inout Reaction
+        _ key: [UInt8], _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
-        let isUnneeded = isUnneeded(key, execution, engine)
+        let isUnneeded = isUnneeded(key, execution, tx)
         guard isUnneeded != execution.isOrphan else { return false }
-        let field = ExecutionField.own(ExecutionField.orphan, nil, engine)
-        try engine.put(
+        let field = ExecutionField.own(ExecutionField.orphan, nil, tx)
+        try tx.put(
             DocumentKind.execution.name(execution.id),
-            [.set(field: field, value: JSONValue.bool(isUnneeded).encoded())],
-            &reaction)
+            [.set(field: field, value: JSONValue.bool(isUnneeded).encoded())])
         return true
     }
 
     /// Wakes the children that an execution has stopped or started to need.
-    mutating func reviewChildren(of execution: Execution, _ engine: borrowing Engine) {
+    mutating func reviewChildren(of execution: Execution, _ tx: borrowing Transaction) {
         guard let children = index.children[execution.id] else { return }
-        engine.meter.charge(steps: 2 * children.count)
+        tx.meter.charge(steps: 2 * children.count)
         var changed: [[UInt8]] = []
         for (key, link) in children {
             let isUnneeded = !execution.needsChild(for: link.part, basis: link.basis)
@@ -45,29 +44,29 @@ extension Workflows {
 
     /// Corrects the parts whose outcome came from outside and no longer holds. Returns whether it wrote anything.
     mutating func revise(
-        _ decider: ExecutionDecider, _ key: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction
+        _ decider: ExecutionDecider, _ key: [UInt8], _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         var effects: [ExecutionDecider.Effect] = []
-        for part in partsWithChangedChildren(execution, engine) {
-            effects += decider.revise(part, to: outcome(ofChildFor: part, execution, engine))
+        for part in partsWithChangedChildren(execution, tx) {
+            effects += decider.revise(part, to: outcome(ofChildFor: part, execution, tx))
         }
         guard !effects.isEmpty || !execution.expiredWaits.isEmpty,
-            let mandate = try? mandate(of: execution.terms, engine, reaction)
+            let mandate = try? mandate(of: execution.terms, tx)
         else { return false }
         var events = EventFinder(since: execution.created, mandate)
         for (part, untilMs) in execution.expiredWaits {
             let topic = part.target ?? ""
-            guard let event = events.first(on: topic, correlation: part.correlation, untilMs: untilMs, engine) else {
+            guard let event = events.first(on: topic, correlation: part.correlation, untilMs: untilMs, tx) else {
                 continue
             }
             effects += decider.revise(part, to: .value(event))
         }
-        return try carryOut(effects, of: decider, key, mandate, &engine, &reaction)
+        return try carryOut(effects, of: decider, key, mandate, &tx)
     }
 
     private mutating func partsWithChangedChildren(
-        _ execution: Execution, _ engine: borrowing Engine
+        _ execution: Execution, _ tx: borrowing Transaction
     ) -> [Execution.Part] {
         let suspects = (index.children[execution.id] ?? [:]).filter { key, link in
             execution.copiedEnding(link.part).map { $0 != index.all[key]?.ending } ?? false
@@ -75,7 +74,7 @@ extension Workflows {
         return suspects.sorted { $0.key.lexicographicallyPrecedes($1.key) }.compactMap { key, link in
             // The index may be behind. A child without any ending was forgotten and started again, which changes nothing.
             guard let part = execution.part(link.part), execution.basis(part) == link.basis,
-                let child = try? self.execution(String(decoding: key, as: UTF8.self), for: .node, engine),
+                let child = try? self.execution(String(decoding: key, as: UTF8.self), for: .node, tx),
                 child.hasEverEnded, !child.isOrphan, child.ending != execution.copiedEnding(link.part)
             else { return nil }
             return part

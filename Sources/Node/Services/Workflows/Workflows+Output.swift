@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Tasks
 
 /// What an agent says while it does a task, and what it is told: events on `tasks.<id>.output` and `tasks.<id>.input`.
@@ -34,89 +35,89 @@ extension Workflows {
     /// Publishes output, a question or a line of the log.
     mutating func say(
         _ task: String, _ verb: WorkflowRequest.Verb, _ body: RequestBody, _ execution: Execution?, by agent: String,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        let output = TaskOutput(agent: agent, subject: execution?.terms.workflow ?? task, due: reaction.now)
+        let output = TaskOutput(agent: agent, subject: execution?.terms.workflow ?? task, due: tx.now)
         switch verb {
         case .output:
             guard let piece = body["text"] ?? body["data"] else {
                 throw .invalid(field: "text", "required, what the agent has to say; or data, any JSON")
             }
-            try add(piece, to: task, like: output, &engine, &reaction)
+            try add(piece, to: task, like: output, &tx)
         case .ask:
             switch body["question"] {
             case .string?, .object?: break
             default: throw .invalid(field: "question", "required, what the agent wants to know: a text or an object")
             }
-            flush(task, &engine, &reaction)
-            try publish("question", task, [("question", body["question"] ?? .null)], like: output, &engine, &reaction)
+            flush(task, &tx)
+            try publish("question", task, [("question", body["question"] ?? .null)], like: output, &tx)
         case .log, .complete, .fail, .checkpoint:
-            try log(body, execution, postedTask: execution == nil ? task : nil, by: agent, &engine, &reaction)
+            try log(body, execution, postedTask: execution == nil ? task : nil, by: agent, &tx)
         }
     }
 
     private func publish(
         _ type: String, _ task: String, _ fields: [(key: String, value: JSONValue)], like output: TaskOutput,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.publish(
+        try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
             subject: output.subject,
-            [("taskId", .string(task))] + fields, &reaction)
+            [("taskId", .string(task))] + fields)
     }
 
     /// The first piece is published at once; those that follow soon are collected.
     private mutating func add(
-        _ piece: JSONValue, to task: String, like empty: TaskOutput, _ engine: inout Engine, _ reaction: inout Reaction
+        _ piece: JSONValue, to task: String, like empty: TaskOutput, _ tx: inout Transaction
     ) throws(NodeError) {
         var output = outputs[task] ?? empty
         output.pieces.append(piece)
         output.bytes += piece.encoded().count
-        if output.due <= reaction.now || output.bytes > TaskOutput.maximumBytes {
-            try publish("chunk", task, output.fields, like: output, &engine, &reaction)
-            output = empty.next(after: reaction.now)
+        if output.due <= tx.now || output.bytes > TaskOutput.maximumBytes {
+            try publish("chunk", task, output.fields, like: output, &tx)
+            output = empty.next(after: tx.now)
         }
         outputs[task] = output
     }
 
     /// Publishes what is held back of a task.
-    mutating func flush(_ task: String, _ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func flush(_ task: String, _ tx: inout Transaction) {
         guard let output = outputs.removeValue(forKey: task), !output.pieces.isEmpty else { return }
         do throws(NodeError) {
-            try publish("chunk", task, output.fields, like: output, &engine, &reaction)
+            try publish("chunk", task, output.fields, like: output, &tx)
         } catch {
-            reaction.log(.warning, "task \(task.shown): its output is not published: \(error.message)")
+            tx.log(.warning, "task \(task.shown): its output is not published: \(error.message)")
         }
     }
 
     /// Publishes what has been held back long enough.
-    mutating func flushOutputs(_ engine: inout Engine, _ reaction: inout Reaction) {
-        for task in outputs.filter({ $0.value.due <= reaction.now }).keys.sorted() {
+    mutating func flushOutputs(_ tx: inout Transaction) {
+        for task in outputs.filter({ $0.value.due <= tx.now }).keys.sorted() {
             let output = outputs[task]
-            flush(task, &engine, &reaction)
-            if let output, !output.pieces.isEmpty { outputs[task] = output.next(after: reaction.now) }
+            flush(task, &tx)
+            if let output, !output.pieces.isEmpty { outputs[task] = output.next(after: tx.now) }
         }
     }
 
     /// Tells agents on `/ws` what others have said to them about their tasks.
-    mutating func deliverInputs(_ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func deliverInputs(_ tx: inout Transaction) {
         let positions = inputs
         inputs = []
-        for position in positions where engine.cluster.log.holds(position) {
+        for position in positions where tx.events.holds(position) {
             // A worker may read all tasks.
-            guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
-            for (session, tasks) in sent.sorted(by: { $0.key < $1.key }) where engine.sessions[session] != nil {
+            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
+            for (session, tasks) in sent.sorted(by: { $0.key < $1.key }) where tx.clients.sessions[session] != nil {
                 for task in tasks.keys.sorted() where event["topic"]?.string == Tasks.topic(of: task, .input) {
                     // Several ids map to one topic, and a posted task may have the id of a step.
-                    let isStep = Self.part(task, engine) != nil
+                    let isStep = Self.part(task, tx) != nil
                     guard event["subject"]?.string.map({ $0.isSame(as: task) && !isStep }) ?? true else { continue }
-                    engine.send("input", to: session, ref: nil, &reaction) { out in
+                    tx.clients.send("input", to: session, ref: nil) { out in
                         out.append(key: "task")
                         out.append(json: task)
                         out.append(key: "data")
                         out += event.encoded()
                     }
-                    try? Tasks.noteQuestion(nil, of: task, &engine, &reaction)
+                    try? Tasks.noteQuestion(nil, of: task, &tx)
                 }
             }
         }

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 import Tasks
 
 /// Tasks that were posted by themselves (docs/guides/tasks.md) go to agents that wait for work, as steps do. The service `Tasks`
@@ -17,60 +17,60 @@ extension Workflows {
     }
 
     /// Gives posted tasks to agents, and brings those to them that they were given.
-    package mutating func handOut(_ tasks: inout Tasks, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func handOut(_ tasks: inout Tasks, _ tx: inout Transaction) {
         for key in tasks.takeChanged() { posted.note(key) }
-        for (key, due) in absent where due <= reaction.now { posted.note(key) }
-        while let (key, _) = posted.next(engine, reaction) { handOut(key, &tasks, &engine, &reaction) }
-        answerPolls(&engine, &reaction)
+        for (key, due) in absent where due <= tx.now { posted.note(key) }
+        while let (key, _) = posted.next(tx) { handOut(key, &tasks, &tx) }
+        answerPolls(&tx)
     }
 
     private mutating func handOut(
-        _ key: [UInt8], _ tasks: inout Tasks, _ engine: inout Engine, _ reaction: inout Reaction
+        _ key: [UInt8], _ tasks: inout Tasks, _ tx: inout Transaction
     ) {
         let (id, own) = (String(decoding: key, as: UTF8.self), Self.key(key))
         workers.stopWaiting(own)
-        let state = try? tasks.state(of: id, engine)
+        let state = try? tasks.state(of: id, tx)
         if state?.status == .open { open.insert(key) } else { open.remove(key) }
         let claim = state?.claimed.flatMap { $0.seat == nil ? nil : $0 }
-        note(own, claim, engine)
-        deliver(id, state, claim, tasks, &engine, &reaction)
-        guard let state, claim?.isProposal != true, tasks.decides(about: id, engine) else { return absent[key] = nil }
+        note(own, claim, tx)
+        deliver(id, state, claim, tasks, &tx)
+        guard let state, claim?.isProposal != true, tasks.decides(about: id, tx) else { return absent[key] = nil }
         do throws(NodeError) {
             if let claim, let seat = claim.seat, !Workers.isPoll(seat.session),
                 workers.workers[seat]?.agent != claim.agent
             {
                 // An agent that seems gone may still work on a strict task, so that stays with it until the lease ends.
-                if state.terms.strict, workers.seat(of: claim.agent) == nil || !engine.isPresent(seat.node) {
+                if state.terms.strict, workers.seat(of: claim.agent) == nil || !tx.cluster.isPresent(seat.node) {
                     return absent[key] = nil
                 }
-                return try wait(for: claim.agent, key, &tasks, &engine, &reaction)
+                return try wait(for: claim.agent, key, &tasks, &tx)
             }
             absent[key] = nil
             guard state.status == .open, state.bidsUntilMs == nil else { return }
             let agents = state.bids.isEmpty ? state.terms.reservedFor : state.bids.map(\.agent)
             let need = Workers.Need(agents: agents, skills: state.terms.skills, isIntroduced: true)
-            guard let (seat, agent) = choose(state, need, engine, reaction) else { return workers.wait(own, for: need) }
-            try tasks.give(id, to: agent, at: seat, &engine, &reaction)
+            guard let (seat, agent) = choose(state, need, tx) else { return workers.wait(own, for: need) }
+            try tasks.give(id, to: agent, at: seat, &tx)
             counters.given += 1
-            note(own, try tasks.state(of: id, engine).claimed, engine)
+            note(own, try tasks.state(of: id, tx).claimed, tx)
         } catch {
             // A strict task on the smaller side of a partition, or no room for more documents.
-            absent[key] = reaction.now.advanced(milliseconds: ExecutionDecider.reconnectMs)
+            absent[key] = tx.now.advanced(milliseconds: ExecutionDecider.reconnectMs)
         }
     }
 
     /// Who gets a task, of those that can do it and have room. Whoever had it last comes last.
     private func choose(
-        _ state: TaskState, _ need: Workers.Need, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ state: TaskState, _ need: Workers.Need, _ tx: borrowing Transaction
     ) -> (seat: ConsumerID?, agent: String)? {
         let (terms, last) = (state.terms, state.last)
-        let all = workers.free(need, engine).filter {
-            terms.reward == 0 || engine.price(of: $0.agent) <= Double(terms.reward)
+        let all = workers.free(need, tx).filter {
+            terms.reward == 0 || tx.agents.price(of: $0.agent) <= Double(terms.reward)
         }
         let others = all.filter { $0.agent != last }
         let free = others.isEmpty ? all : others
         if let bid = state.bids.first(where: { bid in
-            bid.agent != last && need.fits(bid.agent, engine)
+            bid.agent != last && need.fits(bid.agent, tx)
                 && (free.contains { $0.agent == bid.agent } || workers.seat(of: bid.agent) == nil)
         }) {
             // Whoever is not connected has to fetch it.
@@ -79,8 +79,8 @@ extension Workflows {
         guard terms.choice == .signals else {
             // Reputations that differ little count as equal, or the first one would get everything.
             func rank(_ one: (seat: ConsumerID, agent: String, load: Int)) -> (Int, Int, Double, Int) {
-                let quality = Int(engine.reputation(of: one.agent).quality * 10)
-                return (-quality, one.load, engine.price(of: one.agent), one.seat.node == engine.replica ? 0 : 1)
+                let quality = Int(Reputation(of: one.agent, tx).quality * 10)
+                return (-quality, one.load, tx.agents.price(of: one.agent), one.seat.node == tx.cluster.me ? 0 : 1)
             }
             let ranked = free.map { (rank: rank($0), one: $0) }
             return ranked.min { $0.rank != $1.rank ? $0.rank < $1.rank : $0.one.seat < $1.one.seat }.map {
@@ -89,7 +89,7 @@ extension Workflows {
         }
         // The same task falls to the same agent, whoever computes it.
         let text = Array("\(terms.id)\u{0}\(state.attempts)".utf8)
-        let weights = free.map { Tasks.strength(of: $0.agent, for: terms, engine, reaction) }
+        let weights = free.map { Tasks.strength(of: $0.agent, for: terms, tx) }
         var point = Double(XXH64.hash(text.span.bytes) >> 11) / Double(1 << 53) * weights.reduce(0, +)
         for (one, weight) in zip(free, weights) {
             point -= weight
@@ -99,49 +99,48 @@ extension Workflows {
     }
 
     /// Notes who does a posted task, so that its agent is given no more than it takes.
-    private mutating func note(_ own: [UInt8], _ claim: TaskClaim?, _ engine: borrowing Engine) {
+    private mutating func note(_ own: [UInt8], _ claim: TaskClaim?, _ tx: borrowing Transaction) {
         var (seats, orphans) = ([String: ConsumerID](), Set<String>())
         if let claim, let seat = claim.seat {
             if workers.workers[seat] != nil { seats[""] = seat } else { orphans.insert(claim.agent) }
         }
-        for other in workers.note(own, seats, orphans: orphans, engine) { goOn(other) }
+        for other in workers.note(own, seats, orphans: orphans, tx) { goOn(other) }
     }
 
     /// The agent that has a task is gone. Where it connects again, it gets the task once more; if it stays away, somebody else
     /// does.
     private mutating func wait(
-        for agent: String, _ key: [UInt8], _ tasks: inout Tasks, _ engine: inout Engine, _ reaction: inout Reaction
+        for agent: String, _ key: [UInt8], _ tasks: inout Tasks, _ tx: inout Transaction
     ) throws(NodeError) {
         let id = String(decoding: key, as: UTF8.self)
         if let seat = workers.seat(of: agent) {
             absent[key] = nil
-            try tasks.give(id, to: agent, at: seat, &engine, &reaction)
+            try tasks.give(id, to: agent, at: seat, &tx)
         } else if let due = absent[key] {
-            guard due <= reaction.now else { return }
+            guard due <= tx.now else { return }
             absent[key] = nil
             counters.lost += 1
-            try tasks.takeBack(id, &engine, &reaction)
+            try tasks.takeBack(id, &tx)
         } else {
-            absent[key] = reaction.now.advanced(milliseconds: ExecutionDecider.reconnectMs)
+            absent[key] = tx.now.advanced(milliseconds: ExecutionDecider.reconnectMs)
         }
     }
 
     /// Sends the agent here the task that it was given, and tells others that they have it no more.
     private mutating func deliver(
-        _ id: String, _ state: TaskState?, _ claim: TaskClaim?, _ tasks: Tasks, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ id: String, _ state: TaskState?, _ claim: TaskClaim?, _ tasks: Tasks, _ tx: inout Transaction
     ) {
         for (session, given) in sent {
             guard let token = given[id] else { continue }
             // A request that has received the task keeps it when another coordinator renews the claim.
             if claim?.seat?.session == session, claim?.token == token || Workers.isPoll(session) { continue }
-            withdraw(id, from: session, isDone: state?.status == .completed, &engine, &reaction)
+            withdraw(id, from: session, isDone: state?.status == .completed, &tx)
         }
-        guard let state, let claim, let seat = claim.seat, seat.node == engine.replica else {
+        guard let state, let claim, let seat = claim.seat, seat.node == tx.cluster.me else {
             return
         }
-        guard !claim.isProposal else { return holdPoll(seat.session, engine, reaction) }
-        let isWanted = hand(id, claim.token, to: claim.agent, at: seat.session, &engine, &reaction) { _ in
+        guard !claim.isProposal else { return holdPoll(seat.session, tx) }
+        let isWanted = hand(id, claim.token, to: claim.agent, at: seat.session, &tx) { _ in
             let terms = state.terms
             return .object([
                 ("id", .string(id)), ("description", .string(terms.description)),
@@ -152,6 +151,6 @@ extension Workflows {
                 ("checkpoint", state.note), ("deadline", .time(claim.lease.untilMs)),
             ])
         }
-        if !isWanted, !state.isReturned { try? tasks.giveBack(id, claim.token, &engine, &reaction) }
+        if !isWanted, !state.isReturned { try? tasks.giveBack(id, claim.token, &tx) }
     }
 }

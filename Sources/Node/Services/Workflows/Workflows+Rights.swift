@@ -2,6 +2,7 @@ import Access
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// The rights with which the steps of an execution run.
 ///
@@ -17,11 +18,11 @@ struct Mandate: Sendable {
     var restrictions: [Grants] { callers.compactMap(\.grants).filter { !$0.allows(.write, .agent, all: .everything) } }
 
     /// Refuses a workflow with a step that the authors may not run, as far as that is known before it runs.
-    func check(_ workflow: Workflow, _ engine: borrowing Engine) throws(NodeError) {
+    func check(_ workflow: Workflow, _ tx: borrowing Transaction) throws(NodeError) {
         guard !callers.allSatisfy(\.isOperator) else { return }
         for step in workflow.steps {
             for work in [step.work] + (step.undo.map { [$0.work] } ?? []) {
-                do throws(NodeError) { try check(work, target: work.target?.constant, engine) } catch {
+                do throws(NodeError) { try check(work, target: work.target?.constant, tx) } catch {
                     throw error.located(at: "step \(step.id)")
                 }
             }
@@ -29,7 +30,7 @@ struct Mandate: Sendable {
     }
 
     /// Refuses work that an author may not do. `target` is its agent or topic; nil if that is not known yet.
-    func check(_ work: Step.Work, target: String?, _ engine: borrowing Engine) throws(NodeError) {
+    func check(_ work: Step.Work, target: String?, _ tx: borrowing Transaction) throws(NodeError) {
         for caller in callers where !caller.isOperator {
             switch work {
             case .agent, .capability: try caller.require(.write, .agent, target)
@@ -42,15 +43,15 @@ struct Mandate: Sendable {
                 try caller.require(.read, .task, name)
             case .event:
                 try caller.require(.read, .topic, target)
-                if let target, let grant = engine.missingGrant(toRead: target, caller) { throw caller.lacking(grant) }
+                if let target, let grant = tx.missingGrant(toRead: target, caller) { throw caller.lacking(grant) }
             case .approval, .pause: break
             }
         }
     }
 
     /// Whether every author may see the event at a position.
-    func mayRead(_ position: Int, _ engine: borrowing Engine) -> Bool {
-        for caller in callers where !engine.isReadable(position, for: caller) { return false }
+    func mayRead(_ position: Int, _ tx: borrowing Transaction) -> Bool {
+        for caller in callers where !tx.events.isReadable(position, for: caller) { return false }
         return !callers.isEmpty
     }
 }
@@ -74,11 +75,11 @@ extension Workflows {
     ///
     /// - Throws: 403 if the access of one was revoked, or if the starter may no longer run the workflow.
     mutating func mandate(
-        of terms: ExecutionTerms, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        of terms: ExecutionTerms, _ tx: borrowing Transaction
     ) throws(NodeError) -> Mandate {
-        var callers = [try check(terms.author, mayRun: terms.workflow, engine, reaction)]
+        var callers = [try check(terms.author, mayRun: terms.workflow, tx)]
         for definer in terms.definers where definer != terms.author {
-            callers.append(try authors.caller(definer, engine, nowMs: engine.nowMs(reaction)))
+            callers.append(try authors.caller(definer, tx, nowMs: tx.nowMs))
         }
         return Mandate(callers: callers)
     }
@@ -86,9 +87,9 @@ extension Workflows {
     /// The caller that an author is now. Throws 403 if it may no longer run a workflow.
     @discardableResult
     mutating func check(
-        _ author: Author, mayRun workflow: String, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ author: Author, mayRun workflow: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
-        let caller = try authors.caller(author, engine, nowMs: engine.nowMs(reaction))
+        let caller = try authors.caller(author, tx, nowMs: tx.nowMs)
         try caller.require(.write, .task, workflow)
         return caller
     }

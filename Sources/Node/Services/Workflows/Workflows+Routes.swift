@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension Workflows {
     private static let tag = Tag(name: "Workflows", label: "workflows")

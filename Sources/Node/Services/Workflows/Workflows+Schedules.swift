@@ -1,10 +1,9 @@
-import API
 import Access
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// What a client can ask about schedules.
 package enum ScheduleRequest: ServiceRequest {
@@ -38,32 +37,32 @@ package enum ScheduleRequest: ServiceRequest {
 /// Workflows that run by themselves at certain times.
 extension Workflows {
     mutating func answer(
-        _ request: ScheduleRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: ScheduleRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         switch request {
         case .schedules(let page):
-            let list = try page.json(of: engine.keys(of: .schedule), within: engine.meter) { name in
-                guard let schedule = try? Self.schedule(name, engine, reaction),
-                    engine.may(.read, .task, schedule.workflow)
+            let list = try page.json(of: tx.keys(of: .schedule), within: tx.meter) { name in
+                guard let schedule = try? Self.schedule(name, tx),
+                    tx.may(.read, .task, schedule.workflow)
                 else { return nil }
                 return Self.view(of: schedule, name)
             }
             reaction.reply(call.id) { $0 += list }
         case .schedule(let name):
-            let schedule = try Self.schedule(name, engine, reaction)
-            try engine.check(.read, .task, schedule.workflow)
+            let schedule = try Self.schedule(name, tx)
+            try tx.check(.read, .task, schedule.workflow)
             reaction.reply(call.id, Self.view(of: schedule, name))
         case .set(let name):
             try Self.check(name: name)
             let schedule = try Schedule(.object(try RequestBody(body).members))
-            try engine.check(.write, .task, schedule.workflow)
-            let author = Author(call.caller, engine)
-            let (terms, workflow) = try terms(of: schedule, name, by: author, engine)
-            try mandate(of: terms, engine, reaction).check(workflow, engine)
-            if let old = try? Self.schedule(name, engine, reaction) { try engine.check(.write, .task, old.workflow) }
+            try tx.check(.write, .task, schedule.workflow)
+            let author = Author(tx.caller, tx)
+            let (terms, workflow) = try terms(of: schedule, name, by: author, tx)
+            try mandate(of: terms, tx).check(workflow, tx)
+            if let old = try? Self.schedule(name, tx) { try tx.check(.write, .task, old.workflow) }
             let document = DocumentKind.schedule.name(name)
-            let isNew = !engine.documents.exists(document)
-            guard !isNew || engine.keys(of: .schedule).count < Self.maximumWorkflows else {
+            let isNew = !tx.documents.exists(document)
+            guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
                 throw NodeError(
                     status: 507, message: "there are \(Self.maximumWorkflows) schedules, which is the most; delete some"
                 )
@@ -72,35 +71,35 @@ extension Workflows {
                 .set(field: "plan", value: JSONValue.object(schedule.json).encoded()),
                 .set(field: "author", value: author.json.encoded()), .unset(field: "stopped"),
             ]
-            let stamp = try engine.putOrCreate(document, changes, &reaction)
+            let stamp = try tx.putOrCreate(document, changes)
             reaction.reply(
                 call.id, Reply(status: isNew ? 201 : 200, stamp: stamp),
-                Self.view(of: try Self.schedule(name, engine, reaction), name))
+                Self.view(of: try Self.schedule(name, tx), name))
         case .remove(let name):
-            try engine.check(.write, .task, try Self.schedule(name, engine, reaction).workflow)
-            let stamp = try engine.put(DocumentKind.schedule.name(name), [.remove], &reaction)
+            try tx.check(.write, .task, try Self.schedule(name, tx).workflow)
+            let stamp = try tx.put(DocumentKind.schedule.name(name), [.remove])
             reaction.reply(call.id, Reply(status: 204, stamp: stamp))
         }
     }
 
     private static func schedule(
-        _ name: String, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ name: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> Schedule {
         let document = DocumentKind.schedule.name(name)
-        guard let plan = engine.documents.field("plan", of: document),
-            let value = engine.meter.parse(plan.value.span.bytes)
+        guard let plan = tx.documents.field("plan", of: document),
+            let value = tx.meter.parse(plan.value.span.bytes)
         else {
             throw .notFound("there is no schedule \(name.shown); make it with PUT /api/schedules/\(name)")
         }
         var schedule = try Schedule(value)
         func stored(_ field: String) -> JSONValue? {
-            engine.documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
+            tx.documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
         }
         (schedule.author, schedule.stopped) = (Author(stored("author")), stored("stopped")?.string)
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
-        let latestMs = engine.nowMs(reaction) + 60_000
+        let latestMs = tx.nowMs + 60_000
         func times(_ prefix: String) -> [UInt64] {
-            engine.documents.fields(of: document, prefix: prefix).compactMap { (try? JSONValue($0.value))?.whole }
+            tx.documents.fields(of: document, prefix: prefix).compactMap { (try? JSONValue($0.value))?.whole }
                 .filter { $0 <= latestMs }
         }
         (schedule.lastMs, schedule.begunMs) = (times("ran/").reduce(plan.wallMs, max), times("began/"))
@@ -127,75 +126,75 @@ extension Workflows {
 
     /// The terms of a schedule's next execution, and its workflow.
     private mutating func terms(
-        of schedule: Schedule, _ name: String, by author: Author, _ engine: borrowing Engine
+        of schedule: Schedule, _ name: String, by author: Author, _ tx: borrowing Transaction
     ) throws(NodeError) -> (ExecutionTerms, Workflow) {
-        let (version, workflow) = try workflow(schedule.workflow, engine)
+        let (version, workflow) = try workflow(schedule.workflow, tx)
         let terms = ExecutionTerms(
             workflow: schedule.workflow, version: version, input: schedule.input, by: "schedule \(name)",
             author: author,
-            definers: [Self.definer(of: schedule.workflow, engine)])
+            definers: [Self.definer(of: schedule.workflow, tx)])
         return (terms, workflow)
     }
 
     /// Begins what is due, or stops the schedule if its author may no longer run its workflow.
-    mutating func checkSchedule(_ key: [UInt8], _ dueMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func checkSchedule(_ key: [UInt8], _ dueMs: UInt64?, _ tx: inout Transaction) {
         let name = String(decoding: key, as: UTF8.self)
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try? Self.schedule(name, engine, reaction),
-            let created = engine.documents.created(document),
+        guard let schedule = try? Self.schedule(name, tx),
+            let created = tx.documents.created(document),
             schedule.stopped == nil
         else { return schedules.forget(key, reaction) }
         var lastMs = schedule.lastMs
         let decides =
-            engine.coordinator(of: Array(document.utf8), preferred: created.replica) == engine.replica
-            && engine.canDecide
+            tx.cluster.coordinator(of: Array(document.utf8), preferred: created.replica) == tx.cluster.me
+            && tx.cluster.canDecide
         if decides {
-            do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, engine, reaction) } catch {
-                reaction.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
-                _ = try? engine.put(
-                    document, [.set(field: "stopped", value: JSONValue.string(error.message).encoded())], &reaction)
+            do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, tx) } catch {
+                tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
+                _ = try? tx.put(
+                    document, [.set(field: "stopped", value: JSONValue.string(error.message).encoded())])
                 return schedules.forget(key, reaction)
             }
         }
-        if decides, let (start, last) = schedule.due(at: max(dueMs ?? 0, engine.nowMs(reaction))) {
+        if decides, let (start, last) = schedule.due(at: max(dueMs ?? 0, tx.nowMs)) {
             let isUnderWay = schedule.begunMs.contains { ms in
-                (try? execution(Self.execution(of: name, at: ms), for: .node, engine)).map { $0.end == nil } ?? false
+                (try? execution(Self.execution(of: name, at: ms), for: .node, tx)).map { $0.end == nil } ?? false
             }
             var begunMs: UInt64?
             lastMs = last
-            engine.beginRequest()
-            defer { engine.endRequest(&reaction) }
+            tx.beginRequest()
+            defer { tx.endRequest() }
             do throws(NodeError) {
-                var (terms, _) = try terms(of: schedule, name, by: schedule.author, engine)
-                let slice = engine.meter.slice()
+                var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
+                let slice = tx.meter.slice()
                 for ms in isUnderWay && schedule.overlap == .skip ? [] : start {
                     let id = Self.execution(of: name, at: ms)
-                    if !engine.documents.exists(DocumentKind.execution.name(id)) {
+                    if !tx.documents.exists(DocumentKind.execution.name(id)) {
                         (terms.schedule, terms.scheduledMs) = (name, ms)
-                        try begin(id, terms, &engine, &reaction)
+                        try begin(id, terms, &tx)
                     }
                     begunMs = ms
                     // The next decision begins the other missed ones.
-                    guard engine.meter.isOver(slice) else { continue }
+                    guard tx.meter.isOver(slice) else { continue }
                     lastMs = ms
                     break
                 }
             } catch {
-                reaction.log(.warning, "schedule \(name.shown): \(error.message)")
+                tx.log(.warning, "schedule \(name.shown): \(error.message)")
             }
-            var changes = [Self.time(lastMs, in: "ran/", engine)]
-            if let begunMs { changes.append(Self.time(begunMs, in: "began/", engine)) }
-            _ = try? engine.put(document, changes, &reaction)
+            var changes = [Self.time(lastMs, in: "ran/", tx)]
+            if let begunMs { changes.append(Self.time(begunMs, in: "began/", tx)) }
+            _ = try? tx.put(document, changes)
         }
-        schedules.follow(key, isLive: true, dueMs: decides ? schedule.next(after: lastMs) : nil, engine, reaction)
+        schedules.follow(key, isLive: true, dueMs: decides ? schedule.next(after: lastMs) : nil, tx)
     }
 
     /// The end of a run that a node began because it had not read the deletion of its schedule. Nil for any other
     /// execution, and for one that has begun a step other than a pause.
-    static func cancellation(ofStrayRun execution: Execution, _ engine: borrowing Engine) -> ExecutionDecider.Effect? {
+    static func cancellation(ofStrayRun execution: Execution, _ tx: borrowing Transaction) -> ExecutionDecider.Effect? {
         guard let name = execution.terms.schedule,
-            let removed = engine.documents.removed(DocumentKind.schedule.name(name)),
-            removed < execution.created, engine.wallMs(of: removed) < execution.terms.scheduledMs
+            let removed = tx.documents.removed(DocumentKind.schedule.name(name)),
+            removed < execution.created, tx.wallMs(of: removed) < execution.terms.scheduledMs
         else { return nil }
         for begun in Set(execution.claims.keys).union(execution.results.keys) {
             guard let part = execution.part(begun), case .pause = execution.work(part) else { return nil }
@@ -203,8 +202,8 @@ extension Workflows {
         return .end(ExecutionEnd(status: .cancelled, error: "its schedule \(name.shown) was deleted before it was due"))
     }
 
-    private static func time(_ ms: UInt64, in prefix: String, _ engine: borrowing Engine) -> DocumentMap.Change {
-        .set(field: "\(prefix)\(engine.replica)", value: JSONValue.number("\(ms)").encoded())
+    private static func time(_ ms: UInt64, in prefix: String, _ tx: borrowing Transaction) -> DocumentMap.Change {
+        .set(field: "\(prefix)\(tx.cluster.me)", value: JSONValue.number("\(ms)").encoded())
     }
 
     // MARK: - Routes

@@ -2,23 +2,24 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Spending
 
 /// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
 /// `correlation_id`.
 extension Workflows {
-    mutating func trace(_ id: String, for reader: Caller, _ engine: borrowing Engine) throws(NodeError) -> (
+    mutating func trace(_ id: String, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> (
         tree: TraceTree, execution: String?
     ) {
-        if engine.documents.exists(DocumentKind.execution.name(id)) {
+        if tx.documents.exists(DocumentKind.execution.name(id)) {
             return (
-                TraceTree(id, try events(of: try execution(id, for: reader, engine), below: nil, for: reader, engine)),
+                TraceTree(id, try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)),
                 id
             )
         }
         let text = JSONText.canonical(id)
-        let found = engine.newest(
-            engine.index.candidates(trace: text.span.bytes), before: nil, most: TraceTree.maximumEvents
+        let found = tx.newest(
+            tx.events.index.candidates(trace: text.span.bytes), before: nil, most: TraceTree.maximumEvents
         ) { view, json in
             switch view.kind {
             case .semp: json.extracting(view.trace).isEqual(to: text)
@@ -28,9 +29,9 @@ extension Workflows {
         }
         var events: [TracedEvent] = []
         for position in found.reversed() {
-            try engine.meter.require(for: "showing this trace")
-            let atMs = engine.cluster.log.stamp(at: position).milliseconds
-            if let event = engine.readEvent(at: position, for: reader, engine.meter.parse).flatMap({
+            try tx.meter.require(for: "showing this trace")
+            let atMs = tx.events.stamp(at: position).milliseconds
+            if let event = tx.events.read(at: position, for: reader, tx.meter.parse).flatMap({
                 TracedEvent($0, atMs: atMs)
             }) {
                 events.append(event)
@@ -44,7 +45,7 @@ extension Workflows {
 
     /// An execution, its parts, and what models were asked for them; also those of executions within it.
     private mutating func events(
-        of execution: Execution, below parent: String?, for reader: Caller, _ engine: borrowing Engine
+        of execution: Execution, below parent: String?, for reader: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> [TracedEvent] {
         var events = [
             TracedEvent(
@@ -58,7 +59,7 @@ extension Workflows {
             execution.part(name).map { (part: $0, from: execution.startMs(name)) }
         }
         for (part, fromMs) in parts.sorted(by: { $0.from < $1.from }) where events.count < TraceTree.maximumEvents {
-            try engine.meter.require(steps: 100, for: "showing this trace")
+            try tx.meter.require(steps: 100, for: "showing this trace")
             let (claim, result) = (execution.claim(part.name), execution.result(part.name))
             let id = "\(execution.id):\(part.name)"
             var kind = "agent"
@@ -69,7 +70,7 @@ extension Workflows {
                     kind, id, part.name, agent: result?.agent ?? claim?.agent ?? "", from: fromMs,
                     to: result?.atMs ?? (claim?.state == .failed ? claim?.atMs : nil),
                     below: execution.id,
-                    input: (try? execution.input(part, engine.meter)) ?? .null, output: result?.value ?? .null,
+                    input: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
                     error: error))
             for (number, usage) in Usage.all(in: execution.usage(part.name)).enumerated() {
                 events.append(
@@ -78,8 +79,8 @@ extension Workflows {
                         to: result?.atMs, below: id, usage: usage))
             }
             let child = Self.child(for: part, execution)
-            if kind == "workflow", let inner = try? self.execution(child, for: reader, engine) {
-                events += try self.events(of: inner, below: id, for: reader, engine)
+            if kind == "workflow", let inner = try? self.execution(child, for: reader, tx) {
+                events += try self.events(of: inner, below: id, for: reader, tx)
             }
         }
         return events

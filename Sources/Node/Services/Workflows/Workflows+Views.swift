@@ -1,14 +1,14 @@
 import Access
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 import Spending
 
 /// What clients see of executions.
 extension Workflows {
     /// With `isShort`, what lists show.
-    func view(of execution: Execution, _ engine: borrowing Engine, isShort: Bool = false) -> JSONValue {
+    func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> JSONValue {
         let (end, started) = (execution.end, execution.createdMs)
         var members: [(key: String, value: JSONValue)] = [
             ("executionId", .string(execution.id)), ("workflowName", .string(execution.terms.workflow)),
@@ -22,7 +22,7 @@ extension Workflows {
             members.append(("agentId", .string(Self.id(of: agent))))
         }
         if let other = execution.terms.forkOf { members.append(("forkOf", .string(other))) }
-        engine.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
+        tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
         guard !isShort else { return .object(members) }
         let parts = Set(execution.results.keys).union(execution.usages.keys)
         let usages = parts.flatMap { Usage.all(in: execution.usage($0)) }
@@ -33,7 +33,7 @@ extension Workflows {
             ("input", execution.terms.input),
             ("stepResults", .object(done.map { (steps[$0].id, execution.steps[$0].output) })),
             ("steps", .array(steps.indices.map { view(ofStep: $0, execution) })),
-            ("waiting", .array(waiting(execution, engine))),
+            ("waiting", .array(waiting(execution, tx))),
         ]
         return .object(members)
     }
@@ -51,21 +51,21 @@ extension Workflows {
     }
 
     /// For what an execution waits, in words.
-    private func waiting(_ execution: Execution, _ engine: borrowing Engine) -> [JSONValue] {
-        let slice = engine.meter.slice()
+    private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [JSONValue] {
+        let slice = tx.meter.slice()
         return execution.open.prefix(100).compactMap { part in
             let claim = execution.claim(part.name)
             let why: String
             switch (execution.work(part), claim?.state) {
             case (.agent, nil), (.capability, nil):
-                let need = need(of: part, execution, engine)
-                let nodes = engine.presentNodes.count
-                if need.agents.isEmpty, case .agent = execution.work(part), !workers.isThere(need, engine) {
+                let need = need(of: part, execution, tx)
+                let nodes = tx.cluster.presentNodes.count
+                if need.agents.isEmpty, case .agent = execution.work(part), !workers.isThere(need, tx) {
                     why = "its agent is a model and a prompt, and waits for a gateway: start one with hypha llm"
                     break
                 }
                 why =
-                    workers.isThere(need, engine)
+                    workers.isThere(need, tx)
                     ? "no \(need.text) has room"
                     : "no \(need.text) takes work at any of \(nodes) node\(nodes == 1 ? "" : "s")"
             case (.agent, .running?), (.capability, .running?):
@@ -79,10 +79,10 @@ extension Workflows {
                     by.isEmpty
                     ? (execution.terms.definers.last ?? execution.terms.author).name : by.joined(separator: " or ")
                 // Every question is in its event `asked`, too.
-                let hasTime = !engine.meter.isOver(slice)
+                let hasTime = !tx.meter.isOver(slice)
                 let text =
                     hasTime
-                    ? try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, engine.meter) : nil
+                    ? try? execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter) : nil
                 why = "\(who) is to answer\(text.map { ": \($0.plain)" } ?? "")"
             case (.pause, _): why = "goes on at \(ISOTime.text(milliseconds: claim?.untilMs ?? 0))"
             case (.event, _): why = "an event on \(part.target ?? "")"

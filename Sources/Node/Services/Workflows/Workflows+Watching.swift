@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Logs of agents, and clients that watch executions and logs as they happen.
 extension Workflows {
@@ -19,9 +20,9 @@ extension Workflows {
     /// Publishes a line of `{level, message, metadata}`, without the secrets in it.
     func log(
         _ body: RequestBody, _ execution: Execution?, postedTask: String? = nil, by agent: String?,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        if let execution { try engine.check(.write, .task, execution.terms.workflow) }
+        if let execution { try tx.check(.write, .task, execution.terms.workflow) }
         let word = try body.text("level") ?? LogLevel.info.rawValue
         guard let level = LogLevel(rawValue: word) else {
             throw .invalid(
@@ -32,9 +33,9 @@ extension Workflows {
             ("message", .string(LogScrubber.clean(try body.requiredText("message", limit: 65_536))))
         ]
         if let more = body["metadata"], more != .null { fields.append(("metadata", LogScrubber.clean(more))) }
-        try engine.publish(
+        try tx.publish(
             topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed), level.rawValue,
-            source: agent ?? engine.settings.name, correlation: execution?.id, subject: postedTask, fields, &reaction)
+            source: agent ?? tx.settings.name, correlation: execution?.id, subject: postedTask, fields)
     }
 
     // MARK: - Reading
@@ -49,17 +50,17 @@ extension Workflows {
         ])
     }
 
-    func logs(_ wanted: LogPage, _ engine: borrowing Engine) throws(NodeError) -> JSONValue {
-        var topics = engine.keys(of: .workflow).map { Self.logTopic + String(decoding: $0, as: UTF8.self) }
+    func logs(_ wanted: LogPage, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue {
+        var topics = tx.keys(of: .workflow).map { Self.logTopic + String(decoding: $0, as: UTF8.self) }
         topics.append(Self.logTopic + Self.unnamed)
         let addresses = topics.map { JSONText.canonical($0) }
         let candidates =
-            wanted.execution.map { engine.index.candidates(trace: JSONText.canonical($0).span.bytes) }
-            ?? addresses.flatMap { engine.index.candidates(.bus, address: $0.span.bytes) }.sorted()
+            wanted.execution.map { tx.events.index.candidates(trace: JSONText.canonical($0).span.bytes) }
+            ?? addresses.flatMap { tx.events.index.candidates(.bus, address: $0.span.bytes) }.sorted()
         let prefix = Array(Self.logTopic.utf8)
         let (agent, level) = (wanted.agent.map { JSONText.canonical($0) }, wanted.level.map { JSONText.canonical($0) })
         let execution = wanted.execution.map { JSONText.canonical($0) }
-        let found = engine.newest(candidates, before: nil, most: Self.searchedLogs) { view, json in
+        let found = tx.newest(candidates, before: nil, most: Self.searchedLogs) { view, json in
             let address = json.extracting(view.address)
             return view.kind == .bus && address.byteCount > prefix.count
                 && address.extracting(0..<prefix.count).isEqual(to: prefix)
@@ -68,10 +69,10 @@ extension Workflows {
                 && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
         }
         var page: [JSONValue] = []
-        let slice = engine.meter.slice(steps: Meter.stepsPerPage)
-        for position in found.dropFirst(wanted.offset).prefix(wanted.limit) where !engine.meter.isOver(slice) {
-            engine.meter.charge(steps: 20)
-            if let event = engine.readEvent(at: position, for: engine.caller, engine.meter.parse) {
+        let slice = tx.meter.slice(steps: Meter.stepsPerPage)
+        for position in found.dropFirst(wanted.offset).prefix(wanted.limit) where !tx.meter.isOver(slice) {
+            tx.meter.charge(steps: 20)
+            if let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse) {
                 page.append(Self.line(event))
             }
         }
@@ -91,37 +92,37 @@ extension Workflows {
         case logs
     }
 
-    mutating func openLogs(_ call: Call, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) {
-        try engine.checkOpen()
+    mutating func openLogs(_ call: Call, _ tx: inout Transaction) throws(NodeError) {
+        try tx.checkOpen()
         let session = SessionID(call.id.rawValue)
         reaction.effects.append(.stream(call.id))
-        engine.opened(session, .eventStream, agent: call.caller.agent, &reaction)
+        tx.opened(session, .eventStream, agent: tx.caller.agent)
         watchers[session] = .logs
     }
 
     /// Tells those who watch what has happened.
-    mutating func tellWatchers(_ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func tellWatchers(_ tx: inout Transaction) {
         // All watchers get the same frames, so each needs the grant for all of them.
         for session in watchers.keys.sorted() {
             do throws(NodeError) {
-                try engine.acting(as: engine.caller(of: session)) { (engine) throws(NodeError) in
-                    try engine.check(Self.watching)
+                try tx.acting(as: tx.clients.caller(of: session)) { (tx) throws(NodeError) in
+                    try tx.check(Self.watching)
                 }
             } catch {
                 watchers[session] = nil
-                engine.end(session, code: 1_008, "the grant `read task >` was taken away", &reaction)
+                tx.clients.end(session, code: 1_008, "the grant `read task >` was taken away")
             }
         }
         guard !watchers.isEmpty else { return news = [] }
         var told = 0
         defer { news.removeFirst(told) }
-        for position in news where told == 0 || !engine.meter.isExhausted {
+        for position in news where told == 0 || !tx.meter.isExhausted {
             told += 1
-            engine.meter.beginUnit()
-            guard let event = engine.readEvent(at: position, for: .node, engine.meter.parse) else { continue }
+            tx.meter.beginUnit()
+            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
             let isLog = event["topic"]?.string?.hasPrefix(Self.logTopic) ?? false
-            for (type, data) in isLog ? [("log", Self.line(event))] : frames(of: event, engine) {
-                broadcast(type, data, at: event["data"]?["timestamp"] ?? .null, &reaction)
+            for (type, data) in isLog ? [("log", Self.line(event))] : frames(of: event, tx) {
+                broadcast(type, data, at: event["data"]?["timestamp"] ?? .null)
             }
         }
     }
@@ -148,9 +149,9 @@ extension Workflows {
     }
 
     /// What an event on `Executions.…` says, for those who watch.
-    private mutating func frames(of event: JSONValue, _ engine: borrowing Engine) -> [(String, JSONValue)] {
+    private mutating func frames(of event: JSONValue, _ tx: borrowing Transaction) -> [(String, JSONValue)] {
         guard let data = event["data"], let id = data["executionId"]?.string,
-            let execution = try? execution(id, for: .node, engine)
+            let execution = try? execution(id, for: .node, tx)
         else {
             return []
         }
@@ -176,8 +177,8 @@ extension Workflows {
                 )
             ]
         case "ended":
-            guard case .object(var members) = view(of: execution, engine) else { return [] }
-            if let trace = try? trace(id, for: .node, engine) { members.append(("trace", trace.tree.json(of: id))) }
+            guard case .object(var members) = view(of: execution, tx) else { return [] }
+            if let trace = try? trace(id, for: .node, tx) { members.append(("trace", trace.tree.json(of: id))) }
             return [(execution.status == .completed ? "workflow:completed" : "workflow:failed", .object(members))]
         default: return []
         }

@@ -3,7 +3,7 @@ import Testing
 import Transport
 
 @testable import Gossip
-@testable import Node
+@testable import Server
 
 /// Nodes that send each other datagrams, with the ciphers that a node uses.
 private struct Ends {

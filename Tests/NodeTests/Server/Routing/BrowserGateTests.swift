@@ -1,7 +1,7 @@
 import Testing
 import Transport
 
-@testable import Node
+@testable import Server
 
 @Suite("What browsers send for pages of other sites")
 struct BrowserGateTests {

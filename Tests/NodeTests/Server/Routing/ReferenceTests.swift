@@ -1,11 +1,11 @@
-import API
+import Kit
 import Engine
 import Foundation
 import JSON
 import NodeCore
 import Testing
 
-@testable import Node
+@testable import Server
 
 // Foundation has an `Operation`, too.
 private typealias Operation = API.Operation

@@ -1,7 +1,7 @@
 import NodeCore
 import Transport
 
-@testable import Node
+@testable import Server
 
 /// Where an HTTP request goes.
 func route(

@@ -1,10 +1,10 @@
-import API
+import Kit
 import Engine
 import NodeCore
 import Testing
 import Transport
 
-@testable import Node
+@testable import Server
 
 /// The endpoints of a path.
 private func find(_ path: String) -> Router.Match? {

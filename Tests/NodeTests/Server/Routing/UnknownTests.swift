@@ -1,9 +1,9 @@
-import API
+import Kit
 import Events
 import NodeCore
 import Testing
 
-@testable import Node
+@testable import Server
 
 @Suite("What a route does not know is refused")
 struct UnknownTests {

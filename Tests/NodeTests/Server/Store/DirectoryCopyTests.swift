@@ -5,10 +5,10 @@ import Glibc
 import Gossip
 import NodeCore
 import Testing
-import Tools
+import Commands
 import Transport
 
-@testable import Node
+@testable import Server
 
 /// Why copying fails; nil if it succeeds.
 private func refusal(_ source: String, _ target: String, _ purpose: LockMark.State, acceptsLoss: Bool = false)

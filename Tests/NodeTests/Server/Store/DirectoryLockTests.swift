@@ -2,9 +2,9 @@ import Engine
 import Foundation
 import Glibc
 import Testing
-import Tools
+import Commands
 
-@testable import Node
+@testable import Server
 
 /// Why the directory cannot be used; nil if it can.
 private func refusal(_ path: String) -> String? {

@@ -3,7 +3,7 @@ import Foundation
 import Glibc
 import Testing
 
-@testable import Node
+@testable import Server
 
 private let big = (0..<3_000_000).map { UInt8(truncatingIfNeeded: $0 &* 31 + $0 >> 9) }
 

@@ -3,7 +3,7 @@ import Glibc
 import Testing
 import Transport
 
-@testable import Node
+@testable import Server
 
 @Suite("The disk's thread on a real disk")
 struct DiskThreadTests {

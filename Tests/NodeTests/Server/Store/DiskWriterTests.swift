@@ -4,7 +4,7 @@ import Gossip
 import Testing
 import Transport
 
-@testable import Node
+@testable import Server
 
 /// A writer on a faulty disk, with its commits and their results.
 private struct Bench {

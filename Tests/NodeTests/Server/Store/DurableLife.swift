@@ -5,7 +5,7 @@ import Gossip
 import NodeCore
 import Testing
 
-@testable import Node
+@testable import Server
 
 /// A durable node on a faulty disk, with the real core, journal, recovery and writer. It gets requests, dies at any
 /// moment, and starts again from what the disk has.

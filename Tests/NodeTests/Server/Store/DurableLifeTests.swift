@@ -2,7 +2,7 @@ import Glibc
 import Gossip
 import Testing
 
-@testable import Node
+@testable import Server
 
 @Suite("A durable node on a faulty disk: journal, writer and recovery together")
 struct DurableLifeTests {

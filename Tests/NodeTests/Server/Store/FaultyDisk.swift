@@ -2,7 +2,7 @@ import Engine
 import Glibc
 import Gossip
 
-@testable import Node
+@testable import Server
 
 /// A disk in memory, as unreliable as the rules allow: calls fail where tests want it, take only a part of the bytes,
 /// or are interrupted; the size is limited; and the power may fail.

@@ -1,6 +1,6 @@
-import JSON
 import CRDT
 import Engine
+import JSON
 
 /// Finds those whose patterns fit a subject, in a time that grows with the segments of the subject and with what is found.
 struct SubjectTree<Value: Hashable & Sendable>: Sendable {

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// The grants that NATS clients need (docs/guides/nats.md). Subjects count as topics, except for inboxes and `$HYPHA.`.
 ///
@@ -17,25 +18,25 @@ extension Subjects {
     /// Responders publish on the reply subject with their own rights, so the requester needs the right to publish there,
     /// too.
     func checkMayPublish(
-        _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ engine: borrowing Engine
+        _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let subject = bytes.extracting(message.subject)
-        if !mayReply(on: subject, from: session, engine) { try checkMayWrite(subject, engine) }
+        if !mayReply(on: subject, from: session, tx) { try checkMayWrite(subject, tx) }
         if !message.reply.isEmpty {
             let reply = bytes.extracting(message.reply)
             if InboxOwners.name(in: reply) == nil {
-                try checkMayWrite(reply, engine)
+                try checkMayWrite(reply, tx)
             } else {
                 try checkIsNotForeign(reply, to: clients[session]?.owner ?? [])
             }
         }
-        guard !engine.caller.isOperator, !message.headers.isEmpty else { return }
-        if engine.may(.relay, .topic, Self.text(subject)) { return }
+        guard !tx.caller.isOperator, !message.headers.isEmpty else { return }
+        if tx.may(.relay, .topic, Self.text(subject)) { return }
         for line in Self.text(bytes.extracting(message.headers)).split(whereSeparator: { $0.isNewline }) {
             guard let colon = line.firstIndex(of: ":"),
                 line[..<colon].lowercased().filter({ !$0.isWhitespace }) == "ce-source"
             else { continue }
-            try engine.check(.act, .agent, String(line[line.index(after: colon)...].drop { $0 == " " }))
+            try tx.check(.act, .agent, String(line[line.index(after: colon)...].drop { $0 == " " }))
         }
     }
 
@@ -43,19 +44,19 @@ extension Subjects {
         bytes.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
     }
 
-    private func checkMayWrite(_ subject: RawSpan, _ engine: borrowing Engine) throws(NodeError) {
+    private func checkMayWrite(_ subject: RawSpan, _ tx: borrowing Transaction) throws(NodeError) {
         let start = subject.extracting(0..<min(subject.byteCount, Self.nodePrefix.count))
         if start.isEqual(to: Self.nodePrefix) { throw Self.reserved }
-        if engine.isReserved(topic: subject) { throw Self.reserved }
-        if !engine.caller.isOperator { try engine.checkMayPublish(on: Self.text(subject)) }
+        if tx.posting.isReserved(topic: subject) { throw Self.reserved }
+        if !tx.caller.isOperator { try tx.posting.checkMayPublish(on: Self.text(subject)) }
     }
 
     private static var reserved: NodeError { NodeError(status: 403, message: "only nodes publish on this subject") }
 
     /// Whether a subject is in the client's own inbox, or is the inbox of a request that the client has received. A
     /// read-only caller may not reply: it could outrun the real responder.
-    private func mayReply(on subject: RawSpan, from session: SessionID, _ engine: borrowing Engine) -> Bool {
-        guard let grants = engine.caller.grants, let client = clients[session] else { return false }
+    private func mayReply(on subject: RawSpan, from session: SessionID, _ tx: borrowing Transaction) -> Bool {
+        guard let grants = tx.caller.grants, let client = clients[session] else { return false }
         if inboxes.belongs(subject, to: client.owner) == true { return true }
         guard client.requests.contains(subject) else { return false }
         return grants.allowsSome(.act, .agent) || grants.allowsSome(.write, .topic)
@@ -69,32 +70,32 @@ extension Subjects {
     // MARK: - Subscribing
 
     /// Refuses a subscription that could match a message that the engine's caller may not read.
-    func checkMaySubscribe(_ interest: Interest, _ pattern: AddressPattern, _ engine: borrowing Engine)
+    func checkMaySubscribe(_ interest: Interest, _ pattern: AddressPattern, _ tx: borrowing Transaction)
         throws(NodeError)
     {
-        guard !engine.caller.isOperator else { return }
+        guard !tx.caller.isOperator else { return }
         // A member of a queue takes messages away from the other members.
-        if !interest.queue.isEmpty { try engine.check(.write, .group, String(decoding: interest.queue, as: UTF8.self)) }
+        if !interest.queue.isEmpty { try tx.check(.write, .group, String(decoding: interest.queue, as: UTF8.self)) }
         let (text, segments) = (interest.pattern, pattern.segments)
         guard InboxOwners.name(in: text.span.bytes) == nil else { return }
         if segments.count > 2, segments[0] == .text(Self.hypha), case .text(let second) = segments[1] {
             let rest = String(decoding: AddressPattern(Array(segments.dropFirst(2))).text, as: UTF8.self)
             switch String(decoding: second, as: UTF8.self) {
-            case "scope", "signal": return try engine.checkMayRead(all: try Filter(scope: rest, topic: nil))
+            case "scope", "signal": return try tx.events.checkMayRead(all: try Filter(scope: rest, topic: nil))
             case "mail":
                 let agents = String(decoding: JSONText.canonical(rest), as: UTF8.self)
-                return try engine.check([Need.all(.act, .agent, agents)])
+                return try tx.check([Need.all(.act, .agent, agents)])
             default: break
             }
         }
         let topic = String(decoding: text, as: UTF8.self)
         // Watching a key-value bucket needs only the grant for its namespace.
         if pattern.address != nil, topic.hasPrefix("ContextEvents."),
-            engine.may(.read, .context, String(topic.dropFirst("ContextEvents.".count)))
+            tx.may(.read, .context, String(topic.dropFirst("ContextEvents.".count)))
         {
             return
         }
-        try engine.checkMayRead(all: try Filter(scope: nil, topic: topic))
+        try tx.events.checkMayRead(all: try Filter(scope: nil, topic: topic))
     }
 }
 

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Where the parts of a message lie. What is left out is empty.
 struct SubjectMessage {
@@ -94,21 +95,20 @@ extension Subjects {
     /// Gives a message to all who want it, here and at other nodes. Returns whether anybody does.
     @discardableResult
     mutating func pass(
-        _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID?, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID?, _ tx: inout Transaction
     ) -> Bool {
-        let route = route(bytes.extracting(message.subject), engine.meter)
+        let route = route(bytes.extracting(message.subject), tx.meter)
         guard !route.isEmpty else { return false }
         let silent = session.flatMap { clients[$0]?.settings.hasEcho == false ? $0 : nil }
         var written = WrittenMessage(message)
-        let isHeard = deliver(&written, bytes, to: route, except: silent, &reaction)
+        let isHeard = deliver(&written, bytes, to: route, except: silent)
         guard !route.peers.isEmpty || !route.peerQueues.isEmpty else { return isHeard }
         let chosen = choose(route.peerQueues)
         for peer in route.peers {
-            forward(message, bytes, to: peer, forEverybody: true, chosen[peer] ?? [], &engine, &reaction)
+            forward(message, bytes, to: peer, forEverybody: true, chosen[peer] ?? [], &tx)
         }
         for (peer, queues) in chosen.sorted(by: { $0.key < $1.key }) where !route.peers.contains(peer) {
-            forward(message, bytes, to: peer, forEverybody: false, queues, &engine, &reaction)
+            forward(message, bytes, to: peer, forEverybody: false, queues, &tx)
         }
         return true
     }
@@ -120,7 +120,7 @@ extension Subjects {
         var found = route(bytes.extracting(message.subject), meter)
         removeClients(from: &found) { $0 != session }
         var written = WrittenMessage(message)
-        _ = deliver(&written, bytes, to: found, except: nil, &reaction)
+        _ = deliver(&written, bytes, to: found, except: nil)
     }
 
     private func removeClients(from route: inout Route, where isExcluded: (SessionID) -> Bool) {
@@ -130,11 +130,11 @@ extension Subjects {
     }
 
     /// Removes the clients of this node that may not read the event in a dead letter.
-    private func hide(_ letter: SubjectMessage, _ bytes: RawSpan, from route: inout Route, _ engine: borrowing Engine) {
+    private func hide(_ letter: SubjectMessage, _ bytes: RawSpan, from route: inout Route, _ tx: borrowing Transaction) {
         let data = bytes.extracting(letter.payload)
         guard let event = EnclosedEvent(in: data) else { return }
         removeClients(from: &route) { session in
-            !engine.mayRead(enclosed: event, in: data, for: clients[session]?.caller ?? Caller.nobody)
+            !tx.events.mayRead(enclosed: event, in: data, for: clients[session]?.caller ?? Caller.nobody)
         }
     }
 
@@ -145,12 +145,12 @@ extension Subjects {
     ) -> Bool {
         var isHeard = !route.queues.isEmpty
         for id in route.everybody where receivers[Int(id)].session != silent {
-            give(&message, bytes, to: id, &reaction)
+            give(&message, bytes, to: id)
             isHeard = true
         }
         for (_, members) in route.queues {
             turn &+= 1
-            give(&message, bytes, to: members[turn % members.count], &reaction)
+            give(&message, bytes, to: members[turn % members.count])
         }
         return isHeard
     }
@@ -169,7 +169,7 @@ extension Subjects {
         _ message: inout WrittenMessage, _ bytes: RawSpan, to id: Int32, _ reaction: inout Reaction
     ) {
         let receiver = receivers[Int(id)]
-        let range = message.write(bytes, withHeaders: receiver.wantsHeaders, &reaction)
+        let range = message.write(bytes, withHeaders: receiver.wantsHeaders)
         reaction.effects.append(.message(receiver.session, subscription: receiver.number, range))
         let reply = message.parts.reply
         if !reply.isEmpty { clients[receiver.session]?.noteRequest(reply: bytes.extracting(reply)) }
@@ -188,17 +188,17 @@ extension Subjects {
         let answer = SubjectMessage(
             subject: 0..<subject.count, reply: 0..<0, headers: subject.count..<all.count, payload: all.count..<all.count
         )
-        respond(answer, all.span.bytes, to: session, meter, &reaction)
+        respond(answer, all.span.bytes, to: session, meter)
     }
 
     // MARK: - Other nodes
 
     private mutating func forward(
         _ message: SubjectMessage, _ bytes: RawSpan, to peer: ReplicaID, forEverybody: Bool, isSecond: Bool = false,
-        _ queues: [[UInt8]], _ engine: inout Engine, _ reaction: inout Reaction
+        _ queues: [[UInt8]], _ tx: inout Transaction
     ) {
-        guard engine.cluster.unsentBytes(to: peer) < Self.maximumUnsent else { return counters.dropped += 1 }
-        let isSent = engine.send(SubjectFrame.type, to: peer, &reaction) { out in
+        guard tx.cluster.unsentBytes(to: peer) < Self.maximumUnsent else { return counters.dropped += 1 }
+        let isSent = tx.cluster.send(SubjectFrame.type, to: peer) { out in
             out += [1, (forEverybody ? 1 : 0) | (isSecond ? 2 : 0)]
             if message.isDeadLetter { out[out.count - 1] |= 4 }
             out.append(varint: UInt64(queues.count))
@@ -213,7 +213,7 @@ extension Subjects {
     }
 
     mutating func receive(
-        message cursor: inout ByteCursor, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        message cursor: inout ByteCursor, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(DecodeError) {
         let kind = try cursor.u8(bytes)
         var queues: Set<[UInt8]> = []
@@ -224,19 +224,19 @@ extension Subjects {
         let reply = try cursor.block(bytes, limit: 4_096)
         let headers = try cursor.block(bytes, limit: 2 << 20)
         let payload = headers.upperBound..<bytes.byteCount
-        var route = route(bytes.extracting(subject), engine.meter)
+        var route = route(bytes.extracting(subject), tx.meter)
         if kind & 1 == 0 { route.everybody = [] }
         // The last member here may have left meanwhile: then another node gets the message, once.
         let others = route.peerQueues.filter { queues.contains($0.name) }
         route.queues.removeAll { !queues.contains($0.name) }
         var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
         message.isDeadLetter = kind & 4 != 0
-        if message.isDeadLetter { hide(message, bytes, from: &route, engine) }
+        if message.isDeadLetter { hide(message, bytes, from: &route, tx) }
         var written = WrittenMessage(message)
-        _ = deliver(&written, bytes, to: route, except: nil, &reaction)
+        _ = deliver(&written, bytes, to: route, except: nil)
         guard kind & 2 == 0, !others.isEmpty else { return }
         for (peer, queues) in choose(others).sorted(by: { $0.key < $1.key }) {
-            forward(message, bytes, to: peer, forEverybody: false, isSecond: true, queues, &engine, &reaction)
+            forward(message, bytes, to: peer, forEverybody: false, isSecond: true, queues, &tx)
         }
     }
 
@@ -247,61 +247,61 @@ extension Subjects {
         return ownSubjects > 0 ? [.bus, .semp, .message] : .bus
     }
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if case .event(let event) = change, event.isLive { news.append(event.position) }
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func advance(_ tx: inout Transaction) {
         let positions = news
         news = []
-        let slice = engine.meter.slice(steps: Meter.stepsPerUnit / 4)
-        for position in positions where engine.cluster.log.holds(position) {
-            if engine.meter.isOver(slice) { news.append(position) } else { show(position, &engine, &reaction) }
+        let slice = tx.meter.slice(steps: Meter.stepsPerUnit / 4)
+        for position in positions where tx.events.holds(position) {
+            if tx.meter.isOver(slice) { news.append(position) } else { show(position, &tx) }
         }
         if let next = news.first { silent = silent.filter { $0.key >= next } } else { silent = [:] }
-        tellPeers(&engine, &reaction)
+        tellPeers(&tx)
     }
 
     package var wake: Instant? { news.isEmpty ? nil : Instant(microseconds: 0) }
 
     /// Shows an event to the clients who want it. Each node has it, so it is sent to others only for queues, by the one that has
     /// accepted it.
-    private mutating func show(_ position: Int, _ engine: inout Engine, _ reaction: inout Reaction) {
-        guard let event = engine.readEvent(at: position, for: .node, { EventMessage($0) }) else { return }
-        show(event, position, &engine, &reaction)
+    private mutating func show(_ position: Int, _ tx: inout Transaction) {
+        guard let event = tx.events.read(at: position, for: .node, { EventMessage($0) }) else { return }
+        show(event, position, &tx)
         guard event.kind == .semp else { return }
-        for signal in engine.readSignals(at: position, atMs: engine.cluster.stampMs(reaction.now)) {
+        for signal in tx.readSignals(at: position, atMs: tx.cluster.stampMs) {
             guard let message = EventMessage(signal) else { continue }
-            show(message, position, &engine, &reaction)
+            show(message, position, &tx)
         }
     }
 
     private mutating func show(
-        _ event: EventMessage, _ position: Int, _ engine: inout Engine, _ reaction: inout Reaction
+        _ event: EventMessage, _ position: Int, _ tx: inout Transaction
     ) {
         let bytes = event.bytes.span.bytes
-        var route = route(bytes.extracting(event.parts.subject), engine.meter)
+        var route = route(bytes.extracting(event.parts.subject), tx.meter)
         route.peers = []
-        if engine.name(ofEntryAt: position).log != engine.cluster.log.me { (route.queues, route.peerQueues) = ([], []) }
+        if tx.events.name(ofEntryAt: position).log != tx.cluster.myLog { (route.queues, route.peerQueues) = ([], []) }
         guard !route.isEmpty else { return }
-        if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, engine) }
+        if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, tx) }
         var written = WrittenMessage(event.parts)
-        _ = deliver(&written, bytes, to: route, except: silent[position], &reaction)
+        _ = deliver(&written, bytes, to: route, except: silent[position])
         for (peer, queues) in choose(route.peerQueues).sorted(by: { $0.key < $1.key }) {
-            forward(event.parts, bytes, to: peer, forEverybody: false, queues, &engine, &reaction)
+            forward(event.parts, bytes, to: peer, forEverybody: false, queues, &tx)
         }
     }
 
     /// Makes an event of a message.
     mutating func store(
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        let event = EventMessage.event(of: message, bytes, source: settings.name ?? engine.caller.agent ?? "nats")
-        let before = engine.cluster.log.end
-        _ = try engine.postEvent(event.span.bytes, &reaction)
+        let event = EventMessage.event(of: message, bytes, source: settings.name ?? tx.caller.agent ?? "nats")
+        let before = tx.cluster.log.end
+        _ = try tx.posting.post(event.span.bytes)
         counters.stored += 1
-        if !settings.hasEcho { for position in before..<engine.cluster.log.end { silent[position] = session } }
+        if !settings.hasEcho { for position in before..<tx.cluster.log.end { silent[position] = session } }
     }
 }
 

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Messages on subjects, as clients of NATS know them (docs/guides/nats.md): who wants one now gets it, at whatever node, and nobody
 /// keeps it. Besides these, its clients get the events of the cluster.
@@ -94,20 +95,20 @@ package struct Subjects: Service {
 
     /// Takes what clients of NATS do. `engine.caller` is the client.
     package mutating func take(
-        _ input: SubjectInput, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ input: SubjectInput, _ bytes: RawSpan, _ tx: inout Transaction
     ) {
         switch input {
         case .opened(let session, let settings, _):
             if clients[session] != nil { close(session) }
             clients[session] = Client(
-                settings: settings, caller: engine.caller, owner: InboxOwners.owner(engine.caller))
+                settings: settings, caller: tx.caller, owner: InboxOwners.owner(tx.caller))
         case .closed(let session): close(session)
         case .pass(let session, let command):
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
             let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             do throws(NodeError) {
-                try checkMayPublish(message, bytes, from: session, engine)
-                pass(message, bytes, from: nil, &engine, &reaction)
+                try checkMayPublish(message, bytes, from: session, tx)
+                pass(message, bytes, from: nil, &tx)
             } catch {
                 counters.refused += 1
             }
@@ -115,14 +116,14 @@ package struct Subjects: Service {
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
             var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             if !shown.isEmpty { message.shown = shown }
-            respond(message, bytes, to: session, engine.meter, &reaction)
+            respond(message, bytes, to: session, tx.meter)
         case .commands(let session, let commands):
-            clients[session]?.caller = engine.caller
+            clients[session]?.caller = tx.caller
             guard let settings = clients[session]?.settings else { break }
-            slice = engine.meter.slice(steps: Self.maximumDeliveriesPerInput)
-            for command in commands { perform(command, of: session, settings, bytes, &engine, &reaction) }
+            slice = tx.meter.slice(steps: Self.maximumDeliveriesPerInput)
+            for command in commands { perform(command, of: session, settings, bytes, &tx) }
         }
-        tellPeers(&engine, &reaction)
+        tellPeers(&tx)
     }
 
     /// Closes the connection of a client that is not authorised or has exceeded its limits.
@@ -143,16 +144,16 @@ package struct Subjects: Service {
     package var sessions: [SessionID] { clients.keys.sorted() }
 
     /// What a client may do has changed: ends its subscriptions to what `engine.caller` may not see any more.
-    package mutating func check(_ session: SessionID, _ engine: inout Engine, _ reaction: inout Reaction) {
-        clients[session]?.caller = engine.caller
+    package mutating func check(_ session: SessionID, _ tx: inout Transaction) {
+        clients[session]?.caller = tx.caller
         for (_, id) in (clients[session]?.subscriptions ?? [:]).sorted(by: { $0.key < $1.key }) {
-            guard let known = subscriptions[id], (try? checkMaySubscribe(known.interest, known.pattern, engine)) == nil
+            guard let known = subscriptions[id], (try? checkMaySubscribe(known.interest, known.pattern, tx)) == nil
             else { continue }
             end(id)
             let subject = String(decoding: known.pattern.text, as: UTF8.self)
-            say("-ERR 'Permissions Violation for Subscription to \"\(subject)\"'", to: session, &reaction)
+            say("-ERR 'Permissions Violation for Subscription to \"\(subject)\"'", to: session)
         }
-        tellPeers(&engine, &reaction)
+        tellPeers(&tx)
     }
 
     private mutating func close(_ session: SessionID) {
@@ -168,13 +169,13 @@ package struct Subjects: Service {
 
     private mutating func perform(
         _ command: SubjectCommand, of session: SessionID, _ settings: SubjectClient, _ bytes: RawSpan,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) {
         func text(_ range: Range<Int>) -> String {
             bytes.extracting(range).withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
         }
         switch command {
-        case .ping: return say("PONG", to: session, &reaction)
+        case .ping: return say("PONG", to: session)
         case .subscribe(let number, let subject, let queue):
             do throws(NodeError) {
                 let pattern = bytes.extracting(subject).withUnsafeBytes { Array($0) }
@@ -184,29 +185,29 @@ package struct Subjects: Service {
                     interest.owner = clients[session]?.owner ?? []
                     try checkIsNotForeign(bytes.extracting(subject), to: interest.owner)
                 }
-                try subscribe(session, number, interest, engine)
+                try subscribe(session, number, interest, tx)
             } catch {
                 counters.refused += 1
                 refusals.append(error)
                 let isRight = error.status == 401 || error.status == 403
                 let words = isRight ? "Permissions Violation for Subscription to \"\(text(subject))\"" : error.message
-                return say("-ERR '\(words)'", to: session, &reaction)
+                return say("-ERR '\(words)'", to: session)
             }
         case .unsubscribe(let number, let most): unsubscribe(session, number, after: most)
         case .publish(let subject, let reply, let headers, let payload, let isStored):
             let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             do throws(NodeError) {
                 if isStored {
-                    try store(message, bytes, from: session, settings, &engine, &reaction)
+                    try store(message, bytes, from: session, settings, &tx)
                 } else {
-                    try checkMayPublish(message, bytes, from: session, engine)
-                    guard !engine.meter.isOver(slice) else {
+                    try checkMayPublish(message, bytes, from: session, tx)
+                    guard !tx.meter.isOver(slice) else {
                         throw NodeError(status: 422, message: "Too Many Deliveries: publish fewer messages at once")
                     }
                     counters.published += 1
-                    let isHeard = pass(message, bytes, from: session, &engine, &reaction)
+                    let isHeard = pass(message, bytes, from: session, &tx)
                     if !isHeard, !reply.isEmpty, settings.wantsNoResponders {
-                        sayNobody(message, bytes, to: session, engine.meter, &reaction)
+                        sayNobody(message, bytes, to: session, tx.meter)
                     }
                 }
             } catch {
@@ -214,16 +215,16 @@ package struct Subjects: Service {
                 refusals.append(error)
                 let isRight = error.status == 401 || error.status == 403
                 let words = isRight ? "Permissions Violation for Publish to \"\(text(subject))\"" : error.message
-                return say("-ERR '\(words)'", to: session, &reaction)
+                return say("-ERR '\(words)'", to: session)
             }
         }
-        if settings.isVerbose { say("+OK", to: session, &reaction) }
+        if settings.isVerbose { say("+OK", to: session) }
     }
 
     // MARK: - Subscriptions
 
     private mutating func subscribe(
-        _ session: SessionID, _ number: UInt32, _ interest: Interest, _ engine: borrowing Engine
+        _ session: SessionID, _ number: UInt32, _ interest: Interest, _ tx: borrowing Transaction
     ) throws(NodeError) {
         guard let pattern = AddressPattern(interest.pattern), pattern.segments.count <= Self.maximumSegments else {
             throw NodeError(status: 400, message: "Invalid Subject")
@@ -238,7 +239,7 @@ package struct Subjects: Service {
         guard clients[session]?.subscriptions.count ?? 0 < Self.maximumSubscriptions else {
             throw NodeError(status: 400, message: "maximum subscriptions exceeded")
         }
-        try checkMaySubscribe(interest, pattern, engine)
+        try checkMaySubscribe(interest, pattern, tx)
         if let old = clients[session]?.subscriptions[number] { end(old) }
         let id = freeNumbers.popLast() ?? Int32(receivers.count)
         let wantsHeaders = clients[session]?.settings.wantsHeaders ?? false
@@ -287,12 +288,12 @@ package struct Subjects: Service {
     // MARK: - Peers
 
     /// Tells all peers what has changed. A message that follows comes behind that.
-    mutating func tellPeers(_ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func tellPeers(_ tx: inout Transaction) {
         guard !changes.isEmpty else { return }
-        let address = engine.settings.natsAddress
-        let isWhole = engine.cluster.isWholeDue(SubjectFrame.type)
+        let address = tx.settings.natsAddress
+        let isWhole = tx.cluster.isWholeDue(SubjectFrame.type)
         let frames = isWhole ? everything(address) : Self.frames(changes, isWhole: false, address)
-        engine.announce(SubjectFrame.type, frames, isWhole: isWhole, &reaction)
+        tx.cluster.announce(SubjectFrame.type, frames, isWhole: isWhole)
         changes.removeAll(keepingCapacity: true)
     }
 
@@ -314,25 +315,25 @@ package struct Subjects: Service {
         }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .linked(let peer, _):
             addresses[peer] = addresses[peer] ?? ""
-            let address = engine.settings.natsAddress
+            let address = tx.settings.natsAddress
             if !isKnown, !address.isEmpty {
                 isKnown = true
-                engine.announce(SubjectFrame.type, everything(address), isWhole: true, &reaction)
+                tx.cluster.announce(SubjectFrame.type, everything(address), isWhole: true)
             }
-            engine.introduce(SubjectFrame.type, to: peer, &reaction) { everything(address) }
+            tx.cluster.introduce(SubjectFrame.type, to: peer) { everything(address) }
         case .unlinked(let peer):
             addresses[peer] = nil
             forget(peer)
         case .frame(SubjectFrame.type, let peer, let bytes):
-            do throws(DecodeError) { try receive(bytes.span.bytes, from: peer, &engine, &reaction) } catch {
-                engine.closeLink(to: peer, "a bad frame about subjects (\(error))", &reaction)
+            do throws(DecodeError) { try receive(bytes.span.bytes, from: peer, &tx) } catch {
+                tx.cluster.closeLink(to: peer, "a bad frame about subjects (\(error))")
             }
             // A subscription may have had its last message.
-            tellPeers(&engine, &reaction)
+            tellPeers(&tx)
         case .stopping:
             for session in clients.keys.sorted() {
                 reaction.effects.append(.close(session, code: 1_001, reason: ""))
@@ -356,10 +357,10 @@ package struct Subjects: Service {
     }
 
     private mutating func receive(
-        _ bytes: RawSpan, from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction
+        _ bytes: RawSpan, from peer: ReplicaID, _ tx: inout Transaction
     ) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
-        guard try cursor.u8(bytes) == 0 else { return try receive(message: &cursor, bytes, &engine, &reaction) }
+        guard try cursor.u8(bytes) == 0 else { return try receive(message: &cursor, bytes, &tx) }
         if try cursor.u8(bytes) == 1 { forget(peer) }
         if routes.count > 0 { routes = ByteMap() }
         addresses[peer] = try cursor.text(bytes, limit: 1_024)

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Queues
 import Soorma
 
@@ -72,23 +73,23 @@ extension SoormaEvents {
     // MARK: - Evidence
 
     /// Reads an event that was published; nil if it is on none of Soorma's topics.
-    func publication(_ event: AppliedEvent, _ engine: borrowing Engine) -> Publication? {
+    func publication(_ event: AppliedEvent, _ tx: borrowing Transaction) -> Publication? {
         // The log may have dropped it since.
-        guard engine.cluster.log.holds(event.position) else { return nil }
-        let node = engine.writer(of: engine.cluster.log.stamp(at: event.position))
-        return engine.readEvent(at: event.position, for: .node) { json in
+        guard tx.events.holds(event.position) else { return nil }
+        let node = tx.writer(of: tx.events.stamp(at: event.position))
+        return tx.events.read(at: event.position, for: .node) { json in
             let view = event.view
             guard let topic = SoormaTopic(json.extracting(view.address)),
                 let agent = JSONText.text(canonical: json.extracting(view.agent)).map({ Array($0.utf8) })
             else { return nil }
             var evidence = Evidence(type: Evidence.hash(json.extracting(view.typeText)))
-            evidence.isRemote = node != engine.replica
+            evidence.isRemote = node != tx.cluster.me
             if !view.correlation.isEmpty { evidence.correlation = Evidence.hash(json.extracting(view.correlation)) }
             if let here = sessions[agent]?.count, let fields = try? BusFields(json, isStored: true) {
                 // Clients publish where they listen. Of several clients with one name, it is unknown which one
                 // published.
-                evidence.isOwn = node == engine.replica && here == 1
-                if let task = task(of: json.extracting(view.correlation), engine) {
+                evidence.isOwn = node == tx.cluster.me && here == 1
+                if let task = task(of: json.extracting(view.correlation), tx) {
                     (evidence.task, evidence.data) = task
                 } else if let id = Envelope.taskID(fields, json) {
                     evidence.task = Evidence.hash(id.span.bytes)
@@ -116,25 +117,25 @@ extension SoormaEvents {
             clients = []
         }
         for session in clients {
-            let done = streams[session]?.inFlight.note(evidence, now: reaction.now) ?? []
+            let done = streams[session]?.inFlight.note(evidence, now: tx.now) ?? []
             counters.proven += done.count
-            finish(done, of: session, &queues, &reaction)
+            finish(done, of: session, &queues)
         }
         guard evidence.correlation != 0 else { return }
         let answer = InFlightEvents.Event.answer(to: evidence.correlation, evidence.type)
         for session in awaiting[answer]?.sorted() ?? [] {
             let done = streams[session]?.inFlight.answered(answer) ?? []
             counters.proven += done.count
-            finish(done, of: session, &queues, &reaction)
+            finish(done, of: session, &queues)
         }
     }
 
     /// The task that has a sub-task with this correlation id, and that task's data, as hashes.
-    private func task(of correlation: RawSpan, _ engine: borrowing Engine) -> (task: UInt64, data: UInt64)? {
+    private func task(of correlation: RawSpan, _ tx: borrowing Transaction) -> (task: UInt64, data: UInt64)? {
         guard let id = JSONText.text(canonical: correlation), let key = taskContexts.newest(Array(id.utf8)),
             let task = Tenancy.parts(key).last
         else { return nil }
-        let data = engine.documents.value(of: "data", in: DocumentKind.taskContext.name(key))
+        let data = tx.documents.value(of: "data", in: DocumentKind.taskContext.name(key))
         return (Evidence.hash(task), data.map { Evidence.hash($0.span.bytes) } ?? 0)
     }
 }
@@ -146,12 +147,12 @@ extension SoormaEvents: ConsumerAdapter {
     /// which the agent asked for them: an SDK publishes a request first and stores what it needs for the result then,
     /// and reads no result meanwhile.
     package func affinity(
-        of event: EventView, _ json: RawSpan, in group: String, _ engine: borrowing Engine
+        of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction
     ) -> Affinity {
         guard !event.correlation.isEmpty else { return .none }
         let correlation = json.extracting(event.correlation)
         let hash = Evidence.hash(correlation)
-        var affinity = Affinity(key: task(of: correlation, engine)?.task ?? hash)
+        var affinity = Affinity(key: task(of: correlation, tx)?.task ?? hash)
         if let topic = SoormaTopic(json.extracting(event.address)), let (name, node) = requesters[hash],
             Self.group(String(decoding: name, as: UTF8.self), topic) == group
         {
@@ -161,10 +162,10 @@ extension SoormaEvents: ConsumerAdapter {
     }
 
     package mutating func deliver(
-        _ event: AssignedEvent, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ event: AssignedEvent, _ tx: inout Transaction
     ) -> DeliveryResult {
         // A copy of an event that was under way may have waited for longer than the log keeps it.
-        guard let position = engine.position(of: event.key) else { return .isDone }
+        guard let position = tx.position(of: event.key) else { return .isDone }
         // An id that was published at two nodes at once is sent once.
         if let other = recentIDs[event.group, default: RecentIDs()].note(event.id, event.key) {
             let isUnderWay = streams.values.contains { $0.inFlight.contains(other, of: event.group) }
@@ -176,7 +177,7 @@ extension SoormaEvents: ConsumerAdapter {
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         let start = reaction.bytes.count
         reaction.bytes.append(constant: "event: message\ndata: ")
-        let sent = engine.readEvent(at: position, for: .node) { json -> InFlightEvents.Event? in
+        let sent = tx.events.read(at: position, for: .node) { json -> InFlightEvents.Event? in
             guard let fields = try? BusFields(json, isStored: true) else { return nil }
             Envelope.append(json, fields, into: &reaction.bytes)
             return InFlightEvents.Event(event, fields, json)
@@ -187,7 +188,7 @@ extension SoormaEvents: ConsumerAdapter {
         reaction.effects.append(.send(session, start..<reaction.bytes.count))
         counters.delivered += 1
         if let answer = sent.answer { awaiting[answer, default: []].insert(session) }
-        if streams[session]?.inFlight.sent(sent, now: reaction.now) == true {
+        if streams[session]?.inFlight.sent(sent, now: tx.now) == true {
             reaction.effects.append(.notify(session))
         }
         let owed = streams[session]?.owedBytes ?? 0

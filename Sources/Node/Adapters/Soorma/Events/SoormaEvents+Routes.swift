@@ -1,4 +1,4 @@
-import API
+import Kit
 import Soorma
 
 extension SoormaEvents {

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 import Queues
 import Soorma
 
@@ -77,13 +77,12 @@ package struct SoormaEvents: Service {
     package init() {}
 
     package mutating func answer(
-        _ request: SoormaEventsRequest, _ call: Call, _ body: RawSpan, _ queues: inout Queues, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ request: SoormaEventsRequest, _ call: Call, _ body: RawSpan, _ queues: inout Queues, _ tx: inout Transaction
     ) throws(NodeError) {
         switch request {
         case .publish:
             let (event, given) = try Envelope.read(body)
-            let (status, stored) = try engine.postEvent(event.span.bytes, &reaction)
+            let (status, stored) = try tx.posting.post(event.span.bytes)
             counters.published += 1
             let id = given ?? EventView(reaction.bytes.span.bytes.extracting(stored))?.id.text ?? ""
             reaction.reply(
@@ -93,20 +92,20 @@ package struct SoormaEvents: Service {
                     ("message", .string(status == 201 ? "published" : "published before")),
                 ]))
         case .stream(let patterns, let agentID, let agentName):
-            try engine.checkOpen()
+            try tx.checkOpen()
             // SDKs do not repeat what their handlers publish here, so it must not be refused.
-            try engine.checkWritable()
+            try tx.cluster.checkWritable()
             let stream = Stream(
-                name: agentName ?? agentID, topics: SoormaTopic.matching(patterns), connection: engine.newID())
-            try open(stream, &queues, &engine, &reaction)
+                name: agentName ?? agentID, topics: SoormaTopic.matching(patterns), connection: tx.newID())
+            try open(stream, &queues, &tx)
             let session = SessionID(call.id.rawValue)
             reaction.effects.append(.stream(call.id))
-            engine.opened(session, .soormaStream, agent: agentID, &reaction)
+            tx.opened(session, .soormaStream, agent: agentID)
             streams[session] = stream
             sessions[Array(stream.name.utf8), default: []].insert(session)
-            join(session, stream, &queues, &engine, &reaction)
-            send("connected", to: session, &reaction, [("topics", .texts(patterns)), ("agent_id", .string(agentID))])
-            heartbeatDue = heartbeatDue ?? reaction.now.advanced(milliseconds: Self.heartbeatMs)
+            join(session, stream, &queues, &tx)
+            send("connected", to: session, [("topics", .texts(patterns)), ("agent_id", .string(agentID))])
+            heartbeatDue = heartbeatDue ?? tx.now.advanced(milliseconds: Self.heartbeatMs)
         }
     }
 
@@ -134,40 +133,39 @@ package struct SoormaEvents: Service {
 
     /// Finds or creates the groups of a stream. All grants are checked first, so a refused stream creates no group.
     private func open(
-        _ stream: Stream, _ queues: inout Queues, _ engine: inout Engine, _ reaction: inout Reaction
+        _ stream: Stream, _ queues: inout Queues, _ tx: inout Transaction
     ) throws(NodeError) {
         for topic in stream.topics {
-            try engine.check([.write(.group, Self.group(stream.name, topic)), .read(.topic, topic.rawValue)])
+            try tx.check([.write(.group, Self.group(stream.name, topic)), .read(.topic, topic.rawValue)])
         }
         for topic in stream.topics {
             let filter = try Filter(scope: nil, topic: topic.rawValue)
-            try queues.open(Self.group(stream.name, topic), filter, Self.options(topic), &engine, &reaction)
+            try queues.open(Self.group(stream.name, topic), filter, Self.options(topic), &tx)
         }
     }
 
     private func join(
-        _ session: SessionID, _ stream: Stream, _ queues: inout Queues, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ session: SessionID, _ stream: Stream, _ queues: inout Queues, _ tx: inout Transaction
     ) {
         for topic in stream.topics {
-            queues.join(session, Self.group(stream.name, topic), Self.options(topic), .byAdapter, &engine, &reaction)
+            queues.join(session, Self.group(stream.name, topic), Self.options(topic), .byAdapter, &tx)
         }
     }
 
     /// Makes groups again that were deleted while a stream consumed them.
-    private mutating func rejoin(_ queues: inout Queues, _ engine: inout Engine, _ reaction: inout Reaction) {
+    private mutating func rejoin(_ queues: inout Queues, _ tx: inout Transaction) {
         for (session, stream) in streams.sorted(by: { $0.key < $1.key }) {
-            guard let joined = engine.presence.mine[session]?.groups.count, joined < stream.topics.count else {
+            guard let joined = tx.clients.presence.mine[session]?.groups.count, joined < stream.topics.count else {
                 continue
             }
             do throws(NodeError) {
-                let caller = engine.sessions[session]?.caller ?? .nobody
-                try engine.acting(as: caller) { (engine) throws(NodeError) in
-                    try open(stream, &queues, &engine, &reaction)
+                let caller = tx.clients.sessions[session]?.caller ?? .nobody
+                try tx.acting(as: caller) { (tx) throws(NodeError) in
+                    try open(stream, &queues, &tx)
                 }
-                join(session, stream, &queues, &engine, &reaction)
+                join(session, stream, &queues, &tx)
             } catch {
-                engine.end(session, code: 1_006, "connect again", &reaction)
+                tx.clients.end(session, code: 1_006, "connect again")
             }
         }
     }
@@ -176,72 +174,72 @@ package struct SoormaEvents: Service {
 
     package var followedEvents: EventKinds { areGroupsUsed ? .bus : [] }
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         // Without groups, the index is not kept up to date.
         taskContexts.follow(areGroupsUsed ? change : .everything)
         switch change {
         case .event(let event) where event.isLive:
-            if !streams.isEmpty, !engine.isCatchingUp { taskContexts.refresh(engine.documents) }
-            if let publication = publication(event, engine) { published.append(publication) }
+            if !streams.isEmpty, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
+            if let publication = publication(event, tx) { published.append(publication) }
         case .document(.agent, let key) where !streams.isEmpty:
             let agent = String(decoding: key, as: UTF8.self)
-            for session in engine.sessions.ids(of: agent)
-            where engine.sessions[session]?.agent?.isSame(as: agent) ?? false {
-                streams[session]?.isStopping = !engine.isAgent(agent)
+            for session in tx.clients.sessions.ids(of: agent)
+            where tx.clients.sessions[session]?.agent?.isSame(as: agent) ?? false {
+                streams[session]?.isStopping = !tx.agents.exists(agent)
             }
         case .event, .document, .everything: break
         }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         if !streams.isEmpty { noticed.append(occurrence) }
     }
 
     /// Does what has become due, and lets the queue groups do so: their events for SDKs are sent here.
-    package mutating func advance(_ queues: inout Queues, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
         areGroupsUsed = queues.count > 0
-        if areGroupsUsed, !engine.isCatchingUp { taskContexts.refresh(engine.documents) }
-        for publication in published { follow(publication, &queues, &reaction) }
+        if areGroupsUsed, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
+        for publication in published { follow(publication, &queues) }
         published.removeAll(keepingCapacity: true)
-        for occurrence in noticed { follow(occurrence, &queues, &engine, &reaction) }
+        for occurrence in noticed { follow(occurrence, &queues, &tx) }
         noticed.removeAll(keepingCapacity: true)
-        if let due = heartbeatDue, due <= reaction.now {
-            for session in streams.keys.sorted() { send("heartbeat", to: session, &reaction) }
-            heartbeatDue = streams.isEmpty ? nil : reaction.now.advanced(milliseconds: Self.heartbeatMs)
+        if let due = heartbeatDue, due <= tx.now {
+            for session in streams.keys.sorted() { send("heartbeat", to: session) }
+            heartbeatDue = streams.isEmpty ? nil : tx.now.advanced(milliseconds: Self.heartbeatMs)
         }
-        if let due = presumeDue, due <= reaction.now { presume(&queues, engine, &reaction) }
-        queues.advance(&self, &engine, &reaction)
+        if let due = presumeDue, due <= tx.now { presume(&queues, &tx) }
+        queues.advance(&self, &tx)
         if seenDrops != queues.dropCount {
             seenDrops = queues.dropCount
             counters.idleGroups = queues.expiredCount
             recentIDs = recentIDs.filter { queues.exists($0.key) }
-            rejoin(&queues, &engine, &reaction)
-            queues.advance(&self, &engine, &reaction)
+            rejoin(&queues, &tx)
+            queues.advance(&self, &tx)
         }
-        if isLeaving, !hasEventsInFlight { engine.postponeLeaving(to: reaction.now, reaction) }
+        if isLeaving, !hasEventsInFlight { tx.postponeLeaving(to: tx.now, reaction) }
     }
 
     private var hasEventsInFlight: Bool { streams.values.contains { $0.inFlight.count > 0 } }
 
     private mutating func follow(
-        _ occurrence: Occurrence, _ queues: inout Queues, _ engine: inout Engine, _ reaction: inout Reaction
+        _ occurrence: Occurrence, _ queues: inout Queues, _ tx: inout Transaction
     ) {
         switch occurrence {
-        case .closed(let session, _): close(session, &queues, engine, &reaction)
-        case .emptied(let session): emptied(session, &queues, engine, &reaction)
+        case .closed(let session, _): close(session, &queues, &tx)
+        case .emptied(let session): emptied(session, &queues, &tx)
         case .leaving:
             // A second request does not wait.
             guard !isLeaving else { return }
             isLeaving = true
-            for session in streams.keys.sorted() { queues.setFull(session, true, engine, &reaction) }
-            let end = reaction.now.advanced(milliseconds: Self.finishMs)
-            if hasEventsInFlight { engine.postponeLeaving(to: end, reaction) }
+            for session in streams.keys.sorted() { queues.setFull(session, true, &tx) }
+            let end = tx.now.advanced(milliseconds: Self.finishMs)
+            if hasEventsInFlight { tx.postponeLeaving(to: end, reaction) }
         case .stopping:
-            for session in streams.keys.sorted() where engine.sessions[session] != nil {
-                send("disconnected", to: session, &reaction, [("reason", .string("this node is leaving the cluster"))])
-                close(session, &queues, engine, &reaction)
+            for session in streams.keys.sorted() where tx.clients.sessions[session] != nil {
+                send("disconnected", to: session, [("reason", .string("this node is leaving the cluster"))])
+                close(session, &queues, &tx)
                 // An SDK whose stream ends properly connects again at once, for ever. After a lost connection it waits.
-                engine.end(session, code: 1_006, "connect again", &reaction)
+                tx.clients.end(session, code: 1_006, "connect again")
             }
             isLeaving = false
         default: break
@@ -250,7 +248,7 @@ package struct SoormaEvents: Service {
 
     /// A stream has ended. Events that its client is not done with go to other clients.
     private mutating func close(
-        _ session: SessionID, _ queues: inout Queues, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction
     ) {
         guard let stream = streams.removeValue(forKey: session) else { return }
         let name = Array(stream.name.utf8)
@@ -259,40 +257,40 @@ package struct SoormaEvents: Service {
         let done = stream.isStopping ? stream.inFlight.delivered : []
         counters.returned += stream.inFlight.count - done.count
         for event in stream.inFlight.all { forget(event, of: session) }
-        finish(done, of: session, &queues, &reaction)
+        finish(done, of: session, &queues)
         for event in stream.inFlight.all.dropFirst(done.count) {
             let copy = recentIDs[event.group]?.giveBack(event.key)
             guard let copy, streams[copy.session] != nil else {
                 recentIDs[event.group]?.forget(copy?.key ?? event.key)
                 continue
             }
-            if deliver(copy, engine, &reaction) == .isFull { queues.setFull(copy.session, true, engine, &reaction) }
+            if deliver(copy, &tx) == .isFull { queues.setFull(copy.session, true, &tx) }
         }
     }
 
     /// All that a client was sent before the last `notify` has left this process.
     private mutating func emptied(
-        _ session: SessionID, _ queues: inout Queues, _ engine: borrowing Engine, _ reaction: inout Reaction
+        _ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction
     ) {
         guard let (done, notifiesAgain) = streams[session]?.inFlight.emptied() else { return }
         if let due = streams[session]?.inFlight.wake { presumeDue = min(presumeDue ?? due, due) }
         counters.presumed += done.count
-        finish(done, of: session, &queues, &reaction)
+        finish(done, of: session, &queues)
         guard !notifiesAgain else { return reaction.effects.append(.notify(session)) }
         let wasFull = streams[session]?.owedBytes ?? 0 > Self.maximumOwedBytes
         streams[session]?.owedBytes = 0
-        if wasFull, !isLeaving { queues.setFull(session, false, engine, &reaction) }
+        if wasFull, !isLeaving { queues.setFull(session, false, &tx) }
     }
 
     /// Takes events for done for which there was no evidence for too long.
-    private mutating func presume(_ queues: inout Queues, _ engine: borrowing Engine, _ reaction: inout Reaction) {
+    private mutating func presume(_ queues: inout Queues, _ tx: inout Transaction) {
         presumeDue = nil
         for session in streams.keys.sorted() {
-            streams[session]?.inFlight.listeningSince = engine.awakeSince
-            let done = streams[session]?.inFlight.expire(now: reaction.now) ?? []
+            streams[session]?.inFlight.listeningSince = tx.awakeSince
+            let done = streams[session]?.inFlight.expire(now: tx.now) ?? []
             if let due = streams[session]?.inFlight.wake { presumeDue = min(presumeDue ?? due, due) }
             counters.presumed += done.count
-            finish(done, of: session, &queues, &reaction)
+            finish(done, of: session, &queues)
         }
     }
 
@@ -302,9 +300,9 @@ package struct SoormaEvents: Service {
     ) {
         for event in events {
             forget(event, of: session)
-            queues.ack(event.key, of: event.group, by: session, &reaction)
+            queues.ack(event.key, of: event.group, by: session)
             guard let copy = recentIDs[event.group]?.copies.removeValue(forKey: event.key) else { continue }
-            queues.ack(copy.key, of: event.group, by: copy.session, &reaction)
+            queues.ack(copy.key, of: event.group, by: copy.session)
         }
     }
 

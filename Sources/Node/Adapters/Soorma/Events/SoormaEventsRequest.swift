@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 import Soorma
 
 /// What Soorma's event service is asked. Its events are bus events on a closed set of topics.

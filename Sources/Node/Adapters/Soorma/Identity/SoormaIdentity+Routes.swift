@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 
 extension SoormaIdentity {
     private static let tag = Tag(name: "Soorma: identity", label: "soorma_identity", asksWho: false, isSoorma: true)

@@ -1,8 +1,8 @@
-import API
 import Access
 import CRDT
 import Engine
 import JSON
+import Kit
 import Soorma
 
 extension DocumentKind {
@@ -28,20 +28,18 @@ package struct SoormaIdentity: Service {
 
     package func answer(
         _ request: SoormaIdentityRequest, _ call: Call, _ bytes: RawSpan, _ access: inout Access,
-        _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let body = try RequestBody(soorma: bytes, mayBeEmpty: true)
         switch request.action {
         case .onboard:
-            let (tenant, admin) = (engine.newID().text, engine.newID().text)
+            let (tenant, admin) = (tx.newID().text, tx.newID().text)
             let name = try body.text("bootstrapAdminExternalRef") ?? admin
             // The key comes first, because only it can be refused.
             let key = try access.issue(
-                request.token, subject: name, roles: [], grants: Self.administration(tenant), for: admin, call, &engine,
-                &reaction)
-            try put(admin, tenant, type: "admin", state: "active", name, &engine, &reaction)
+                request.token, subject: name, roles: [], grants: Self.administration(tenant), for: admin, call, &tx)
+            try put(admin, tenant, type: "admin", state: "active", name, &tx)
             reaction.reply(
                 call.id,
                 .object([
@@ -58,23 +56,23 @@ package struct SoormaIdentity: Service {
             let id: String
             if case .updatePrincipal(let known) = request.action {
                 id = known
-                _ = try principal(id, request.tenant, engine)
+                _ = try principal(id, request.tenant, tx)
             } else {
-                id = engine.newID().text
-                guard engine.keys(of: .principal).count < Self.maximumPrincipals else {
+                id = tx.newID().text
+                guard tx.keys(of: .principal).count < Self.maximumPrincipals else {
                     throw NodeError(
                         status: 507, message: "there are \(Self.maximumPrincipals) principals, which is the most")
                 }
             }
             let name = try body.text("externalRef", limit: Self.maximumNameBytes) ?? id
-            try put(id, request.tenant, type: type, state: state, name, &engine, &reaction)
-            if state != "active" { try access.revoke(for: id, call, &engine, &reaction) }
-            reply(call, id, request.tenant, state, &reaction)
+            try put(id, request.tenant, type: type, state: state, name, &tx)
+            if state != "active" { try access.revoke(for: id, call, &tx) }
+            reply(call, id, request.tenant, state)
         case .revokePrincipal(let id):
-            let known = try principal(id, request.tenant, engine)
-            try put(id, request.tenant, type: known.type, state: "revoked", known.name, &engine, &reaction)
-            try access.revoke(for: id, call, &engine, &reaction)
-            reply(call, id, request.tenant, "revoked", &reaction)
+            let known = try principal(id, request.tenant, tx)
+            try put(id, request.tenant, type: known.type, state: "revoked", known.name, &tx)
+            try access.revoke(for: id, call, &tx)
+            reply(call, id, request.tenant, "revoked")
         case .issueToken:
             guard try body.text("issuanceType") ?? "platform" == "platform" else {
                 throw .invalid(
@@ -82,21 +80,21 @@ package struct SoormaIdentity: Service {
                 )
             }
             let id = try body.requiredText("principalId")
-            let known = try principal(id, request.tenant, engine)
+            let known = try principal(id, request.tenant, tx)
             guard known.state == "active" else { throw .conflict("principal \(id.shown) is \(known.state.shown)") }
             // A user reaches its own memory. Services work for every user of the tenant.
             let wanted = Self.grants(request.tenant, users: known.type.lowercased() == "user" ? "{me}" : ">")
-            let grants = try Self.delegate(wanted, from: call.caller, to: known.name)
-            guard isAvailable(known.name, to: request.tenant, access, engine, reaction) else {
+            let grants = try Self.delegate(wanted, from: tx.caller, to: known.name)
+            guard isAvailable(known.name, to: request.tenant, access, tx) else {
                 throw .conflict(
                     "\(known.name.shown) is somebody whose tokens this tenant did not issue; choose another externalRef"
                 )
             }
             // JSON Web Tokens and certificates are issued elsewhere, so an unused name may still belong to a client.
-            let isClaimed = engine.documents.exists(DocumentKind.principalName.name(known.name))
+            let isClaimed = tx.documents.exists(DocumentKind.principalName.name(known.name))
             guard
-                isClaimed || known.name == id || call.caller.isOperator
-                    || engine.settings.signers.values.joined().isEmpty
+                isClaimed || known.name == id || tx.caller.isOperator
+                    || tx.settings.signers.values.joined().isEmpty
             else {
                 throw NodeError(
                     status: 403,
@@ -105,22 +103,22 @@ package struct SoormaIdentity: Service {
             }
             let token = try access.issue(
                 request.token, subject: known.name, roles: [], grants: AgentGrants.own + grants,
-                untilMs: Self.expiry(of: call.caller), for: id, call, &engine, &reaction)
-            try engine.putOrCreate(
+                untilMs: Self.expiry(of: tx.caller), for: id, call, &tx)
+            try tx.putOrCreate(
                 DocumentKind.principalName.name(known.name),
-                [.set(field: "tenant", value: JSONValue.string(request.tenant).encoded())], &reaction)
+                [.set(field: "tenant", value: JSONValue.string(request.tenant).encoded())])
             reaction.reply(call.id, .object([("token", .string(token)), ("token_type", .string("Bearer"))]))
         case .rotateAdminKey:
             // The old key ends with this answer.
             let owner =
-                Access.principal(of: call.caller, engine) ?? administrator(of: request.tenant, engine)
+                Access.principal(of: tx.caller, tx) ?? administrator(of: request.tenant, tx)
                 ?? "\(request.tenant) admin"
-            let name = call.caller.isOperator ? owner : call.caller.rights.subject
-            let grants = try Self.delegate(Self.administration(request.tenant), from: call.caller, to: name)
+            let name = tx.caller.isOperator ? owner : tx.caller.rights.subject
+            let grants = try Self.delegate(Self.administration(request.tenant), from: tx.caller, to: name)
             let key = try access.issue(
-                request.token, subject: name, roles: [], grants: grants, untilMs: Self.expiry(of: call.caller),
-                for: owner, call, &engine, &reaction)
-            if case .token(let old, _)? = call.caller.credential { try access.revoke(old, call, &engine, &reaction) }
+                request.token, subject: name, roles: [], grants: grants, untilMs: Self.expiry(of: tx.caller),
+                for: owner, call, &tx)
+            if case .token(let old, _)? = tx.caller.credential { try access.revoke(old, call, &tx) }
             reaction.reply(
                 call.id,
                 .object([
@@ -172,27 +170,27 @@ package struct SoormaIdentity: Service {
     /// Whether a tenant may issue a token for an agent's name. Names belong to the whole cluster, and the token opens
     /// the agent's mailbox and namespace. So the name must be the tenant's already, or show no sign of use.
     private func isAvailable(
-        _ name: String, to tenant: String, _ access: Access, _ engine: borrowing Engine, _ reaction: borrowing Reaction
+        _ name: String, to tenant: String, _ access: Access, _ tx: borrowing Transaction
     ) -> Bool {
         guard name != "operator", Tenancy.agent(of: name).isSame(as: name) else { return false }
-        let holders = access.principals(of: name, engine, reaction)
+        let holders = access.principals(of: name, tx)
         for holder in holders {
-            guard let holder, (try? principal(holder, tenant, engine)) != nil else { return false }
+            guard let holder, (try? principal(holder, tenant, tx)) != nil else { return false }
         }
-        if let owner = engine.documents.value(of: "tenant", in: DocumentKind.principalName.name(name)) {
+        if let owner = tx.documents.value(of: "tenant", in: DocumentKind.principalName.name(name)) {
             return owner == JSONValue.string(tenant).encoded()
         }
         // Version 0.1.0 issued tokens without recording the name.
         guard holders.isEmpty else { return true }
-        let isRegistered = engine.documents.names(prefix: DocumentKind.agent.name(name)).contains { rest in
+        let isRegistered = tx.documents.names(prefix: DocumentKind.agent.name(name)).contains { rest in
             Tenancy.agent(of: name + String(decoding: rest, as: UTF8.self)).isSame(as: name)
         }
-        return !isRegistered && !engine.documents.exists("context/agent.\(name)")
+        return !isRegistered && !tx.documents.exists("context/agent.\(name)")
     }
 
-    private func administrator(of tenant: String, _ engine: borrowing Engine) -> String? {
-        engine.keys(of: .principal).lazy.map { String(decoding: $0, as: UTF8.self) }.first {
-            (try? principal($0, tenant, engine))?.type == "admin"
+    private func administrator(of tenant: String, _ tx: borrowing Transaction) -> String? {
+        tx.keys(of: .principal).lazy.map { String(decoding: $0, as: UTF8.self) }.first {
+            (try? principal($0, tenant, tx))?.type == "admin"
         }
     }
 
@@ -206,22 +204,21 @@ package struct SoormaIdentity: Service {
     }
 
     private func put(
-        _ id: String, _ tenant: String, type: String, state: String, _ name: String, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ id: String, _ tenant: String, type: String, state: String, _ name: String, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.putOrCreate(
+        try tx.putOrCreate(
             DocumentKind.principal.name(id),
             [("tenant", tenant), ("type", type), ("state", state), ("name", name)].map { field, text in
                 .set(field: field, value: JSONValue.string(text).encoded())
-            }, &reaction)
+            })
     }
 
     private func principal(
-        _ id: String, _ tenant: String, _ engine: borrowing Engine
+        _ id: String, _ tenant: String, _ tx: borrowing Transaction
     ) throws(NodeError) -> (name: String, type: String, state: String) {
         let document = DocumentKind.principal.name(id)
         func text(_ field: String) -> String? {
-            engine.documents.value(of: field, in: document).flatMap { (try? JSONValue($0))?.string }
+            tx.documents.value(of: field, in: document).flatMap { (try? JSONValue($0))?.string }
         }
         guard text("tenant") == tenant, let name = text("name") else {
             throw .notFound("tenant \(tenant.shown) has no principal \(id.shown)")

@@ -151,7 +151,7 @@ extension [UInt8] {
     init(array values: some Sequence<[UInt8]>) {
         self = [UInt8(ascii: "[")]
         for value in values where !value.isEmpty {
-            guard count < Reaction.longListBytes else { break }
+            guard count < Paging.maximumBulkBytes else { break }
             if count > 1 { append(UInt8(ascii: ",")) }
             self += value
         }

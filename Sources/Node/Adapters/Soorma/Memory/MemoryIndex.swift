@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 import Soorma
 
 /// Finds the documents of the memory service by more than their names, and keeps to their bounds.
@@ -40,15 +41,15 @@ struct MemoryIndex: Sendable {
     mutating func follow(_ change: Change) { for i in indexes.indices { indexes[i].follow(change) } }
 
     /// Reads changed documents in the background, so that the next request need not wait for them.
-    mutating func advance(_ engine: borrowing Engine) {
+    mutating func advance(_ tx: borrowing Transaction) {
         for i in indexes.indices where indexes[i].isRefreshDue {
-            indexes[i].refresh(engine.documents, within: engine.meter)
+            indexes[i].refresh(tx.documents, within: tx.meter)
         }
     }
 
     /// Catches up before a request, so that `refresh` reads only the documents that the request itself writes.
-    mutating func prepare(_ engine: borrowing Engine) throws(NodeError) {
-        for i in indexes.indices { try indexes[i].prepare(engine) }
+    mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) {
+        for i in indexes.indices { try indexes[i].prepare(tx) }
     }
 
     /// Reads the documents of these kinds that have changed; without a kind those of all.

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 import Soorma
 
 /// What planners store about plans: the document `plan-context/<tenant>/<plan>` has a field for each member, and a copy
@@ -8,13 +9,12 @@ import Soorma
 extension SoormaMemory {
     /// `POST` creates a context or replaces its members; `PUT`, which names the plan, writes only those of the state.
     mutating func writePlanContext(
-        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let body = try RequestBody(soorma: bytes)
         let plan = try body.id(named, or: "planId")
         let key = Tenancy.key(tenancy.tenant, plan)
-        let old = MemoryDocument(DocumentKind.planContext.name(key), engine.documents)
+        let old = MemoryDocument(DocumentKind.planContext.name(key), tx.documents)
         var changes = MemoryChanges(old)
         if named == nil {
             try changes.setGoal(body)
@@ -25,7 +25,7 @@ extension SoormaMemory {
         let state = try body.object("state").map { JSONValue.object($0) } ?? (old == nil ? .object([]) : nil)
         if let state, old?["state"] != state.encoded() {
             try changes.set("state", state.encoded())
-            if let status = state["status"]?.string, status.utf8.count <= RequestBody.maximumTextBytes {
+            if let status = state["status"]?.string, status.utf8.count <= Name.maximumBytes {
                 // Always, so that state and status have one stamp.
                 try changes.set("status", status.json, always: true)
             } else {
@@ -36,13 +36,13 @@ extension SoormaMemory {
         if let ids = try body.shortTexts("correlationIds", most: index.maximumParts) ?? (old == nil ? [] : nil) {
             try changes.set("correlationIds", JSONValue.texts(ids).encoded())
         }
-        let reply = try write(.planContext, key, changes, &engine, &reaction)
-        return Answer(try planContext(plan, of: tenancy, engine), reply)
+        let reply = try write(.planContext, key, changes, &tx)
+        return Answer(try planContext(plan, of: tenancy, tx), reply)
     }
 
-    func planContext(_ plan: String, of tenancy: Tenancy, _ engine: borrowing Engine) throws(NodeError) -> [UInt8] {
+    func planContext(_ plan: String, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) -> [UInt8] {
         let name = DocumentKind.planContext.name(Tenancy.key(tenancy.tenant, plan))
-        guard let document = MemoryDocument(name, engine.documents) else { throw .unknownContext(ofPlan: plan) }
+        guard let document = MemoryDocument(name, tx.documents) else { throw .unknownContext(ofPlan: plan) }
         return [UInt8](object: [
             ("tenantId", tenancy.tenant.json), ("planId", plan.json), ("sessionId", document["sessionId"]),
             ("goalEvent", document["goalEvent", default: "\"\""]), ("goalData", document["goalData", default: "{}"]),
@@ -56,13 +56,13 @@ extension SoormaMemory {
 
     /// SDKs ask this for every result of an action, and most of those belong to no plan.
     mutating func planContext(
-        ofCorrelation id: String, of tenancy: Tenancy, _ engine: borrowing Engine
+        ofCorrelation id: String, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> [UInt8] {
-        index.refresh(.planContext, in: engine.documents)
+        index.refresh(.planContext, in: tx.documents)
         guard let plan = index.newest(.planContext, id, of: tenancy) else {
             throw .notFound("no plan of this tenant has the correlation id \(id.prefix(64)); its context names them")
         }
-        return try planContext(plan, of: tenancy, engine)
+        return try planContext(plan, of: tenancy, tx)
     }
 }
 

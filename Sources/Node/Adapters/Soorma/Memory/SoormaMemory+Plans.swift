@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 import Soorma
 
 /// Plans and the sessions that they belong to: the documents `plan/<tenant>/<plan>` and `session/<tenant>/<session>`
@@ -9,13 +10,12 @@ extension SoormaMemory {
     /// `POST` creates a plan or writes what differs: a goal that is delivered again creates its plan again. `PUT`,
     /// which names the plan, sets its status.
     mutating func writePlan(
-        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let body = try RequestBody(soorma: bytes)
         let plan = try body.id(named, or: "planId")
         let key = Tenancy.key(tenancy.tenant, plan)
-        var changes = MemoryChanges(MemoryDocument(DocumentKind.plan.name(key), engine.documents))
+        var changes = MemoryChanges(MemoryDocument(DocumentKind.plan.name(key), tx.documents))
         if named == nil {
             try changes.setGoal(body)
             try changes.set("parentPlanId", text: try body.shortText("parentPlanId"))
@@ -26,34 +26,33 @@ extension SoormaMemory {
                 throw .notFound("no plan \(plan.prefix(64)) of this tenant; POST /v1/memory/plans makes one")
             }
             // Written again if the plan's context has said something else since.
-            if engine.documents.planStatus(key) != status { try changes.set("status", status, always: true) }
+            if tx.documents.planStatus(key) != status { try changes.set("status", status, always: true) }
         }
-        let reply = try write(.plan, key, changes, &engine, &reaction)
-        index.refresh(.plan, .planContext, in: engine.documents)
-        return Answer(index.plan(key, engine.documents), reply)
+        let reply = try write(.plan, key, changes, &tx)
+        index.refresh(.plan, .planContext, in: tx.documents)
+        return Answer(index.plan(key, tx.documents), reply)
     }
 
     /// Creates a plan as SDK 0.7 reports it to the tracker, or replaces its goal.
     package mutating func writePlan(
-        _ plan: String, goal: String, data: JSONValue, of tenancy: Tenancy, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ plan: String, goal: String, data: JSONValue, of tenancy: Tenancy, _ tx: inout Transaction
     ) throws(NodeError) -> Reply {
         let key = Tenancy.key(tenancy.tenant, plan)
-        var changes = MemoryChanges(MemoryDocument(DocumentKind.plan.name(key), engine.documents))
+        var changes = MemoryChanges(MemoryDocument(DocumentKind.plan.name(key), tx.documents))
         try changes.set("goalEvent", text: goal)
         try changes.set("goalData", data.encoded())
         try changes.setNewPlan(of: tenancy)
-        return try write(.plan, key, changes, &engine, &reaction)
+        return try write(.plan, key, changes, &tx)
     }
 
     /// The plans of a tenant, and of a user if the request names one, the newest first.
     mutating func plans(
-        status: String?, session: String?, limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine
+        status: String?, session: String?, limit: Int, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> [UInt8] {
-        index.refresh(.plan, .planContext, in: engine.documents)
-        engine.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
+        index.refresh(.plan, .planContext, in: tx.documents)
+        tx.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
         let term = session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
-        let (documents, status) = (engine.documents, status?.json)
+        let (documents, status) = (tx.documents, status?.json)
         let wanted = index[.plan].keys(term).lazy.filter { key in
             documents.isShown(DocumentKind.plan.name(key), to: tenancy)
                 && (status.map { documents.planStatus(key) == $0 } ?? true)
@@ -63,9 +62,9 @@ extension SoormaMemory {
 
     /// The plans of a session, the newest first.
     package mutating func plans(
-        ofSession session: String, _ tenancy: Tenancy, _ engine: borrowing Engine
+        ofSession session: String, _ tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> some Sequence<[UInt8]> {
-        index.refresh(.plan, in: engine.documents)
+        index.refresh(.plan, in: tx.documents)
         return index[.plan].keys(Tenancy.key(tenancy.tenant, session))
     }
 
@@ -73,24 +72,24 @@ extension SoormaMemory {
 
     /// Creates a session, or writes what differs.
     mutating func writeSession(
-        of tenancy: Tenancy, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let body = try RequestBody(soorma: bytes)
         let key = Tenancy.key(tenancy.tenant, try body.requiredText("sessionId"))
-        var changes = MemoryChanges(MemoryDocument(DocumentKind.session.name(key), engine.documents))
+        var changes = MemoryChanges(MemoryDocument(DocumentKind.session.name(key), tx.documents))
         try changes.set("name", text: try body.shortText("name"))
         try changes.set("metadata", object: try body.object("metadata"))
         if changes.old == nil { try changes.set("userId", text: tenancy.user) }
-        let reply = try write(.session, key, changes, &engine, &reaction)
-        index.refresh(.session, .plan, .planContext, in: engine.documents)
-        return Answer(index.session(key, engine.documents), reply)
+        let reply = try write(.session, key, changes, &tx)
+        index.refresh(.session, .plan, .planContext, in: tx.documents)
+        return Answer(index.session(key, tx.documents), reply)
     }
 
     /// The sessions of a tenant, and of a user if the request names one, the most recently used first.
-    mutating func sessions(limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine) -> [UInt8] {
-        index.refresh(.session, .plan, .planContext, in: engine.documents)
-        engine.meter.charge(steps: 8 * index[.session].count)
-        let documents = engine.documents
+    mutating func sessions(limit: Int, of tenancy: Tenancy, _ tx: borrowing Transaction) -> [UInt8] {
+        index.refresh(.session, .plan, .planContext, in: tx.documents)
+        tx.meter.charge(steps: 8 * index[.session].count)
+        let documents = tx.documents
         let all = index[.session].keys(Tenancy.key(tenancy.tenant))
             .filter { documents.isShown(DocumentKind.session.name($0), to: tenancy) }
             .compactMap { key in index.updated(session: key).map { (key: key, at: $0) } }

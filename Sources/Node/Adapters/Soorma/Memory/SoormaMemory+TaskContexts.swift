@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 import Soorma
 
 /// What workers store about tasks while other agents work on sub-tasks. Several replicas of a worker write all of it at
@@ -8,13 +9,12 @@ import Soorma
 extension SoormaMemory {
     /// `POST` creates a context or merges into it; `PUT`, which names the task, merges into an existing one.
     mutating func writeTaskContext(
-        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let body = try RequestBody(soorma: bytes)
         let task = try body.id(named, or: "taskId")
         let key = Tenancy.key(tenancy.tenant, task)
-        let old = TaskContextView(key, engine.documents)
+        let old = TaskContextView(key, tx.documents)
         var changes = MemoryChanges(old?.document)
         if named == nil {
             try changes.set("eventType", text: try body.requiredText("eventType"))
@@ -32,9 +32,9 @@ extension SoormaMemory {
         for (key, value) in state where key.isSame(as: TaskContextView.subTasks) && value != .null {
             try changes.set("\(TaskContextView.state)\(key)", Array("{}".utf8))
             for (id, info) in try value.members(of: "state._sub_tasks") {
-                guard (1...RequestBody.maximumTextBytes).contains(id.utf8.count) else {
+                guard (1...Name.maximumBytes).contains(id.utf8.count) else {
                     throw .invalid(
-                        field: "state._sub_tasks", "ids of sub-tasks have 1 to \(RequestBody.maximumTextBytes) bytes")
+                        field: "state._sub_tasks", "ids of sub-tasks have 1 to \(Name.maximumBytes) bytes")
                 }
                 try subTasks.add(id, info, into: &changes)
             }
@@ -47,8 +47,8 @@ extension SoormaMemory {
                     + "to one that delegates further")
         }
         try mergeState(state, removesNull: named != nil, into: &changes)
-        let reply = try write(.taskContext, key, changes, &engine, &reaction)
-        return Answer(try taskContext(task, of: tenancy, engine), reply)
+        let reply = try write(.taskContext, key, changes, &tx)
+        return Answer(try taskContext(task, of: tenancy, tx), reply)
     }
 
     /// Writes the members of the state, except those that describe sub-tasks.
@@ -59,8 +59,8 @@ extension SoormaMemory {
             changes.old?.members(TaskContextView.state).count { !$0.key.isSame(as: TaskContextView.subTasks) } ?? 0
         var count = before
         for (key, value) in state where !key.isSame(as: TaskContextView.subTasks) {
-            guard key.utf8.count <= RequestBody.maximumTextBytes else {
-                throw .invalid(field: "state", "names of members have at most \(RequestBody.maximumTextBytes) bytes")
+            guard key.utf8.count <= Name.maximumBytes else {
+                throw .invalid(field: "state", "names of members have at most \(Name.maximumBytes) bytes")
             }
             let field = "\(TaskContextView.state)\(key)"
             let isNew = changes.old?[field] == nil
@@ -82,23 +82,23 @@ extension SoormaMemory {
 
     // MARK: - Reading
 
-    func taskContext(_ task: String, of tenancy: Tenancy, _ engine: borrowing Engine) throws(NodeError) -> [UInt8] {
-        guard let view = TaskContextView(Tenancy.key(tenancy.tenant, task), engine.documents) else {
+    func taskContext(_ task: String, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) -> [UInt8] {
+        guard let view = TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) else {
             throw .unknownContext(ofTask: task)
         }
         return view.json(tenant: tenancy.tenant, task: task)
     }
 
     mutating func taskContext(
-        ofSubTask id: String, of tenancy: Tenancy, _ engine: borrowing Engine
+        ofSubTask id: String, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> [UInt8] {
-        index.refresh(.taskContext, in: engine.documents)
+        index.refresh(.taskContext, in: tx.documents)
         guard let task = index.newest(.taskContext, id, of: tenancy) else {
             throw .notFound(
                 "no task of this tenant has a sub-task \(id.prefix(64)); a task's context names them, and is gone once "
                     + "the task is complete")
         }
-        return try taskContext(task, of: tenancy, engine)
+        return try taskContext(task, of: tenancy, tx)
     }
 }
 

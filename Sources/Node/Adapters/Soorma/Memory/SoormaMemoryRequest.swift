@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 import Soorma
 
 /// What Soorma's memory service is asked, and for which tenant and user.

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
     /// An event type, by name, with a definition for each topic.
@@ -51,12 +52,12 @@ struct Catalog: Sendable {
     }
 
     /// Reads the documents that have changed.
-    mutating func refresh(_ engine: borrowing Engine) {
+    mutating func refresh(_ tx: borrowing Transaction) {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
         if isEverything { (entries, enforcedEntries) = ([:], [:]) }
-        for key in isEverything ? engine.keys(of: kind) : keys {
-            var found = read(key, engine.documents, engine.meter)
+        for key in isEverything ? tx.keys(of: kind) : keys {
+            var found = read(key, tx.documents, tx.meter)
             if kind == .schema {
                 let versions = found.map { (number: SemanticVersion(Array($0.name.utf8)), variant: $0) }
                 found = versions.sorted { $1.number < $0.number }.map(\.variant)

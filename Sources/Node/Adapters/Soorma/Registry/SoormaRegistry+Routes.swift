@@ -1,5 +1,6 @@
-import API
+import Engine
 import JSON
+import Kit
 
 extension SoormaRegistry {
     package static let routes: [Endpoint<SoormaRegistryRequest>] = agentRoutes + eventRoutes + schemaRoutes

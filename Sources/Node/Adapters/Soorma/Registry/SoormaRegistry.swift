@@ -4,6 +4,7 @@ import Chats
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// Soorma's registry (docs/reference/soorma-registry.md). Its agents are the agents of every protocol; event types and schemas
@@ -24,52 +25,52 @@ package struct SoormaRegistry: Service {
 
     package mutating func answer(
         _ request: SoormaRegistryRequest, _ call: Call, _ body: RawSpan, _ agents: inout Agents, _ chats: inout Chats,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        if request.traits.kind == .write { try engine.checkWritable() }
-        eventTypes.refresh(engine)
-        schemas.refresh(engine)
+        if request.traits.kind == .write { try tx.cluster.checkWritable() }
+        eventTypes.refresh(tx)
+        schemas.refresh(tx)
         switch request {
-        case .registerAgent: try register(call, body, &agents, &engine, &reaction)
+        case .registerAgent: try register(call, body, &agents, &tx)
         case .agents(let id, let name, let consumed, let produced, let includeExpired):
-            let found = id.map { [$0] } ?? agents.find(name: name, consumed: consumed, produced: produced, engine)
+            let found = id.map { [$0] } ?? agents.find(name: name, consumed: consumed, produced: produced, tx)
             var left = Self.maximumAgents
-            let now = reaction.now
+            let now = tx.now
             reaction.reply(call.id, "agents", list: found) { id, out in
-                guard left > 0, !engine.meter.isExhausted, engine.may(.read, .agent, id),
-                    let view = AgentView(id, engine.documents),
-                    includeExpired || !agents.isOffline(view, engine, now: now)
+                guard left > 0, !tx.meter.isExhausted, tx.may(.read, .agent, id),
+                    let view = AgentView(id, tx.documents),
+                    includeExpired || !agents.isOffline(view, tx, now: now)
                 else { return false }
                 let agent = SoormaAgent(view)
-                engine.meter.charge(steps: 2 * agent.json.valueCount)
+                tx.meter.charge(steps: 2 * agent.json.valueCount)
                 guard agent.matches(name: name, consumed: consumed, produced: produced) else { return false }
                 out += agent.json.encoded()
                 left -= 1
                 return true
             }
         case .heartbeat(let agent):
-            let (_, reply) = try agents.heartbeat(of: agent, by: .node(as: agent), &engine, &reaction)
-            confirm(call, [("agentId", .string(agent))], "Heartbeat noted.", stamp: reply.stamp, &reaction)
+            let (_, reply) = try agents.heartbeat(of: agent, by: .node(as: agent), &tx)
+            confirm(call, [("agentId", .string(agent))], "Heartbeat noted.", stamp: reply.stamp)
         case .removeAgent(let agent):
-            try agents.retire(agent, Call(id: call.id, caller: .node(as: agent)), &chats, &engine, &reaction)
-        case .registerEvent: try registerEvent(call, body, &engine, &reaction)
+            try agents.retire(agent, Call(id: call.id, caller: .node(as: agent)), &chats, &tx)
+        case .registerEvent: try registerEvent(call, body, &tx)
         case .events(let name, let topic):
             if name == nil {
-                try engine.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
+                try tx.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
             }
             let all = name.map { eventTypes.variants(of: $0) } ?? Array(eventTypes.all)
-            list(call, "events", all.filter { topic?.isSame(as: $0.name) ?? true }, engine, &reaction)
-        case .registerSchema: try registerSchema(call, body, &engine, &reaction)
+            list(call, "events", all.filter { topic?.isSame(as: $0.name) ?? true }, &tx)
+        case .registerSchema: try registerSchema(call, body, &tx)
         case .schemas(let owner):
-            try engine.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
+            try tx.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
             let owner = owner.map { JSONValue.string($0).encoded() }
             let found = schemas.all.filter {
-                owner == nil || engine.documents.value(of: Self.ownerPrefix + $0.name, in: $0.document) == owner
+                owner == nil || tx.documents.value(of: Self.ownerPrefix + $0.name, in: $0.document) == owner
             }
-            list(call, "schemas", found, engine, &reaction)
+            list(call, "schemas", found, &tx)
         case .schema(let name, let version):
             let variant = schemas.variants(of: name).first { version?.isSame(as: $0.name) ?? true }
-            guard let variant, let schema = engine.documents.value(of: variant.field, in: variant.document) else {
+            guard let variant, let schema = tx.documents.value(of: variant.field, in: variant.document) else {
                 let which = version.map { " in version \($0.shown)" } ?? ""
                 throw .notFound("no schema \(name.shown)\(which) is registered; see GET /v1/schemas")
             }
@@ -77,7 +78,7 @@ package struct SoormaRegistry: Service {
         }
     }
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.eventType, let key):
             eventTypes.stale.note(key)
@@ -93,12 +94,12 @@ package struct SoormaRegistry: Service {
         }
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard !engine.isCatchingUp else { return }
+    package mutating func advance(_ tx: inout Transaction) {
+        guard !tx.cluster.isCatchingUp else { return }
         guard !eventTypes.stale.isEmpty || !schemas.stale.isEmpty || areRulesStale else { return }
-        eventTypes.refresh(engine)
-        schemas.refresh(engine)
-        engine.payloadRules = rules(engine)
+        eventTypes.refresh(tx)
+        schemas.refresh(tx)
+        tx.payloadRules = rules(tx)
         areRulesStale = false
     }
 
@@ -132,12 +133,12 @@ package struct SoormaRegistry: Service {
     /// Registers an agent. What the SDK sent becomes one field and is kept as it came; what other protocols know, too,
     /// is written as they do.
     private func register(
-        _ call: Call, _ bytes: RawSpan, _ agents: inout Agents, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ agents: inout Agents, _ tx: inout Transaction
     ) throws(NodeError) {
         let body = try RequestBody(soorma: bytes, of: "agent", known: Self.agentMembers)
         let (id, name) = (try body.requiredText("agentId"), try body.requiredText("name"))
-        try engine.check(.act, .agent, Tenancy.agent(of: id))
-        var changes = AgentChanges(of: id, engine)
+        try tx.check(.act, .agent, Tenancy.agent(of: id))
+        var changes = AgentChanges(of: id, tx)
         let view = changes.view
         if view?.status.isSame(as: "offline") ?? true { changes.set(.status, .string(AgentView.defaultStatus)) }
         if let type = try body.text("agentType") ?? (view?.value(.type) == nil ? Self.defaultType : nil) {
@@ -159,10 +160,10 @@ package struct SoormaRegistry: Service {
             ("producedEvents", try Self.events(body, "producedEvents", flat: "eventsProduced")),
         ]
         changes.set(.soorma, .object(definition + body.others(Self.agentMembers)))
-        changes.set(.registered, .number(Int(engine.nowMs(reaction))))
-        let (_, reply) = try agents.write(changes, by: .node(as: id), &engine, &reaction)
+        changes.set(.registered, .number(Int(tx.nowMs)))
+        let (_, reply) = try agents.write(changes, by: .node(as: id), &tx)
         let message = view == nil ? "Registered." : "Registered anew."
-        confirm(call, [("agentId", .string(id))], message, stamp: reply.stamp, &reaction)
+        confirm(call, [("agentId", .string(id))], message, stamp: reply.stamp)
     }
 
     /// The events that an agent states, as they came; null if it states none. The flat form of a definition has another
@@ -174,13 +175,13 @@ package struct SoormaRegistry: Service {
         guard let value = body[name] else { return .null }
         let isList = value.elements.map { events in
             events.count <= AgentChanges.maximumSetMembers
-                && events.allSatisfy { $0.string.map { $0.utf8.count <= RequestBody.maximumTextBytes } ?? false }
+                && events.allSatisfy { $0.string.map { $0.utf8.count <= Name.maximumBytes } ?? false }
         }
         guard isList == true else {
             throw .invalid(
                 field: name,
                 "expected an array of at most \(AgentChanges.maximumSetMembers) names of events, each of at most "
-                    + "\(RequestBody.maximumTextBytes) bytes")
+                    + "\(Name.maximumBytes) bytes")
         }
         return value
     }
@@ -202,11 +203,10 @@ extension SoormaRegistry {
     private static let maximumVersionBytes = 128
 
     private func list(
-        _ call: Call, _ name: StaticString, _ variants: some Sequence<Catalog.Variant>, _ engine: borrowing Engine,
-        _ reaction: inout Reaction
+        _ call: Call, _ name: StaticString, _ variants: some Sequence<Catalog.Variant>, _ tx: inout Transaction
     ) {
         reaction.reply(call.id, name, list: variants) { variant, out in
-            guard let definition = engine.documents.value(of: variant.field, in: variant.document) else { return false }
+            guard let definition = tx.documents.value(of: variant.field, in: variant.document) else { return false }
             out += definition
             return true
         }
@@ -214,7 +214,7 @@ extension SoormaRegistry {
 
     /// An agent may register one event type for several topics: each has a definition of its own.
     private mutating func registerEvent(
-        _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let body = try RequestBody(soorma: bytes, of: "event", known: Self.eventMembers)
         let (name, topic) = (try body.requiredText("eventName"), try body.requiredText("topic"))
@@ -223,26 +223,26 @@ extension SoormaRegistry {
         let members = hasDescription ? body.members : body.others(["description"]) + [("description", .string(""))]
         let definition = JSONValue.object(members).encoded()
         if try body.bool("enforced") ?? false {
-            try engine.check(.write, .cluster, "schemas")
-            try engine.checkMayPublish(on: topic)
-            _ = try schema(of: JSONValue.object(body.members), engine)
+            try tx.check(.write, .cluster, "schemas")
+            try tx.posting.checkMayPublish(on: topic)
+            _ = try schema(of: JSONValue.object(body.members), tx)
         }
         let known = eventTypes.variants(of: name).first { $0.name.isSame(as: topic) }
         let (document, field) = (DocumentKind.eventType.name(name), known?.field ?? eventTypes.prefix + topic)
         var stamp: HybridTimestamp?
-        if engine.documents.value(of: field, in: document) != definition {
-            if known?.isEnforced == true { try engine.check(.write, .cluster, "schemas") }
+        if tx.documents.value(of: field, in: document) != definition {
+            if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
             if known == nil { try checkRoom(for: name, in: eventTypes, "event types", "topics") }
-            stamp = try engine.putOrCreate(document, [.set(field: field, value: definition)], &reaction)
+            stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
         }
-        confirm(call, [("eventName", .string(name))], "The event is registered.", stamp: stamp, &reaction)
+        confirm(call, [("eventName", .string(name))], "The event is registered.", stamp: stamp)
     }
 
     /// What the data of an event type have to be like: a schema in its definition, or the highest version of one by name.
-    private func schema(of definition: JSONValue, _ engine: borrowing Engine) throws(NodeError) -> PayloadSchema {
+    private func schema(of definition: JSONValue, _ tx: borrowing Transaction) throws(NodeError) -> PayloadSchema {
         if let schema = definition["payloadSchema"], schema != .null { return try PayloadSchema(schema) }
         guard let name = definition["payloadSchemaName"]?.string, let variant = schemas.variants(of: name).first,
-            let value = engine.documents.value(of: variant.field, in: variant.document),
+            let value = tx.documents.value(of: variant.field, in: variant.document),
             let schema = (try? JSONValue(value))?["jsonSchema"]
         else {
             throw .invalid(
@@ -253,12 +253,12 @@ extension SoormaRegistry {
     }
 
     /// Finds out which events have to fit a schema.
-    private func rules(_ engine: borrowing Engine) -> [PayloadRule: PayloadSchema] {
+    private func rules(_ tx: borrowing Transaction) -> [PayloadRule: PayloadSchema] {
         var rules: [PayloadRule: PayloadSchema] = [:]
         for variant in eventTypes.enforced {
-            guard let value = engine.documents.value(of: variant.field, in: variant.document),
-                let definition = engine.meter.parse(value.span.bytes),
-                let name = definition["eventName"]?.string, let schema = try? schema(of: definition, engine)
+            guard let value = tx.documents.value(of: variant.field, in: variant.document),
+                let definition = tx.meter.parse(value.span.bytes),
+                let name = definition["eventName"]?.string, let schema = try? schema(of: definition, tx)
             else { continue }
             rules[PayloadRule(topic: variant.name, type: name)] = schema
         }
@@ -266,7 +266,7 @@ extension SoormaRegistry {
     }
 
     private mutating func registerSchema(
-        _ call: Call, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         let body = try RequestBody(soorma: bytes, of: "schema", known: Self.schemaMembers)
         let name = try body.requiredText("schemaName")
@@ -275,40 +275,40 @@ extension SoormaRegistry {
         _ = try body.anyText("description")
         let owner = try body.text("ownerAgentId")
         let (document, field) = (DocumentKind.schema.name(name), schemas.prefix + version)
-        let old = engine.documents.value(of: field, in: document).flatMap { try? RequestBody($0.span.bytes) }
+        let old = tx.documents.value(of: field, in: document).flatMap { try? RequestBody($0.span.bytes) }
         if old == nil { try checkRoom(for: name, in: schemas, "schemas", "versions") }
-        let (times, now) = (["createdAt", "updatedAt"], JSONValue.time(engine.nowMs(reaction)))
+        let (times, now) = (["createdAt", "updatedAt"], JSONValue.time(tx.nowMs))
         let new = body.others(times)
         var stamp: HybridTimestamp?
         if old.map({ JSONValue.object($0.others(times)).encoded() }) != JSONValue.object(new).encoded() {
-            try checkMayWrite(schema: name, owner: owner, replacing: old?["ownerAgentId"]?.string, engine)
+            try checkMayWrite(schema: name, owner: owner, replacing: old?["ownerAgentId"]?.string, tx)
             let schema = JSONValue.object(new + [("createdAt", old?["createdAt"] ?? now), ("updatedAt", now)])
             let ownerField = Self.ownerPrefix + version
-            stamp = try engine.putOrCreate(
+            stamp = try tx.putOrCreate(
                 document,
                 [
                     .set(field: field, value: schema.encoded()),
                     owner.map { .set(field: ownerField, value: JSONValue.string($0).encoded()) }
                         ?? .unset(field: ownerField),
-                ], &reaction)
+                ])
         }
         confirm(
             call, [("schemaName", .string(name)), ("version", .string(version))], "The schema is registered.",
-            stamp: stamp, &reaction)
+            stamp: stamp)
     }
 
     /// Refuses to change an enforced schema, to name another agent as the owner, or to replace another agent's version.
     /// `write cluster schemas` allows all three.
     private func checkMayWrite(
-        schema name: String, owner: String?, replacing oldOwner: String?, _ engine: borrowing Engine
+        schema name: String, owner: String?, replacing oldOwner: String?, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        guard !engine.may(.write, .cluster, "schemas") else { return }
+        guard !tx.may(.write, .cluster, "schemas") else { return }
         if eventTypes.enforced.contains(where: { $0.schemaName?.isSame(as: name) == true }) {
-            try engine.check(.write, .cluster, "schemas")
+            try tx.check(.write, .cluster, "schemas")
         }
-        if let owner { try engine.check(.act, .agent, Tenancy.agent(of: owner)) }
+        if let owner { try tx.check(.act, .agent, Tenancy.agent(of: owner)) }
         // Agents that share a schema all register it, and the SDK takes 409 for "already registered".
-        if let oldOwner, !engine.may(.act, .agent, Tenancy.agent(of: oldOwner)) {
+        if let oldOwner, !tx.may(.act, .agent, Tenancy.agent(of: oldOwner)) {
             throw .conflict("this version of \(name.shown) belongs to \(oldOwner.shown); register another version")
         }
     }

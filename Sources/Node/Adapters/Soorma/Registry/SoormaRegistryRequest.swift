@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 import Soorma
 
 /// What Soorma's SDKs can ask of the registry.

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// Finds the documents of one kind by terms, which are taken from their fields: for each term the documents that have
 /// it, in the order of their creation. Made from documents alone, so nodes that have read the same documents find the
@@ -94,8 +95,8 @@ package struct DocumentIndex: Sendable {
     /// Reads the documents that have changed before a request uses the index.
     ///
     /// - Throws: 503 if that takes more work than one request may use.
-    package mutating func prepare(_ engine: borrowing Engine) throws(NodeError) {
-        refresh(engine.documents, within: engine.meter)
+    package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) {
+        refresh(tx.documents, within: tx.meter)
         guard !waiting.isEmpty else { return }
         throw NodeError(
             status: 503,

@@ -1,6 +1,6 @@
-import JSON
 import CRDT
 import Engine
+import JSON
 
 /// The topics of Soorma's event service: these and no others. On the bus they are topics like any other.
 package enum SoormaTopic: String, CaseIterable, Sendable {

@@ -1,5 +1,5 @@
-import API
 import Engine
+import Kit
 
 /// The tenant and user that a request is for: the headers `X-Tenant-ID` and `X-User-ID` of Soorma's SDKs. The
 /// caller needs a grant for them (`need`).

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// What is known of a plan: its documents, its delegated tasks, and what has happened in it.
@@ -24,15 +25,15 @@ struct PlanStory {
     /// it follows requests to their answers. Nil if nothing is known of the plan.
     ///
     /// - Throws: 422 if the plan's own events and tasks take more work than one request may use.
-    init?(_ plan: String, _ tenancy: Tenancy, tasks: [TaskRecord], _ engine: borrowing Engine) throws(NodeError) {
-        let meter = engine.meter
-        let record = PlanRecord(Tenancy.key(tenancy.tenant, plan), engine.documents, meter)
+    init?(_ plan: String, _ tenancy: Tenancy, tasks: [TaskRecord], _ tx: borrowing Transaction) throws(NodeError) {
+        let meter = tx.meter
+        let record = PlanRecord(Tenancy.key(tenancy.tenant, plan), tx.documents, meter)
         var ids = [plan] + (record?.correlationIDs ?? []) + tasks.flatMap { [$0.taskID] + $0.subTasks.map(\.id) }
         var events: [TrackedEvent] = []
         var seen: Set<Int> = []
         func add(_ position: Int, where isWanted: (TrackedEvent) -> Bool) {
             guard events.count < Self.maximumEvents, !meter.isExhausted, !seen.contains(position),
-                let event = TrackedEvent(at: position, engine), event.isShown(to: tenancy), isWanted(event)
+                let event = TrackedEvent(at: position, tx), event.isShown(to: tenancy), isWanted(event)
             else { return }
             seen.insert(position)
             events.append(event)
@@ -42,8 +43,8 @@ struct PlanStory {
         // A few bytes of the name rule out most events without parsing them, and keep the naive search linear.
         let ending = Array(JSONText.canonical(plan).suffix(8))
         let end = meter.total + Self.windowSteps
-        for position in TrackedEvent.positions(within: Self.window, engine) where meter.total < end {
-            guard engine.readEvent(at: position, for: engine.caller, { $0.contains(ending) }) == true else { continue }
+        for position in TrackedEvent.positions(within: Self.window, tx) where meter.total < end {
+            guard tx.events.read(at: position, for: tx.caller, { $0.contains(ending) }) == true else { continue }
             add(position) { $0.planID?.isSame(as: plan) ?? false }
         }
         var known: Set<[UInt8]> = []
@@ -53,7 +54,7 @@ struct PlanStory {
             next += 1
             let text = JSONText.canonical(id)
             guard known.insert(text).inserted else { continue }
-            for position in engine.index.candidates(trace: text.span.bytes, most: Self.maximumEvents) {
+            for position in tx.events.index.candidates(trace: text.span.bytes, most: Self.maximumEvents) {
                 add(position) { $0.correlation.isSame(as: id) }
             }
         }

@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 import Soorma
 
 /// How agents fare, from the events that they have published lately.
@@ -12,18 +12,18 @@ extension SoormaTracker {
     private static let maximumAnswered = 64
 
     static func metrics(
-        of agent: String, period: String, _ tenancy: Tenancy, nowMs: UInt64, _ engine: borrowing Engine
+        of agent: String, period: String, _ tenancy: Tenancy, nowMs: UInt64, _ tx: borrowing Transaction
     ) throws(NodeError) -> JSONValue {
         let since = try milliseconds(of: period)
         // Events are published under the name that the agent's SDK has registered, without the version behind the
         // colon.
         var names = [agent]
-        if engine.isAgent(agent) {
-            let registered = engine.documents.value(of: "soorma", in: DocumentKind.agent.name(agent))
+        if tx.agents.exists(agent) {
+            let registered = tx.documents.value(of: "soorma", in: DocumentKind.agent.name(agent))
             let name = registered.flatMap { try? JSONValue($0) }?["name"]?.string ?? agent
             names.append(String(decoding: name.utf8.prefix { $0 != UInt8(ascii: ":") }, as: UTF8.self))
         }
-        let (states, tookMs) = fates(of: names, since: nowMs - min(since, nowMs), tenancy, engine)
+        let (states, tookMs) = fates(of: names, since: nowMs - min(since, nowMs), tenancy, tx)
         guard names.count > 1 || !states.isEmpty else {
             throw .notFound(
                 "nobody introduced an agent \(agent.prefix(64)), and no event of its is among those that are looked at")
@@ -54,15 +54,15 @@ extension SoormaTracker {
     /// The states of the tasks that an agent has answered or reported on under one of these names, and how long they
     /// took on average where the request is known.
     private static func fates(
-        of names: [String], since: UInt64, _ tenancy: Tenancy, _ engine: borrowing Engine
+        of names: [String], since: UInt64, _ tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> (states: [String], tookMs: UInt64?) {
         // By task: its newest report, or its answer. An answer that names no task counts as a task of its own.
         var states: [[UInt8]: String] = [:]
         var (totalMs, timed) = (UInt64(0), UInt64(0))
         // Many answers may share one correlation id: its requests are read once.
         var requests: [[UInt8]: [TrackedEvent]] = [:]
-        for position in TrackedEvent.positions(within: metricsWindow, engine) where !engine.meter.isExhausted {
-            guard let event = TrackedEvent(at: position, engine), event.ms >= since,
+        for position in TrackedEvent.positions(within: metricsWindow, tx) where !tx.meter.isExhausted {
+            guard let event = TrackedEvent(at: position, tx), event.ms >= since,
                 names.contains(where: { $0.isSame(as: event.source) }), event.isShown(to: tenancy)
             else { continue }
             let task = Array((event.taskID ?? event.id).utf8)
@@ -72,7 +72,7 @@ extension SoormaTracker {
                 states[task] = event.isFailure ? "failed" : "completed"
                 guard !event.correlation.isEmpty else { continue }
                 let id = JSONText.canonical(event.correlation)
-                let all = requests[id] ?? self.requests(event.correlation, id, engine)
+                let all = requests[id] ?? self.requests(event.correlation, id, tx)
                 requests[id] = all
                 let earlier = all.filter { $0.stamp < event.stamp }
                 let named = earlier.first { $0.responseEvent?.isSame(as: event.type) ?? false }
@@ -85,9 +85,9 @@ extension SoormaTracker {
     }
 
     /// The requests with a correlation id, which is also given as canonical text.
-    private static func requests(_ id: String, _ text: [UInt8], _ engine: borrowing Engine) -> [TrackedEvent] {
-        engine.index.candidates(trace: text.span.bytes, most: maximumAnswered).compactMap {
-            engine.meter.isExhausted ? nil : TrackedEvent(at: $0, engine)
+    private static func requests(_ id: String, _ text: [UInt8], _ tx: borrowing Transaction) -> [TrackedEvent] {
+        tx.events.index.candidates(trace: text.span.bytes, most: maximumAnswered).compactMap {
+            tx.meter.isExhausted ? nil : TrackedEvent(at: $0, tx)
         }
         .filter { $0.isRequest && $0.correlation.isSame(as: id) }
     }

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 import SoormaMemory
 
@@ -9,10 +10,9 @@ import SoormaMemory
 extension SoormaTracker {
     /// Creates a plan, or replaces its goal.
     static func startPlan(
-        _ id: RequestID, _ tenancy: Tenancy, _ bytes: RawSpan, _ memory: inout SoormaMemory, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ id: RequestID, _ tenancy: Tenancy, _ bytes: RawSpan, _ memory: inout SoormaMemory, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let body = try RequestBody(bytes)
         let plan = try body.requiredText("plan_id")
         let agent = try body.text("agent_id")
@@ -24,23 +24,22 @@ extension SoormaTracker {
             ("goal", .string(goal)), ("agent_id", .optional(agent)), ("tasks", body["tasks"] ?? .array([])),
             ("metadata", .object(try body.object("metadata") ?? [])),
         ])
-        let reply = try memory.writePlan(plan, goal: goal, data: data, of: tenancy, &engine, &reaction)
+        let reply = try memory.writePlan(plan, goal: goal, data: data, of: tenancy, &tx)
         reaction.reply(id, reply, .object([("plan_id", .string(plan)), ("success", .bool(true))]))
     }
 
     /// Publishes how far a task is, for the tracker and for all who subscribe.
     static func publishProgress(
-        _ id: RequestID, _ plan: String, _ tenancy: Tenancy, _ bytes: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ id: RequestID, _ plan: String, _ tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
-        try engine.checkWritable()
+        try tx.cluster.checkWritable()
         let body = try RequestBody(bytes)
         let task = try body.requiredText("task_id")
         let status = try body.requiredText("status")
         _ = try body.double("progress", 0...1)
         let message = try body.anyText("message")
         let name = DocumentKind.plan.name(Tenancy.key(tenancy.tenant, plan))
-        let owner = MemoryDocument(name, engine.documents)?.value("goalData")?["agent_id"]?.string
+        let owner = MemoryDocument(name, tx.documents)?.value("goalData")?["agent_id"]?.string
         let data: [(key: String, value: JSONValue)] =
             [
                 ("task_id", .string(task)), ("plan_id", .string(plan)), ("state", .string(status)),
@@ -48,13 +47,13 @@ extension SoormaTracker {
                 ("data", body["data"] ?? .null),
             ] + body.others(["task_id", "status", "progress", "message", "data", "agent_id"])
         let event = JSONValue.object([
-            ("id", .string(engine.newID().text)), ("topic", .string(SoormaTopic.taskEvents.rawValue)),
+            ("id", .string(tx.newID().text)), ("topic", .string(SoormaTopic.taskEvents.rawValue)),
             ("type", .string("task.progress")), ("source", .string(try body.text("agent_id") ?? owner ?? "tracker")),
             ("correlation_id", .string(plan)), ("data", .object(data)), ("specversion", .string("1.0")),
-            ("time", .time(engine.nowMs(reaction))), ("plan_id", .string(plan)), ("tenant_id", .string(tenancy.tenant)),
+            ("time", .time(tx.nowMs)), ("plan_id", .string(plan)), ("tenant_id", .string(tenancy.tenant)),
             ("user_id", .string(tenancy.user)),
         ]).encoded()
-        _ = try engine.post(try BusDraft(event.span.bytes), event.span.bytes, &reaction)
+        _ = try tx.posting.post(try BusDraft(event.span.bytes), event.span.bytes)
         reaction.reply(
             id, .object([("plan_id", .string(plan)), ("task_id", .string(task)), ("success", .bool(true))]))
     }

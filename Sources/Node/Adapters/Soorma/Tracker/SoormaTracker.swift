@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 import Soorma
 import SoormaMemory
 
@@ -33,15 +34,15 @@ package struct SoormaTracker: Service {
 
     // MARK: - Following documents
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         plans.follow(change)
         tasks.follow(change)
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard plans.isRefreshDue || tasks.isRefreshDue, !engine.isCatchingUp else { return }
-        plans.refresh(engine.documents, within: engine.meter)
-        tasks.refresh(engine.documents, within: engine.meter)
+    package mutating func advance(_ tx: inout Transaction) {
+        guard plans.isRefreshDue || tasks.isRefreshDue, !tx.cluster.isCatchingUp else { return }
+        plans.refresh(tx.documents, within: tx.meter)
+        tasks.refresh(tx.documents, within: tx.meter)
     }
 
     package func measure(into out: inout MetricsWriter) {
@@ -55,42 +56,42 @@ package struct SoormaTracker: Service {
     /// `memory` is the service that stores the plans.
     package mutating func answer(
         _ request: SoormaTrackerRequest, _ call: Call, _ body: RawSpan, _ memory: inout SoormaMemory,
-        _ engine: inout Engine, _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        try plans.prepare(engine)
-        try tasks.prepare(engine)
-        try memory.prepare(engine)
+        try plans.prepare(tx)
+        try tasks.prepare(tx)
+        try memory.prepare(tx)
         let tenancy = request.tenancy
         switch request.request {
-        case .plan(let plan): reaction.reply(call.id, try story(of: plan, tenancy, engine).progress)
+        case .plan(let plan): reaction.reply(call.id, try story(of: plan, tenancy, tx).progress)
         case .actions(let plan):
-            reaction.reply(call.id, .array(try story(of: plan, tenancy, engine).actions.list.map(\.json)))
-        case .timeline(let plan): reaction.reply(call.id, try story(of: plan, tenancy, engine).timeline)
+            reaction.reply(call.id, .array(try story(of: plan, tenancy, tx).actions.list.map(\.json)))
+        case .timeline(let plan): reaction.reply(call.id, try story(of: plan, tenancy, tx).timeline)
         case .metrics(let agent, let period):
-            let nowMs = engine.nowMs(reaction)
-            reaction.reply(call.id, try Self.metrics(of: agent, period: period, tenancy, nowMs: nowMs, engine))
+            let nowMs = tx.nowMs
+            reaction.reply(call.id, try Self.metrics(of: agent, period: period, tenancy, nowMs: nowMs, tx))
         case .subPlans(let plan):
             let keys = plans.keys(Tenancy.key(tenancy.tenant, plan))
-            reaction.reply(call.id, Self.list(keys, engine))
+            reaction.reply(call.id, Self.list(keys, tx))
         case .sessionPlans(let session):
-            let keys = memory.plans(ofSession: session, tenancy, engine)
-            reaction.reply(call.id, Self.list(keys, engine))
-        case .delegationGroup(let group): reaction.reply(call.id, try delegationGroup(group, tenancy, engine))
-        case .startPlan: try Self.startPlan(call.id, tenancy, body, &memory, &engine, &reaction)
-        case .progress(let plan): try Self.publishProgress(call.id, plan, tenancy, body, &engine, &reaction)
+            let keys = memory.plans(ofSession: session, tenancy, tx)
+            reaction.reply(call.id, Self.list(keys, tx))
+        case .delegationGroup(let group): reaction.reply(call.id, try delegationGroup(group, tenancy, tx))
+        case .startPlan: try Self.startPlan(call.id, tenancy, body, &memory, &tx)
+        case .progress(let plan): try Self.publishProgress(call.id, plan, tenancy, body, &tx)
         }
     }
 
     /// The most delegated tasks of a plan that are looked at.
     static let maximumTasks = 256
 
-    private func story(of plan: String, _ tenancy: Tenancy, _ engine: borrowing Engine) throws(NodeError) -> PlanStory {
+    private func story(of plan: String, _ tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) -> PlanStory {
         let keys = tasks.keys(Self.term("plan", Tenancy.key(tenancy.tenant, plan))).prefix(Self.maximumTasks)
         var delegated: [TaskRecord] = []
-        for key in keys where !engine.meter.isExhausted {
-            if let task = TaskRecord(key, engine.documents, engine.meter) { delegated.append(task) }
+        for key in keys where !tx.meter.isExhausted {
+            if let task = TaskRecord(key, tx.documents, tx.meter) { delegated.append(task) }
         }
-        guard let story = try PlanStory(plan, tenancy, tasks: delegated.reversed(), engine) else {
+        guard let story = try PlanStory(plan, tenancy, tasks: delegated.reversed(), tx) else {
             throw .notFound(
                 "nothing is known of plan \(plan.prefix(64)) of this tenant: no plan, no context, and no event among "
                     + "those that are looked at")
@@ -102,20 +103,20 @@ package struct SoormaTracker: Service {
     private static let maximumPlans = 1_000
 
     /// Plans, the oldest first.
-    private static func list(_ keys: some Sequence<[UInt8]>, _ engine: borrowing Engine) -> JSONValue {
+    private static func list(_ keys: some Sequence<[UInt8]>, _ tx: borrowing Transaction) -> JSONValue {
         var records: [PlanRecord] = []
-        for key in keys.prefix(maximumPlans) where !engine.meter.isExhausted {
-            if let record = PlanRecord(key, engine.documents, engine.meter) { records.append(record) }
+        for key in keys.prefix(maximumPlans) where !tx.meter.isExhausted {
+            if let record = PlanRecord(key, tx.documents, tx.meter) { records.append(record) }
         }
         return .array(records.sorted { ($0.createdMs, $0.planID) < ($1.createdMs, $1.planID) }.map(\.json))
     }
 
     /// A group of sub-tasks is known for as long as its task has a context.
     private func delegationGroup(
-        _ group: String, _ tenancy: Tenancy, _ engine: borrowing Engine
+        _ group: String, _ tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> JSONValue {
         let keys = tasks.keys(Self.term("group", Tenancy.key(tenancy.tenant, group)))
-        guard let key = keys.first(where: { _ in true }), let task = TaskRecord(key, engine.documents, engine.meter)
+        guard let key = keys.first(where: { _ in true }), let task = TaskRecord(key, tx.documents, tx.meter)
         else {
             throw .notFound("no task of this tenant keeps the delegation group \(group.prefix(64)); it may have ended")
         }

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// What the tracker reads of a bus event.
@@ -20,13 +21,13 @@ struct TrackedEvent {
     let stamp: HybridTimestamp
 
     /// Reads the entry at a position; nil if that holds no bus event, or a copy of one, or if the caller may not see it.
-    init?(at position: Int, _ engine: borrowing Engine) {
-        guard engine.index.kind(at: position) == .bus, engine.index.isCanonical(position),
-            let event = engine.readEvent(at: position, for: engine.caller, engine.meter.parse),
+    init?(at position: Int, _ tx: borrowing Transaction) {
+        guard tx.events.index.kind(at: position) == .bus, tx.events.index.isCanonical(position),
+            let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse),
             let id = event["id"]?.string, let topic = event["topic"]?.string
         else { return nil }
-        (self.id, self.topic, stamp) = (id, topic, engine.cluster.log.stamp(at: position))
-        ms = engine.wallMs(of: stamp)
+        (self.id, self.topic, stamp) = (id, topic, tx.events.stamp(at: position))
+        ms = tx.wallMs(of: stamp)
         type = event["type"]?.string ?? ""
         source = event["source"]?.string ?? ""
         correlation = event["correlation_id"]?.string ?? ""
@@ -39,11 +40,11 @@ struct TrackedEvent {
     }
 
     /// The positions of events on Soorma's topics among so many of the newest entries, the newest first.
-    static func positions(within window: Int, _ engine: borrowing Engine) -> [Int] {
+    static func positions(within window: Int, _ tx: borrowing Transaction) -> [Int] {
         var found: [Int] = []
         for topic in SoormaTopic.allCases {
             let text = Array(topic.rawValue.utf8)
-            found += engine.index.positions(from: engine.index.end - window, .bus, address: text.span.bytes)
+            found += tx.events.index.positions(from: tx.events.index.end - window, .bus, address: text.span.bytes)
         }
         return found.sorted(by: >)
     }

@@ -127,8 +127,8 @@ extension Engine {
     }
 
     /// The keys of all documents of a kind.
-    package func keys(of kind: DocumentKind) -> [[UInt8]] {
-        let keys = documents.names(prefix: kind.prefix)
+    package func keys(of kind: DocumentKind) -> [Name] {
+        let keys = documents.names(prefix: kind.prefix).map { Name(bytes: $0) }
         meter.charge(steps: documents.count / 8 + 4 * keys.count)
         return keys
     }

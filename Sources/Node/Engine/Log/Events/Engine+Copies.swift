@@ -1,10 +1,9 @@
 import CRDT
-import Engine
 import Gossip
 
 extension Engine {
     /// The other copies of an event: other nodes have accepted the same id within ten minutes.
-    package func copies(of position: Int) -> [Int] {
+    func copies(of position: Int) -> [Int] {
         guard let id = index.id(at: position) else { return [] }
         let copies = index.positions(of: id)
         guard copies.count > 1 else { return [] }

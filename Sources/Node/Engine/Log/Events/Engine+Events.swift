@@ -284,7 +284,7 @@ extension Engine {
     private static let maximumPatterns = 256
     /// As much as the patterns of one event can be.
     private static let mostPatterns = (0..<maximumPatterns).map { number in
-        [UInt8(number)] + Array(repeating: UInt8(ascii: "a"), count: RequestBody.maximumTextBytes - 1)
+        [UInt8(number)] + Array(repeating: UInt8(ascii: "a"), count: Name.maximumBytes - 1)
     }
     /// The most ancestors that are asked for theirs.
     private static let maximumAncestors = 64

@@ -78,3 +78,17 @@ extension EntryKind {
     /// A message from one agent to another or to all, as JSON.
     package static let message = EntryKind(rawValue: 8)
 }
+
+/// A set of kinds of events.
+package struct EventKinds: OptionSet, Sendable {
+    package let rawValue: UInt8
+    package init(rawValue: UInt8) { self.rawValue = rawValue }
+
+    package static let semp = EventKinds(.semp)
+    package static let bus = EventKinds(.bus)
+    package static let message = EventKinds(.message)
+    package static let chat = EventKinds(.chat)
+    package static let all = EventKinds(rawValue: .max)
+
+    package init(_ kind: EventKind) { rawValue = 1 << kind.rawValue }
+}

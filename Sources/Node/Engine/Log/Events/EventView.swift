@@ -167,7 +167,7 @@ private typealias MessageFields = NamedFields<MessageField>
 
 extension MessageFields {
     /// A name has at most so many bytes as canonical text, in which a byte may take six.
-    private static let maximumNameBytes = 6 * RequestBody.maximumTextBytes
+    private static let maximumNameBytes = 6 * JSONText.maximumNameBytes
 
     fileprivate func id(_ json: RawSpan) -> UUID? {
         guard let value = self[.id], value.kind == .string, timestampKey >= value.range.upperBound else { return nil }

@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
     /// Who may speak in a chat, by chat id.

@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// A request about the turns of a chat that its coordinator decides. The request's body travels beside it.
 ///

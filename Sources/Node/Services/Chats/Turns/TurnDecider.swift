@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// Decides who has the turn in one chat, as a value: in goes what the document says and what happens, out comes what is
 /// to be written and published.

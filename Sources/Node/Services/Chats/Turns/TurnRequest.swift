@@ -1,4 +1,6 @@
 import Engine
+import JSON
+import Kit
 
 /// What a client can ask about who may speak in a chat.
 package enum TurnRequest: ServiceRequest {

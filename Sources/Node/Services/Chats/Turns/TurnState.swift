@@ -1,7 +1,7 @@
 import CRDT
-import Deciding
 import Engine
 import JSON
+import Kit
 
 /// How turns are taken in a chat.
 struct TurnRules: Equatable, Sendable {
@@ -174,8 +174,8 @@ struct TurnState: Equatable, Sendable {
 
     init() {}
 
-    init(of chat: String, _ engine: borrowing Engine) {
-        self.init(engine.documents.fields(of: DocumentKind.turn.name(chat)))
+    init(of chat: String, _ tx: borrowing Transaction) {
+        self.init(tx.documents.fields(of: DocumentKind.turn.name(chat)))
     }
 
     init(_ fields: [DocumentMap.Field]) {

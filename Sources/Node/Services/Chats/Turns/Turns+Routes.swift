@@ -1,4 +1,4 @@
-import API
+import Kit
 
 extension Turns {
     private static let tag = Tag(name: "Turns", label: "turns")

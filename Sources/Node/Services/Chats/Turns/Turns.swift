@@ -1,8 +1,8 @@
 import CRDT
-import Deciding
 import Engine
 import Gossip
 import JSON
+import Kit
 
 /// Speaker turns (docs/guides/turns.md): an agent asks for the turn in a chat, speaks alone for a while, and gives it back.
 ///
@@ -14,7 +14,7 @@ package struct Turns: DecidingService {
         reportedFields: [.turn: .except([TurnState.grantPrefix, TurnState.coordinatorField])])
 
     package var commands = ForwardedCommands<TurnCommand>()
-    private var documents = DocumentsToCheck(.turn)
+    private var documents = ReconcileQueue(.turn)
     /// By agent, the chats in which it has the turn or waits for it.
     private var chats: [[UInt8]: Set<[UInt8]>] = [:]
     /// By chat, these agents.
@@ -31,20 +31,20 @@ package struct Turns: DecidingService {
     // MARK: - Requests
 
     package mutating func answer(
-        _ request: TurnRequest, _ call: Call, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ request: TurnRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) {
         func submit(_ action: TurnCommand.Action, _ chat: String) throws(NodeError) {
             let command = TurnCommand(action, chat)
             // A command that no node could carry out is refused here.
-            _ = try command.read(body, by: call.caller, TurnRules(), at: engine.settings.name)
-            try self.submit(command, call, body, &engine, &reaction)
+            _ = try command.read(body, by: tx.caller, TurnRules(), at: tx.settings.name)
+            try self.submit(command, call, body, &tx)
         }
         switch request {
         case .speaker(let chat):
-            try Self.checkExists(chat, engine)
-            let state = TurnState(of: chat, engine)
+            try Self.checkExists(chat, tx)
+            let state = TurnState(of: chat, tx)
             reaction.reply(
-                call.id, .object(Self.view(of: state, in: chat, state.holder(at: engine.nowMs(reaction)), engine)))
+                call.id, .object(Self.view(of: state, in: chat, state.holder(at: tx.nowMs), tx)))
         case .setRules(let chat): try submit(.setRules, chat)
         case .ask(let chat): try submit(.ask, chat)
         case .grant(let chat): try submit(.grant, chat)
@@ -53,8 +53,8 @@ package struct Turns: DecidingService {
         }
     }
 
-    private static func checkExists(_ chat: String, _ engine: borrowing Engine) throws(NodeError) {
-        guard engine.documents.exists(DocumentKind.chat.name(chat)) else {
+    private static func checkExists(_ chat: String, _ tx: borrowing Transaction) throws(NodeError) {
+        guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
             throw .notFound(
                 "unknown chat \(chat.shown): create it with POST /api/chats; if that was done at another node, send "
                     + "that answer's Hypha-Clock along")
@@ -62,7 +62,7 @@ package struct Turns: DecidingService {
     }
 
     private static func view(
-        of state: TurnState, in chat: String, _ holder: TurnGrant?, _ engine: borrowing Engine
+        of state: TurnState, in chat: String, _ holder: TurnGrant?, _ tx: borrowing Transaction
     ) -> [(key: String, value: JSONValue)] {
         let waiting = state.queue.map { waiting in
             JSONValue.object([
@@ -77,53 +77,53 @@ package struct Turns: DecidingService {
             ("waiting", .array(waiting)),
         ] + state.rules.fields + [
             ("last_updated", state.updatedMs > 0 ? .time(state.updatedMs) : .null),
-            ("decided_by", .string(engine.shownName(coordinator(of: chat, engine)))),
+            ("decided_by", .string(tx.cluster.name(of: coordinator(of: chat, tx)))),
         ]
     }
 
     // MARK: - Deciding
 
-    package func coordinator(of command: TurnCommand, _ engine: borrowing Engine) -> ReplicaID {
-        Self.coordinator(of: command.chat, engine)
+    package func coordinator(of command: TurnCommand, _ tx: borrowing Transaction) -> ReplicaID {
+        Self.coordinator(of: command.chat, tx)
     }
 
-    private static func coordinator(of chat: String, _ engine: borrowing Engine) -> ReplicaID {
+    private static func coordinator(of chat: String, _ tx: borrowing Transaction) -> ReplicaID {
         let name = DocumentKind.turn.name(chat)
-        let named = engine.documents.value(of: TurnState.coordinatorField, in: name).flatMap {
+        let named = tx.documents.value(of: TurnState.coordinatorField, in: name).flatMap {
             ReplicaID(text: String(decoding: $0, as: UTF8.self))
         }
-        return engine.coordinator(of: Array(name.utf8), preferred: named)
+        return tx.cluster.coordinator(of: Array(name.utf8), preferred: named)
     }
 
-    package func isStrict(_ command: TurnCommand, _ engine: borrowing Engine) -> Bool {
-        let state = TurnState(of: command.chat, engine)
+    package func isStrict(_ command: TurnCommand, _ tx: borrowing Transaction) -> Bool {
+        let state = TurnState(of: command.chat, tx)
         return state.rules.strict || state.proposal != nil
     }
 
     package mutating func decide(
-        _ command: TurnCommand, by caller: Caller, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        _ command: TurnCommand, by caller: Caller, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Decision {
-        let before = TurnState(of: command.chat, engine)
-        let input = try command.read(body, by: caller, before.rules, at: engine.settings.name)
-        try Self.checkExists(command.chat, engine)
-        try Self.check(input, by: caller, in: command.chat, before.rules, engine)
+        let before = TurnState(of: command.chat, tx)
+        let input = try command.read(body, by: caller, before.rules, at: tx.settings.name)
+        try Self.checkExists(command.chat, tx)
+        try Self.check(input, by: caller, in: command.chat, before.rules, tx)
         var decider = TurnDecider(
-            chat: command.chat, before, ClusterView(&engine, decides: true, isStrict: before.rules.strict, reaction))
+            chat: command.chat, before, ClusterView(&tx, decides: true, isStrict: before.rules.strict, reaction))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
-        let stamp = try carryOut(effects, of: decider, &engine, &reaction)
-        return try response(to: command, by: caller, body, engine).map { Decision($0, stamp: stamp) }
+        let stamp = try carryOut(effects, of: decider, &tx)
+        return try response(to: command, by: caller, body, tx).map { Decision($0, stamp: stamp) }
             ?? .proposal(stamp: stamp)
     }
 
     package func response(
-        to command: TurnCommand, by caller: Caller, _ body: RawSpan, _ engine: borrowing Engine
+        to command: TurnCommand, by caller: Caller, _ body: RawSpan, _ tx: borrowing Transaction
     ) throws(NodeError) -> JSONValue? {
-        let state = TurnState(of: command.chat, engine)
+        let state = TurnState(of: command.chat, tx)
         // Only a strict command can wait. New rules that make a chat strict are not one.
         guard state.proposal == nil || command.action == .setRules else { return nil }
-        var view = Self.view(of: state, in: command.chat, state.proposal == nil ? state.granted : nil, engine)
-        if case .ask(let agent, _) = try command.read(body, by: caller, state.rules, at: engine.settings.name) {
+        var view = Self.view(of: state, in: command.chat, state.proposal == nil ? state.granted : nil, tx)
+        if case .ask(let agent, _) = try command.read(body, by: caller, state.rules, at: tx.settings.name) {
             view.append(("agent_id", .string(agent)))
             view.append(("granted", .bool(state.granted?.agent.isSame(as: agent) ?? false)))
             view.append(("position", state.position(of: agent).map { .number($0 + 1) } ?? .null))
@@ -133,12 +133,12 @@ package struct Turns: DecidingService {
 
     /// Refuses what the caller has no right to (docs/guides/turns.md has the table), and agents that are no members.
     private static func check(
-        _ input: TurnDecider.Input, by caller: Caller, in id: String, _ rules: TurnRules, _ engine: borrowing Engine
+        _ input: TurnDecider.Input, by caller: Caller, in id: String, _ rules: TurnRules, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        let chat = Chat(id, engine)
+        let chat = Chat(id, tx)
         func role(of agent: String) throws(NodeError) -> ChatRole {
             guard !agent.isEmpty else { throw .forbidden("only members and operators may do this") }
-            try engine.checkAgent(agent)
+            try tx.agents.check(agent)
             if let role = chat.role(of: agent) { return role }
             throw .forbidden(
                 "\(agent.shown) is not a member of chat \(id.shown); join it with PUT "
@@ -169,11 +169,11 @@ package struct Turns: DecidingService {
     /// Writes and publishes what was decided, all of it together. Returns the stamp of the document.
     @discardableResult
     private mutating func carryOut(
-        _ effects: [TurnDecider.Effect], of decider: TurnDecider, _ engine: inout Engine, _ reaction: inout Reaction
+        _ effects: [TurnDecider.Effect], of decider: TurnDecider, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard !effects.isEmpty else { return nil }
-        engine.beginRequest()
-        defer { engine.endRequest(&reaction) }
+        tx.beginRequest()
+        defer { tx.endRequest() }
         let name = DocumentKind.turn.name(decider.chat)
         var fields = FieldChanges()
         for effect in effects {
@@ -183,20 +183,20 @@ package struct Turns: DecidingService {
             case .publish: break
             }
         }
-        var changes: [DocumentMap.Change] = engine.documents.exists(name) ? [] : [.create]
-        changes += fields.changes(of: name, in: engine.documents)
-        let own = decider.cluster.decisionField(TurnState.grantPrefix, of: engine.replica)
+        var changes: [DocumentMap.Change] = tx.documents.exists(name) ? [] : [.create]
+        changes += fields.changes(of: name, in: tx.documents)
+        let own = decider.cluster.decisionField(TurnState.grantPrefix, of: tx.cluster.me)
         if effects.contains(where: { if case .set(own, _) = $0 { true } else { false } }) {
-            changes += engine.expiries(in: name, prefix: TurnState.grantPrefix + engine.replica.description, but: own)
+            changes += tx.expiries(in: name, prefix: TurnState.grantPrefix + tx.cluster.me.description, but: own)
         }
         if decider.cluster.decides {
-            if decider.state.coordinator != engine.replica {
+            if decider.state.coordinator != tx.cluster.me {
                 changes.append(
-                    .set(field: TurnState.coordinatorField, value: Array(engine.replica.description.utf8)))
+                    .set(field: TurnState.coordinatorField, value: Array(tx.cluster.me.description.utf8)))
             }
-            changes += engine.forgettable(name, prefix: TurnState.grantPrefix)
+            changes += tx.forgettable(name, prefix: TurnState.grantPrefix)
         }
-        let stamp = try engine.put(name, changes, &reaction)
+        let stamp = try tx.put(name, changes)
         for case .publish(let event) in effects {
             var more: [(key: String, value: JSONValue)] = []
             if let grant = event.grant {
@@ -204,22 +204,21 @@ package struct Turns: DecidingService {
             }
             if let reason = event.reason { more.append(("reason", .string(reason))) }
             try Chats.publishUpdate(
-                of: decider.chat, event.change, event.agent, by: event.by ?? engine.settings.name, more, &engine,
-                &reaction)
+                of: decider.chat, event.change, event.agent, by: event.by ?? tx.settings.name, more, &tx)
             published[event.change, default: 0] += 1
             // The agent may have released the turn in time on another side, and a mark cannot be taken back.
             let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
             let merit: Merit? =
                 event.change == "speaker_released" && event.grant != nil
                 ? .yielded : event.change == "speaker_expired" && isCertain ? .overran : nil
-            if let merit, let agent = event.agent { try engine.count(merit, of: agent, about: decider.chat, &reaction) }
+            if let merit, let agent = event.agent { try tx.count(merit, of: agent, about: decider.chat) }
         }
         return stamp
     }
 
     // MARK: - Following the log
 
-    package mutating func apply(_ change: Change, _ engine: borrowing Engine) {
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         documents.note(change)
         switch change {
         // Its members may have changed, or it is gone.
@@ -229,7 +228,7 @@ package struct Turns: DecidingService {
         case .everything: (chats, agents, tallies) = ([:], [:], [:])
         case .event(let event):
             guard event.kind == .chat else { break }
-            let chat = engine.readEvent(at: event.position, for: .node) {
+            let chat = tx.events.read(at: event.position, for: .node) {
                 JSONText.text(canonical: $0.extracting(event.view.address))
             }
             if let chat, counted.contains(Array(chat.utf8)) { documents.note(Array(chat.utf8)) }
@@ -239,61 +238,61 @@ package struct Turns: DecidingService {
 
     package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }
 
-    package mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         documents.note(occurrence)
-        noticeCommands(occurrence, &engine, &reaction)
+        noticeCommands(occurrence, &tx)
     }
 
-    package mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
-        advanceCommands(&engine, &reaction)
-        while let (key, dueMs) = documents.next(engine, reaction) { look(at: key, dueMs, &engine, &reaction) }
+    package mutating func advance(_ tx: inout Transaction) {
+        advanceCommands(&tx)
+        while let (key, dueMs) = documents.next(tx) { look(at: key, dueMs, &tx) }
     }
 
     package var wake: Instant? { .earliest(commands.wake, documents.wake) }
 
     /// Reads the turns of a chat, and decides what has become due.
     private mutating func look(
-        at key: [UInt8], _ dueMs: UInt64?, _ engine: inout Engine, _ reaction: inout Reaction
+        at key: [UInt8], _ dueMs: UInt64?, _ tx: inout Transaction
     ) {
         let chat = String(decoding: key, as: UTF8.self)
         let name = DocumentKind.turn.name(chat)
-        guard engine.documents.exists(name) else {
+        guard tx.documents.exists(name) else {
             note(key, [])
             return documents.forget(key, reaction)
         }
-        let decides = Self.coordinator(of: chat, engine) == engine.replica
-        let state = TurnState(of: chat, engine)
+        let decides = Self.coordinator(of: chat, tx) == tx.cluster.me
+        let state = TurnState(of: chat, tx)
         var decider = TurnDecider(
-            chat: chat, state, ClusterView(&engine, decides: decides, isStrict: state.rules.strict, reaction))
-        if engine.canDecide {
-            for conflict in engine.partitions.sinceMs.map(decider.conflicts) ?? [] { engine.noteConflict(conflict) }
+            chat: chat, state, ClusterView(&tx, decides: decides, isStrict: state.rules.strict, reaction))
+        if tx.cluster.canDecide {
+            for conflict in tx.cluster.partitionedSinceMs.map(decider.conflicts) ?? [] { tx.cluster.noteConflict(conflict) }
             do throws(NodeError) {
-                guard !decides || engine.documents.exists(DocumentKind.chat.name(chat)) else {
+                guard !decides || tx.documents.exists(DocumentKind.chat.name(chat)) else {
                     // The chat was deleted. This document's removal is looked at next.
-                    try engine.put(name, [.remove], &reaction)
+                    try tx.put(name, [.remove])
                     return
                 }
                 var effects: [TurnDecider.Effect] = []
                 if decides, let proposal = state.proposal,
                     !state.rules.strict
                         || decider.cluster.majority.isHere
-                            && engine.isStoredByMajority(
-                                decisionOf: proposal.node, TurnState.grantPrefix, of: .turn, chat, &reaction)
+                            && tx.isStoredByMajority(
+                                decisionOf: proposal.node, TurnState.grantPrefix, of: .turn, chat)
                 {
                     try decider.handle(.confirm, into: &effects)
                 }
                 if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
-                let gone = decides ? decider.state.agents.filter { !engine.isMember($0, of: chat) } : []
+                let gone = decides ? decider.state.agents.filter { !tx.isMember($0, of: chat) } : []
                 try decider.handle(.look(gone: gone), into: &effects)
                 if decides, decider.state.rules.messages != nil, let granted = decider.state.granted,
                     granted.writtenMs > 0
                 {
-                    let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, engine)
+                    let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, tx)
                     try decider.handle(.spoke(count), into: &effects)
                 }
-                try carryOut(effects, of: decider, &engine, &reaction)
+                try carryOut(effects, of: decider, &tx)
             } catch {
-                reaction.log(.warning, "turns of chat \(chat.shown): \(error.message)")
+                tx.log(.warning, "turns of chat \(chat.shown): \(error.message)")
                 return documents.forget(key, reaction)
             }
         }
@@ -309,11 +308,11 @@ package struct Turns: DecidingService {
         let isTimed = decides && (dueMs == nil || !decider.lacksMajority)
         documents.follow(
             key, isLive: !present.isEmpty || decider.awaitsRevocation, dueMs: isTimed ? decider.state.dueMs : nil,
-            engine, reaction)
+            tx)
     }
 
     /// How many messages an agent has sent in a chat since it has the turn. Private ones need none.
-    private mutating func messages(of agent: String, sinceMs: UInt64, in chat: String, _ engine: borrowing Engine)
+    private mutating func messages(of agent: String, sinceMs: UInt64, in chat: String, _ tx: borrowing Transaction)
         -> Int
     {
         let (address, name, key) = (JSONText.canonical(chat), JSONText.canonical(agent), Array(chat.utf8))
@@ -321,11 +320,11 @@ package struct Turns: DecidingService {
         if let known = tallies[key], known.sinceMs == sinceMs, known.agent.isSame(as: agent) {
             (count, end) = (known.count, known.end)
         }
-        engine.index.descending(.chat, address: address.span.bytes) { position in
-            guard position >= end, engine.wallMs(of: engine.cluster.log.stamp(at: position)) >= sinceMs else {
+        tx.events.index.descending(.chat, address: address.span.bytes) { position in
+            guard position >= end, tx.wallMs(of: tx.events.stamp(at: position)) >= sinceMs else {
                 return false
             }
-            engine.readEvent(at: position, for: .node) { json in
+            tx.events.read(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return
                 }
@@ -333,7 +332,7 @@ package struct Turns: DecidingService {
             }
             return true
         }
-        tallies[key] = (agent, sinceMs, count, engine.index.end)
+        tallies[key] = (agent, sinceMs, count, tx.events.index.end)
         return count
     }
 

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 import Search
 import Soorma
 
@@ -106,8 +107,8 @@ struct Conversations: Sendable {
     // MARK: - Writing
 
     /// The oldest interactions that have to go for a new one of so many bytes.
-    mutating func surplus(_ key: [UInt8], adding bytes: Int, _ engine: borrowing Engine) -> [HybridTimestamp] {
-        refresh(key, engine)
+    mutating func surplus(_ key: [UInt8], adding bytes: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
+        refresh(key, tx)
         guard let conversation = open[key] else { return [] }
         var (count, total) = (conversation.entries.count + 1, conversation.bytes + bytes)
         var dropped: [HybridTimestamp] = []
@@ -144,15 +145,15 @@ struct Conversations: Sendable {
     // MARK: - Reading
 
     /// The stamps of the newest interactions, the newest first.
-    mutating func newest(_ key: [UInt8], most: Int, _ engine: borrowing Engine) -> [HybridTimestamp] {
-        refresh(key, engine)
+    mutating func newest(_ key: [UInt8], most: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
+        refresh(key, tx)
         return open[key]?.entries.suffix(most).reversed().map(\.stamp) ?? []
     }
 
     /// Indexes a conversation until the meter is exhausted. Returns how many interactions remain for the next call.
-    mutating func index(_ key: [UInt8], _ engine: borrowing Engine) -> Int {
-        refresh(key, engine)
-        let (name, documents, meter) = (DocumentKind.episodes.name(key), engine.documents, engine.meter)
+    mutating func index(_ key: [UInt8], _ tx: borrowing Transaction) -> Int {
+        refresh(key, tx)
+        let (name, documents, meter) = (DocumentKind.episodes.name(key), tx.documents, tx.meter)
         var remaining = 0
         change(key) { conversation in
             for (at, entry) in conversation.entries.enumerated() where !entry.isIndexed {
@@ -183,13 +184,13 @@ struct Conversations: Sendable {
     }
 
     /// Opens a conversation, or indexes its changes.
-    private mutating func refresh(_ key: [UInt8], _ engine: borrowing Engine) {
+    private mutating func refresh(_ key: [UInt8], _ tx: borrowing Transaction) {
         uses += 1
         let (name, use) = (DocumentKind.episodes.name(key), uses)
         change(key) { conversation in
             conversation.usedAt = use
             if conversation.isStale {
-                let found = Self.interactions(name, engine)
+                let found = Self.interactions(name, tx)
                 let stamps = Set(found.map(\.stamp))
                 for entry in conversation.entries where !stamps.contains(entry.stamp) {
                     conversation.remove(entry.stamp)
@@ -202,10 +203,10 @@ struct Conversations: Sendable {
     }
 
     /// The interactions of a document and their bytes, by rising stamp.
-    private static func interactions(_ name: String, _ engine: borrowing Engine) -> [Stored] {
+    private static func interactions(_ name: String, _ tx: borrowing Transaction) -> [Stored] {
         var found: [Stored] = []
         let name = Array(name.utf8)
-        engine.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
+        tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
             guard field.starts(with: prefix) else { return }
             let text = String(decoding: field.array.dropFirst(prefix.utf8CodeUnitCount), as: UTF8.self)
             if let stamp = HybridTimestamp(text: text) { found.append((stamp, value.byteCount)) }

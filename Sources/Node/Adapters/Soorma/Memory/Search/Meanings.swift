@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// Asks a gateway to models that is connected here what texts mean (docs/guides/models.md): knowledge that came without a vector, and
@@ -47,9 +48,9 @@ struct Meanings: Sendable {
     var wake: Instant? { .earliest(questions.values.map(\.due).min(), resumeAt) }
 
     /// The gateway to send texts to. They are private, so its current grants are checked each time.
-    private func gateway(_ engine: borrowing Engine) -> SessionID? {
+    private func gateway(_ tx: borrowing Transaction) -> SessionID? {
         for session in gateways.sorted() {
-            guard let caller = engine.sessions[session]?.caller else { continue }
+            guard let caller = tx.clients.sessions[session]?.caller else { continue }
             if caller.may(.read, .cluster, "gateway") { return session }
         }
         return nil
@@ -66,9 +67,9 @@ struct Meanings: Sendable {
         }
     }
 
-    mutating func notice(_ occurrence: Occurrence, _ engine: borrowing Engine) {
+    mutating func notice(_ occurrence: Occurrence, _ tx: borrowing Transaction) {
         switch occurrence {
-        case .opened(let session, let agent?) where engine.isGateway(agent):
+        case .opened(let session, let agent?) where tx.agents.isGateway(agent):
             gateways.insert(session)
             (quietUntil, isEverythingStale) = (Instant(microseconds: 0), true)
         case .closed(let session, _): gateways.remove(session)
@@ -83,24 +84,23 @@ struct Meanings: Sendable {
     // MARK: - Asking
 
     /// Lets a search wait for the meaning of its words; false if nobody here can say it.
-    mutating func ask(_ search: Search, _ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
-        guard let gateway = self.gateway(engine), quietUntil <= reaction.now, questions.count < Self.maximumWaiting
+    mutating func ask(_ search: Search, _ tx: inout Transaction) -> Bool {
+        guard let gateway = self.gateway(tx), quietUntil <= tx.now, questions.count < Self.maximumWaiting
         else {
             return false
         }
-        send([search.words], to: gateway, .search(search), withinMs: Self.queryMs, &engine, &reaction)
+        send([search.words], to: gateway, .search(search), withinMs: Self.queryMs, &tx)
         return true
     }
 
     private mutating func send(
-        _ texts: [String], to gateway: SessionID, _ question: Question, withinMs: UInt64, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ texts: [String], to gateway: SessionID, _ question: Question, withinMs: UInt64, _ tx: inout Transaction
     ) {
         number += 1
         counters.asked += 1
-        questions[number] = (question, gateway, reaction.now.advanced(milliseconds: withinMs))
+        questions[number] = (question, gateway, tx.now.advanced(milliseconds: withinMs))
         let id = number
-        engine.send("embed", to: gateway, ref: nil, &reaction) { out in
+        tx.clients.send("embed", to: gateway, ref: nil) { out in
             out.append(key: "id")
             out.append(json: id)
             out.append(key: "texts")
@@ -109,38 +109,38 @@ struct Meanings: Sendable {
     }
 
     /// Asks about knowledge that has no vector. The node that took it does so, and the others read the vector as they read the text.
-    mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+    mutating func advance(_ tx: inout Transaction) {
         resumeAt = nil
-        guard let gateway = self.gateway(engine), quietUntil <= reaction.now, engine.canServe, !isAskingForTexts else {
+        guard let gateway = self.gateway(tx), quietUntil <= tx.now, tx.canServe, !isAskingForTexts else {
             return
         }
         if isEverythingStale {
             isEverythingStale = false
-            stale.formUnion(engine.keys(of: .knowledge))
+            stale.formUnion(tx.keys(of: .knowledge))
         }
         var found: [(key: [UInt8], text: String)] = []
-        while found.count < Self.batch, !engine.meter.isExhausted, let key = stale.popFirst() {
-            guard let document = MemoryDocument(DocumentKind.knowledge.name(key), engine.documents) else { continue }
-            engine.meter.charge(steps: 50, bytes: 4 * document.byteCount)
+        while found.count < Self.batch, !tx.meter.isExhausted, let key = stale.popFirst() {
+            guard let document = MemoryDocument(DocumentKind.knowledge.name(key), tx.documents) else { continue }
+            tx.meter.charge(steps: 50, bytes: 4 * document.byteCount)
             guard let text = document.text("content"), document.embedding(of: text) == nil,
-                let writer = document.fields.first(where: { $0.name == "content" }).map({ engine.writer(of: $0.stamp) }
+                let writer = document.fields.first(where: { $0.name == "content" }).map({ tx.writer(of: $0.stamp) }
                 ),
-                writer == engine.replica || !engine.isPresent(writer)
+                writer == tx.cluster.me || !tx.cluster.isPresent(writer)
             else { continue }
             found.append((key, text))
         }
         guard !found.isEmpty else {
-            if !stale.isEmpty { resumeAt = reaction.now.advanced(milliseconds: 1) }
+            if !stale.isEmpty { resumeAt = tx.now.advanced(milliseconds: 1) }
             return
         }
-        send(found.map(\.text), to: gateway, .texts(found), withinMs: Self.textMs, &engine, &reaction)
+        send(found.map(\.text), to: gateway, .texts(found), withinMs: Self.textMs, &tx)
     }
 
     // MARK: - Answers
 
     /// Takes what a gateway says. Returns the search that waited for it, and what its words mean.
     mutating func take(
-        _ body: RequestBody, of session: SessionID, _ engine: inout Engine, _ reaction: inout Reaction
+        _ body: RequestBody, of session: SessionID, _ tx: inout Transaction
     ) throws(NodeError) -> (Search, vector: [Float]?, unrelated: Double)? {
         guard let id = try body.number("id", 0...Int.max), let asked = questions[id], asked.gateway == session else {
             return nil
@@ -150,7 +150,7 @@ struct Meanings: Sendable {
         for one in body["vectors"]?.elements ?? [] {
             if let vector = try Embedding.read(RequestBody(members: [("embedding", one)])) { vectors.append(vector) }
         }
-        if vectors.isEmpty { quietUntil = reaction.now.advanced(milliseconds: Self.textMs) }
+        if vectors.isEmpty { quietUntil = tx.now.advanced(milliseconds: Self.textMs) }
         switch asked.question {
         case .search(let search):
             return (search, vectors.first, min(max(try body.double("unrelated", -1...1) ?? 0, 0), 0.99))
@@ -158,9 +158,9 @@ struct Meanings: Sendable {
             for ((key, text), vector) in zip(texts, vectors) {
                 let name = DocumentKind.knowledge.name(key)
                 // It may have been changed or deleted since.
-                guard MemoryDocument(name, engine.documents)?.text("content") == text else { continue }
-                try engine.put(
-                    name, [.set(field: Embedding.field, value: Embedding.encoded(vector, of: text))], &reaction)
+                guard MemoryDocument(name, tx.documents)?.text("content") == text else { continue }
+                try tx.put(
+                    name, [.set(field: Embedding.field, value: Embedding.encoded(vector, of: text))])
             }
             return nil
         }

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// What agents and users say to each other.
@@ -9,7 +10,7 @@ extension SearchableMemory {
     private static let roles = ["user", "assistant", "system", "tool"]
 
     mutating func logInteraction(
-        of tenancy: Tenancy, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+        of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let body = try RequestBody(soorma: bytes)
         let agent = try body.requiredText("agentId")
@@ -22,8 +23,8 @@ extension SearchableMemory {
         let vector = try Embedding.read(body)
         let key = Self.key(agent, tenancy)
         let name = DocumentKind.episodes.name(key)
-        let isNew = !engine.documents.exists(name)
-        conversations.refresh(engine.documents)
+        let isNew = !tx.documents.exists(name)
+        conversations.refresh(tx.documents)
         guard !isNew || conversations.count < conversations.maximumDocuments else {
             throw .noRoom(
                 &counters.refused,
@@ -31,39 +32,39 @@ extension SearchableMemory {
                     + "what is said under one that is there")
         }
         // A stamp of its own, so that the name is unique, whichever nodes write at the same time.
-        let stamp = engine.nextStamp(now: reaction.now)
+        let stamp = tx.nextStamp(now: tx.now)
         var fields = FieldChanges()
         fields.set("\(Conversations.prefix)\(stamp)", value)
         if let vector { fields.set("\(Conversations.vectorPrefix)\(stamp)", Embedding.encoded(vector, of: content)) }
-        let dropped = conversations.surplus(key, adding: value.count, engine)
+        let dropped = conversations.surplus(key, adding: value.count, tx)
         for old in dropped {
             fields.set("\(Conversations.prefix)\(old)", nil)
             fields.set("\(Conversations.vectorPrefix)\(old)", nil)
         }
         // Without removing leftovers first: what the other side of a partition has logged stays.
-        let changes = (isNew ? [.create] : []) + fields.changes(of: name, in: engine.documents)
-        let written = try engine.put(name, changes, &reaction)
+        let changes = (isNew ? [.create] : []) + fields.changes(of: name, in: tx.documents)
+        let written = try tx.put(name, changes)
         conversations.note(key, added: stamp, bytes: value.count, dropped: dropped)
         counters.dropped += dropped.count
         return Answer(
-            Self.json(stamp, value, with: agent, of: tenancy, score: nil, leads: engine.documents.leads),
+            Self.json(stamp, value, with: agent, of: tenancy, score: nil, leads: tx.documents.leads),
             Reply(status: 200, stamp: written))
     }
 
     mutating func recentInteractions(
-        with agent: String, limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine
+        with agent: String, limit: Int, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) -> [UInt8] {
-        let newest = conversations.newest(Self.key(agent, tenancy), most: limit, engine)
-        return Self.list(newest.map { ($0, nil) }, with: agent, of: tenancy, engine)
+        let newest = conversations.newest(Self.key(agent, tenancy), most: limit, tx)
+        return Self.list(newest.map { ($0, nil) }, with: agent, of: tenancy, tx)
     }
 
     mutating func searchInteractions(
-        with agent: String, _ query: String, limit: Int, of tenancy: Tenancy, _ engine: borrowing Engine
+        with agent: String, _ query: String, limit: Int, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> [UInt8] {
-        let behind = conversations.index(Self.key(agent, tenancy), engine)
+        let behind = conversations.index(Self.key(agent, tenancy), tx)
         try checkReady(behind: behind)
         let found = conversations.search(Self.key(agent, tenancy), query, most: limit)
-        return Self.list(found.map { ($0.stamp, $0.score) }, with: agent, of: tenancy, engine)
+        return Self.list(found.map { ($0.stamp, $0.score) }, with: agent, of: tenancy, tx)
     }
 
     private static func key(_ agent: String, _ tenancy: Tenancy) -> [UInt8] {
@@ -72,13 +73,13 @@ extension SearchableMemory {
 
     private static func list(
         _ found: [(stamp: HybridTimestamp, score: Double?)], with agent: String, of tenancy: Tenancy,
-        _ engine: borrowing Engine
+        _ tx: borrowing Transaction
     ) -> [UInt8] {
         let name = DocumentKind.episodes.name(key(agent, tenancy))
         return [UInt8](
             array: found.map { stamp, score in
-                let value = engine.documents.value(of: "\(Conversations.prefix)\(stamp)", in: name) ?? []
-                return json(stamp, value, with: agent, of: tenancy, score: score, leads: engine.documents.leads)
+                let value = tx.documents.value(of: "\(Conversations.prefix)\(stamp)", in: name) ?? []
+                return json(stamp, value, with: agent, of: tenancy, score: score, leads: tx.documents.leads)
             })
     }
 

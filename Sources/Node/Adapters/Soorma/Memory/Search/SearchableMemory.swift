@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Kit
 import Soorma
 
 /// The part of the memory service that is searched: knowledge, procedures, and what agents and users have said to each
@@ -50,12 +51,12 @@ struct SearchableMemory: Sendable {
     var wake: Instant? { isRefreshDue ? nextTurn : nil }
 
     /// Indexes documents, a little at a time.
-    mutating func advance(_ engine: borrowing Engine, now: Instant) {
+    mutating func advance(_ tx: borrowing Transaction, now: Instant) {
         guard isRefreshDue, nextTurn <= now else { return }
         nextTurn = now.advanced(milliseconds: Self.pauseMs)
-        guard !engine.isCatchingUp else { return }
-        knowledge.refresh(engine.documents, bytes: turnBytes)
-        procedures.refresh(engine.documents, bytes: turnBytes)
+        guard !tx.cluster.isCatchingUp else { return }
+        knowledge.refresh(tx.documents, bytes: turnBytes)
+        procedures.refresh(tx.documents, bytes: turnBytes)
     }
 
     func measure(into out: inout MetricsWriter) {
@@ -78,22 +79,21 @@ struct SearchableMemory: Sendable {
     // MARK: - Requests
 
     mutating func answer(
-        _ request: SearchRequest, of tenancy: Tenancy, _ body: RawSpan, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ request: SearchRequest, of tenancy: Tenancy, _ body: RawSpan, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         switch request {
         case .storeKnowledge:
             let draft = try Knowledge.read(try RequestBody(soorma: body), of: tenancy)
-            let reply = try store(draft, &engine, &reaction)
-            return Answer(Knowledge.json(draft.key, score: nil, engine.documents), reply)
+            let reply = try store(draft, &tx)
+            return Answer(Knowledge.json(draft.key, score: nil, tx.documents), reply)
         case .storeProcedure:
             let fields = try RequestBody(soorma: body)
             let user = try fields.text("userId")
             // The body names the user that the procedure is for. Without one, it is for every user of the tenant.
-            try engine.check([Tenancy(tenant: tenancy.tenant, user: user).need(writes: true, wholeTenant: user == nil)])
+            try tx.check([Tenancy(tenant: tenancy.tenant, user: user).need(writes: true, wholeTenant: user == nil)])
             let draft = try Procedure.read(fields, of: tenancy)
-            let reply = try store(draft, &engine, &reaction)
-            return Answer(Procedure.json(draft.key, for: tenancy.user, score: nil, engine.documents), reply)
+            let reply = try store(draft, &tx)
+            return Answer(Procedure.json(draft.key, for: tenancy.user, score: nil, tx.documents), reply)
         case .queryKnowledge(let query, let limit, let includePublic):
             let vector = try Embedding.read(try RequestBody(soorma: body, mayBeEmpty: true))
             guard vector != nil || !query.isEmpty else {
@@ -101,9 +101,9 @@ struct SearchableMemory: Sendable {
             }
             return try search(
                 SearchIndex.Query(words: query, vector: vector), most: limit, includePublic: includePublic, of: tenancy,
-                engine)
+                tx)
         case .procedures(let agent, let query, let limit):
-            procedures.refresh(engine.documents, bytes: queryBytes)
+            procedures.refresh(tx.documents, bytes: queryBytes)
             try checkReady(behind: procedures.behind)
             let partition = Procedure.partition(tenancy.tenant, agent)
             var found = procedures.search(partition, SearchIndex.Query(words: query), most: limit, for: tenancy.user)
@@ -113,29 +113,29 @@ struct SearchableMemory: Sendable {
             }
             return Answer(
                 [UInt8](
-                    array: found.map { Procedure.json($0.key, for: tenancy.user, score: $0.score, engine.documents) }))
+                    array: found.map { Procedure.json($0.key, for: tenancy.user, score: $0.score, tx.documents) }))
         case .deleteKnowledge(let id):
-            return try delete(.knowledge, id, of: tenancy, "a query says ids, and whose they are", &engine, &reaction)
+            return try delete(.knowledge, id, of: tenancy, "a query says ids, and whose they are", &tx)
         case .deleteProcedure(let id):
-            return try delete(.procedure, id, of: tenancy, "GET …/procedural/context says ids", &engine, &reaction)
-        case .logInteraction: return try logInteraction(of: tenancy, body, &engine, &reaction)
+            return try delete(.procedure, id, of: tenancy, "GET …/procedural/context says ids", &tx)
+        case .logInteraction: return try logInteraction(of: tenancy, body, &tx)
         case .recentInteractions(let agent, let limit):
-            return Answer(recentInteractions(with: agent, limit: limit, of: tenancy, engine))
+            return Answer(recentInteractions(with: agent, limit: limit, of: tenancy, tx))
         case .searchInteractions(let agent, let query, let limit):
-            return Answer(try searchInteractions(with: agent, query, limit: limit, of: tenancy, engine))
+            return Answer(try searchInteractions(with: agent, query, limit: limit, of: tenancy, tx))
         }
     }
 
     /// Searches the knowledge of a tenant.
     mutating func search(
-        _ query: SearchIndex.Query, most: Int, includePublic: Bool, of tenancy: Tenancy, _ engine: borrowing Engine
+        _ query: SearchIndex.Query, most: Int, includePublic: Bool, of tenancy: Tenancy, _ tx: borrowing Transaction
     ) throws(NodeError) -> Answer {
-        knowledge.refresh(engine.documents, bytes: queryBytes)
+        knowledge.refresh(tx.documents, bytes: queryBytes)
         try checkReady(behind: knowledge.behind)
         let found = knowledge.search(
             Knowledge.partition(tenancy.tenant), query, most: most, for: tenancy.user, includePublic: includePublic)
         let by = query.vector == nil ? "words" : "meaning"
-        return Answer([UInt8](array: found.map { Knowledge.json($0.key, score: $0.score, by: by, engine.documents) }))
+        return Answer([UInt8](array: found.map { Knowledge.json($0.key, score: $0.score, by: by, tx.documents) }))
     }
 
     /// Refuses a search if indexing the documents that wait would take longer than one request may.
@@ -153,13 +153,13 @@ struct SearchableMemory: Sendable {
     /// Writes what a request changes of a document, which is created if it does not exist. Returns the head of the
     /// answer.
     private mutating func store(
-        _ draft: SearchableDraft, _ engine: inout Engine, _ reaction: inout Reaction
+        _ draft: SearchableDraft, _ tx: inout Transaction
     ) throws(NodeError) -> Reply {
         let name = draft.kind.name(draft.key)
-        let isNew = !engine.documents.exists(name)
+        let isNew = !tx.documents.exists(name)
         // Ids are not cryptographic hashes, so a client could construct the id of another user's document.
         let user = draft.fields.first { $0.name == "userId" }?.value
-        guard isNew || engine.documents.value(of: "userId", in: name) == user else {
+        guard isNew || tx.documents.value(of: "userId", in: name) == user else {
             throw .conflict(
                 "the id of this \(draft.kind.rawValue) belongs to another user; change its content or externalId")
         }
@@ -170,8 +170,8 @@ struct SearchableMemory: Sendable {
                 * VectorIndex.bytes(draft.vector?.count ?? 0)
                 > maximumVectorBytes
         {
-            knowledge.refresh(engine.documents, bytes: queryBytes)
-            procedures.refresh(engine.documents, bytes: queryBytes)
+            knowledge.refresh(tx.documents, bytes: queryBytes)
+            procedures.refresh(tx.documents, bytes: queryBytes)
         }
         let count = knowledge.count + procedures.count
         guard !isNew || count < maximumDocuments else {
@@ -188,26 +188,25 @@ struct SearchableMemory: Sendable {
                     + "without embedding (it is found by its words), or with one of fewer dimensions")
         }
         var fields = FieldChanges()
-        for (field, value) in draft.fields where isNew || engine.documents.value(of: field, in: name) != value {
+        for (field, value) in draft.fields where isNew || tx.documents.value(of: field, in: name) != value {
             fields.set(field, value)
         }
-        let changes = fields.changes(of: name, in: engine.documents)
-        if isNew { return Reply(status: 200, stamp: try engine.create(name, changes, &reaction)) }
-        return Reply(status: 200, stamp: changes.isEmpty ? nil : try engine.put(name, changes, &reaction))
+        let changes = fields.changes(of: name, in: tx.documents)
+        if isNew { return Reply(status: 200, stamp: try tx.create(name, changes)) }
+        return Reply(status: 200, stamp: changes.isEmpty ? nil : try tx.put(name, changes))
     }
 
     /// Removes a document that belongs to the user, or to all users.
     private func delete(
-        _ kind: DocumentKind, _ id: String, of tenancy: Tenancy, _ advice: String, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ kind: DocumentKind, _ id: String, of tenancy: Tenancy, _ advice: String, _ tx: inout Transaction
     ) throws(NodeError) -> Answer {
         let name = kind.name(Tenancy.key(tenancy.tenant, id))
-        let owner = engine.documents.value(of: "userId", in: name)
-        guard engine.documents.exists(name), owner == nil || owner == tenancy.user.json else {
+        let owner = tx.documents.value(of: "userId", in: name)
+        guard tx.documents.exists(name), owner == nil || owner == tenancy.user.json else {
             throw .notFound("\(tenancy.user.shown) has no \(kind.rawValue) \(id.shown); \(advice)")
         }
-        if owner == nil { try engine.check([tenancy.need(writes: true, wholeTenant: true)]) }
-        return Answer([], Reply(status: 204, stamp: try engine.put(name, [.remove], &reaction)))
+        if owner == nil { try tx.check([tenancy.need(writes: true, wholeTenant: true)]) }
+        return Answer([], Reply(status: 204, stamp: try tx.put(name, [.remove])))
     }
 }
 

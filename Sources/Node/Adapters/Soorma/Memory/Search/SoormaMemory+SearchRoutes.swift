@@ -1,5 +1,5 @@
-import API
 import JSON
+import Kit
 import Soorma
 
 extension SoormaMemory {

@@ -11,7 +11,7 @@ extension DocumentKind {
 /// The fields of a capability's document.
 package enum CapabilityField {
     fileprivate static let prefix = "within/"
-    package static func within(_ other: String) -> String { prefix + other }
+    package static func within(_ other: Name) -> String { prefix + other.text }
 }
 
 /// What the names of the fields begin with that hold an agent's skills.
@@ -25,36 +25,39 @@ package enum SkillField {
 final class SkillCache: @unchecked Sendable {
     static let maximumAgents = 1_024
 
-    fileprivate var graph: [String: [String]]?
-    fileprivate var byAgent: [String: Set<String>] = [:]
+    fileprivate var graph: [Name: [Name]]?
+    fileprivate var byAgent: [Name: Set<Name>] = [:]
 
     func follow(_ change: Change) {
         switch change {
         case .document(.capability, _), .everything: (graph, byAgent) = (nil, [:])
-        case .document(.agent, let key): if !byAgent.isEmpty { byAgent[String(decoding: key, as: UTF8.self)] = nil }
+        case .document(.agent, let key): if !byAgent.isEmpty { byAgent[key] = nil }
         case .document, .event: break
         }
     }
 }
 
-extension Engine {
+/// The agents that are known in the cluster, and their engine.skills. The service `Agents` writes their engine.documents.
+package struct AgentDirectory: ~Copyable, EngineView {
+    let scope: Transaction.Scope
+
     /// Whether an agent was introduced, through whichever protocol, and has not retired.
-    package func isAgent(_ id: String) -> Bool { documents.exists(DocumentKind.agent.name(id)) }
+    package func exists(_ id: Name) -> Bool { engine.documents.exists(DocumentKind.agent.name(id)) }
 
     /// The capability that announces a model gateway. Nodes send a gateway other agents' prompts and private memory, so
     /// announcing it and taking work under that agent's name both need `write cluster gateway`.
-    package static let gatewaySkill = "llm"
+    package static let gatewaySkill: Name = "llm"
 
     /// Whether an agent has announced itself as a gateway. Resources and including capabilities do not count, because
     /// any agent may write them.
-    package func isGateway(_ agent: String) -> Bool {
-        documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent)) != nil
+    package func isGateway(_ agent: Name) -> Bool {
+        engine.documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent)) != nil
     }
 
     /// Refuses a caller who may not act as a gateway.
     package func checkMayBeGateway() throws(NodeError) {
         do throws(NodeError) {
-            try check(.write, .cluster, "gateway")
+            try engine.check(.write, .cluster, "gateway")
         } catch {
             throw NodeError(
                 status: error.status,
@@ -63,62 +66,61 @@ extension Engine {
     }
 
     /// Whether an agent has a skill, or one that includes it, as a capability or as a resource.
-    package func hasSkill(_ skill: String, _ agent: String) -> Bool {
+    package func hasSkill(_ skill: Name, _ agent: Name) -> Bool {
         guard skill != Self.gatewaySkill else { return isGateway(agent) }
         let name = DocumentKind.agent.name(agent)
-        meter.charge(steps: 8)
+        engine.meter.charge(steps: 8)
         let fields = [SkillField.capability, SkillField.resource]
-        if fields.contains(where: { documents.value(of: "\($0)\(skill)", in: name) != nil }) { return true }
-        return documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
+        if fields.contains(where: { engine.documents.value(of: "\($0)\(skill)", in: name) != nil }) { return true }
+        return engine.documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
     }
 
     /// The capabilities that an agent's own skills include, also through others.
-    private func includedSkills(of agent: String) -> Set<String> {
-        if let known = skills.byAgent[agent] { return known }
+    private func includedSkills(of agent: Name) -> Set<Name> {
+        if let known = engine.skills.byAgent[agent] { return known }
         let graph = capabilityGraph
-        var open: [String] = []
+        var open: [Name] = []
         for prefix in ["\(SkillField.capability)", "\(SkillField.resource)"] {
-            let fields = documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
-            open += fields.map { $0.name.dropping(bytes: prefix.utf8.count) }
+            let fields = engine.documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
+            open += fields.map { Name($0.name.dropping(bytes: prefix.utf8.count)) }
         }
-        var found: Set<String> = []
+        var found: Set<Name> = []
         while let skill = open.popLast() {
             let included = graph[skill] ?? []
-            meter.charge(steps: 4 + included.count)
+            engine.meter.charge(steps: 4 + included.count)
             open += included.filter { found.insert($0).inserted }
         }
-        if skills.byAgent.count >= SkillCache.maximumAgents { skills.byAgent = [:] }
-        skills.byAgent[agent] = found
+        if engine.skills.byAgent.count >= SkillCache.maximumAgents { engine.skills.byAgent = [:] }
+        engine.skills.byAgent[agent] = found
         return found
     }
 
     /// For each capability, those that it includes directly.
-    package var capabilityGraph: [String: [String]] {
-        if let known = skills.graph { return known }
-        var graph: [String: [String]] = [:]
-        for key in keys(of: .capability) {
-            let name = String(decoding: key, as: UTF8.self)
+    package var capabilityGraph: [Name: [Name]] {
+        if let known = engine.skills.graph { return known }
+        var graph: [Name: [Name]] = [:]
+        for name in engine.keys(of: .capability) {
             for other in capabilities(directlyIncluding: name) { graph[other, default: []].append(name) }
         }
-        skills.graph = graph
+        engine.skills.graph = graph
         return graph
     }
 
     /// For how many credits an agent does a task, as its manifest says in `price`; 0 if it does not say.
-    package func price(of agent: String) -> Double {
-        documents.value(of: "extra/price", in: DocumentKind.agent.name(agent)).flatMap { try? JSONValue($0) }?.double
+    package func price(of agent: Name) -> Double {
+        engine.documents.value(of: "extra/price", in: DocumentKind.agent.name(agent)).flatMap { try? JSONValue($0) }?.double
             ?? 0
     }
 
     /// The capabilities of which it was said that they include this one.
-    package func capabilities(directlyIncluding name: String) -> [String] {
-        let fields = documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)
-        meter.charge(steps: 4 * fields.count)
-        return fields.map { $0.name.dropping(bytes: CapabilityField.prefix.utf8.count) }
+    package func capabilities(directlyIncluding name: Name) -> [Name] {
+        let fields = engine.documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)
+        engine.meter.charge(steps: 4 * fields.count)
+        return fields.map { Name($0.name.dropping(bytes: CapabilityField.prefix.utf8.count)) }
     }
 
     /// A capability, and all that include it, also through others.
-    package func capabilities(including name: String) -> [String] {
+    package func capabilities(including name: Name) -> [Name] {
         var (found, seen, at) = ([name], Set([name]), 0)
         while at < found.count, found.count < Self.maximumIncluding {
             for other in capabilities(directlyIncluding: found[at])
@@ -133,12 +135,12 @@ extension Engine {
     private static let maximumIncluding = 100
 
     /// Refuses agents that were never introduced.
-    package func checkAgent(_ id: String) throws(NodeError) { guard isAgent(id) else { throw .unknownAgent(id) } }
+    package func check(_ id: Name) throws(NodeError) { guard exists(id) else { throw .unknownAgent(id) } }
 }
 
 extension NodeError {
     /// An agent was never introduced, or this node has not read of it.
-    package static func unknownAgent(_ id: String) -> NodeError {
+    package static func unknownAgent(_ id: Name) -> NodeError {
         .notFound(
             "unknown agent \(id.shown): introduce it with PUT /api/manifests/{agent_id}; if that was done at another node, "
                 + "send that answer's Hypha-Clock along")

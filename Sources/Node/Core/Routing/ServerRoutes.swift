@@ -1,9 +1,9 @@
-import API
+import Kit
 import Console
 import Engine
 import JSON
 import NodeCore
-import Tools
+import Commands
 import Transport
 
 /// What a request leads to.

@@ -1,4 +1,4 @@
-import API
+import Kit
 
 /// A door for the clients of another protocol.
 enum Door: Sendable {

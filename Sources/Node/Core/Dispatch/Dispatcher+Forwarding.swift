@@ -1,0 +1,224 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// Requests that a coordinator decides (`Coordination`).
+extension Dispatcher {
+    // MARK: - At the receiving node
+
+    /// Keeps a request until its coordinator has decided it, or until the proposal in `decided` is confirmed.
+    mutating func forward(
+        _ job: Job, _ body: RawSpan, to coordinator: Coordinator, decided: Decision? = nil, _ engine: inout Engine,
+        _ reaction: inout Reaction
+    ) throws(NodeError) {
+        // The coordinator cannot know whether the request adds data or ends something.
+        try engine.checkRoom()
+        guard forwarded.hasRoom(for: body.byteCount) else {
+            counters.forwardsRefused += 1
+            throw .unavailable(
+                "\(forwarded.count) requests wait for other nodes to decide here already; retry later or at another node")
+        }
+        counters.forwards += 1
+        let number = forwarded.newNumber(random: engine.dice.next())
+        forwarded[number] = ForwardedRequests.Entry(
+            job: job, body: body.array, coordinator: coordinator, read: coordinator.after ?? engine.cluster.log.vector,
+            deadline: reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs),
+            answer: decided.map { ($0, engine.lastOwnEntry) }, nextAttempt: reaction.now)
+        if decided == nil { attempt(number, &engine, &reaction) } else { decidedAt = reaction.now }
+    }
+
+    /// Sends a request to its coordinator, or decides it if that is this node and it is ready.
+    private mutating func attempt(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
+        guard var entry = forwarded[number] else { return }
+        entry.noteAttempt(at: reaction.now)
+        defer { forwarded[number] = entry }
+        guard entry.coordinator.node == engine.replica else {
+            let (key, parameters) =
+                switch entry.job.source {
+                case .route(let endpoint, let parameters): (endpoint.key, parameters)
+                case .command(let command): (command.key, RequestParameters())
+                }
+            let request = ForwardFrame.Forwarded(
+                key: key, parameters: parameters, caller: engine.caller, body: entry.body,
+                attachment: (entry.job.call.attachment as? JSONValue)?.encoded() ?? [], read: entry.read)
+            return send(.request(number, request), to: entry.coordinator.node, &engine, &reaction)
+        }
+        guard engine.canDecide, !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else { return }
+        entry.answer = (decide(entry.job, entry.body, &engine, &reaction), engine.lastOwnEntry)
+        decidedAt = reaction.now
+    }
+
+    /// Runs the handler at its coordinator. A refusal is a decision, too.
+    private func decide(_ job: Job, _ body: [UInt8], _ engine: inout Engine, _ reaction: inout Reaction) -> Decision {
+        do throws(NodeError) {
+            try engine.checkWritable()
+            return try Decision(invoke(job, body.span.bytes, &engine, &reaction))
+        } catch {
+            engine.noteIfUnreadable(error)
+            return Decision(error, job.dialect)
+        }
+    }
+
+    /// Sends requests again, responds to those whose decision this node has read, and gives up on late ones.
+    mutating func advanceForwarded(_ engine: inout Engine, _ reaction: inout Reaction) {
+        defer { decidedAt = nil }
+        for number in forwarded.due(reaction.now) {
+            guard let entry = forwarded[number], reaction.now < entry.deadline else { continue }
+            engine.work(for: engine.caller(of: entry.job.call.client), &reaction) { engine, reaction in
+                // If the thing is gone or needs no coordinator any more, this node's handler says so.
+                let found = try? locate(entry.job, &engine, &reaction)
+                forwarded[number]?.coordinator = found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
+                attempt(number, &engine, &reaction)
+            }
+        }
+        for number in forwarded.answered.sorted() { conclude(number, &engine, &reaction) }
+        let timeoutMs = engine.settings.ackTimeoutMs
+        for number in forwarded.due(reaction.now) {
+            guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
+            counters.forwardTimeouts += 1
+            giveUp(number, &engine, &reaction) { node, subject in
+                entry.answer != nil && entry.coordinator.isStrict
+                    ? "no majority has stored the strict decision of \(node) about \(subject) within \(timeoutMs) ms; "
+                        + "it may still take effect. Send the request again to a node of the larger side"
+                    : "\(node) decides about \(subject) and did not answer within \(timeoutMs) ms; it may have decided "
+                        + "all the same. Send the request again in a moment: if that node is gone, another follows it"
+            }
+        }
+    }
+
+    /// Responds to a request that has a decision, if that is final and this node has read it.
+    private mutating func conclude(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
+        guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
+        let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
+        guard decision.isProposal else {
+            // The decision stands even if this node has not read it in time. The response's `Hypha-Clock` names the entry.
+            guard hasRead || entry.deadline <= reaction.now else { return }
+            forwarded[number] = nil
+            return finish(entry.job, decision, head: head, &engine, &reaction)
+        }
+        guard hasRead else { return }
+        let (job, body) = (entry.job, entry.body)
+        resume(job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
+            let outcome: Outcome?
+            do throws(NodeError) {
+                outcome = try engine.withTransaction(dispatcher.services, call: job.call, &reaction) { (tx) throws(NodeError) in
+                    try job.invocation.confirm((try? JSONValue(decision.body)) ?? .null, &tx)
+                }
+            } catch {
+                dispatcher.withdraw(number, &engine, &reaction)
+                throw error
+            }
+            guard let outcome else { return nil }
+            guard case .reply(var head, let json) = outcome else {
+                dispatcher.withdraw(number, &engine, &reaction)
+                return try dispatcher.settle(outcome, job, body.span.bytes, &engine, &reaction)
+            }
+            dispatcher.forwarded[number] = nil
+            if head.stamp == nil, let stamp = decision.head.stamp { head.stamp = stamp }
+            return Decision(head, body: json)
+        }
+    }
+
+    /// Forgets a request, and tells its coordinator that no proposal for it will be used.
+    mutating func withdraw(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
+        guard let node = forwarded[number]?.coordinator.node else { return }
+        forwarded[number] = nil
+        if node != engine.replica { send(.withdrawal(number), to: node, &engine, &reaction) }
+    }
+
+    private mutating func giveUp(
+        _ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction,
+        because message: (_ node: String, _ subject: String) -> String
+    ) {
+        guard let entry = forwarded[number] else { return }
+        withdraw(number, &engine, &reaction)
+        let error = NodeError.unavailable(message(engine.shownName(entry.coordinator.node), entry.coordinator.subject))
+        finish(entry.job, Decision(error, entry.job.dialect), head: nil, &engine, &reaction)
+    }
+
+    mutating func stopForwarding(because reason: String, _ engine: inout Engine, _ reaction: inout Reaction) {
+        for number in forwarded.numbers(where: { _ in true }) {
+            giveUp(number, &engine, &reaction) { node, subject in
+                "\(reason) before \(node) had decided about \(subject), or may have; send the request again to another node"
+            }
+        }
+        decisions = RememberedDecisions()
+    }
+
+    // MARK: - Frames
+
+    private func send(_ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {
+        engine.send(ForwardFrame.type, to: peer, &reaction) { frame.encode(into: &$0) }
+    }
+
+    mutating func receive(_ bytes: [UInt8], from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {
+        let frame: ForwardFrame?
+        do throws(DecodeError) { frame = try ForwardFrame(bytes.span.bytes) } catch {
+            counters.badFrames += 1
+            return engine.closeLink(to: peer, "a bad frame about a request (\(error))", &reaction)
+        }
+        switch frame {
+        case .request(let number, let request):
+            send(answer(request, number, of: peer, &engine, &reaction), to: peer, &engine, &reaction)
+        case .decision(let number, let decision, let head):
+            // Only the node that was asked last may decide, and only once.
+            if let entry = forwarded[number], entry.coordinator.node == peer {
+                if entry.answer == nil { forwarded[number]?.answer = (decision, head) }
+            } else if decision.isProposal {
+                send(.withdrawal(number), to: peer, &engine, &reaction)
+            }
+        case .withdrawal(let number):
+            if decisions.removeProposal(for: number, of: peer) { engine.note(.withdrawn(by: peer, number: number)) }
+        // The request is sent again after a pause, to whichever node is its coordinator then.
+        case .notNow, nil: break
+        }
+    }
+
+    // MARK: - At the coordinator
+
+    private mutating func answer(
+        _ request: ForwardFrame.Forwarded, _ number: UInt64, of peer: ReplicaID, _ engine: inout Engine,
+        _ reaction: inout Reaction
+    ) -> ForwardFrame {
+        if let (decision, head) = decisions.decision(for: number, of: peer) { return .decision(number, decision, head: head) }
+        var decision: Decision?
+        if engine.canServe, !engine.isStale, engine.cluster.log.hasRead(request.read) {
+            engine.work(for: request.caller, &reaction) { engine, reaction in
+                decision = decide(request, for: .peer(peer, number: number), &engine, &reaction)
+            }
+        }
+        guard let decision else {
+            counters.turnedAway += 1
+            return .notNow(number)
+        }
+        counters.decided += 1
+        let (head, until) = (engine.lastOwnEntry, reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs * 2))
+        decisions.add(decision, head: head, for: number, of: peer, now: reaction.now, until: until)
+        return .decision(number, decision, head: head)
+    }
+
+    /// Returns nil if this node is not the request's coordinator, or is not ready.
+    private func decide(
+        _ request: ForwardFrame.Forwarded, for client: Call.Client, _ engine: inout Engine, _ reaction: inout Reaction
+    ) -> Decision? {
+        let source: Job.Source? =
+            router.endpoints.first { $0.key == request.key }.map { .route($0, request.parameters) }
+            ?? router.commands.first { $0.key == request.key }.map { .command($0) }
+        var call = Call(client: client, startedAt: reaction.now)
+        call.attachment = try? JSONValue(request.attachment)
+        let body = request.body
+        guard let source else { return nil }
+        do throws(NodeError) {
+            let job = try Job(source, call, body: body.span.bytes)
+            try engine.check(job.needs)
+            guard let coordinator = try locate(job, &engine, &reaction), coordinator.node == engine.replica,
+                !(coordinator.isStrict && engine.awaitsLease(at: reaction.now))
+            else { return nil }
+            return decide(job, body, &engine, &reaction)
+        } catch {
+            return Decision(error, .standard)
+        }
+    }
+}

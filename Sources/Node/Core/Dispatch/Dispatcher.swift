@@ -1,0 +1,283 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// Runs the handlers of routes and commands, and keeps the requests that have no response yet.
+///
+///                      ┌──── a key changes, or the time is up ─────┐
+///                      ▼                                           │
+///     start ──► has a coordinator? ── no ──► handler ── wait ──► parked
+///                      │ yes                    │ ▲                ▲
+///                      ▼                response│ │ at that node   │ wait
+///                  forwarded ◄──────────────────┼─┘                │
+///                      │ decision               ▼                  │
+///                      └───► confirm ───────► client      confirm ─┘
+///
+/// It alone deals with clients that leave, a node that stops, and the limits of waiting. A request whose caller's rights
+/// change is dismissed by the service `Access`, and reaches this as abandoned.
+struct Dispatcher: Sendable {
+    let services: ServiceDirectory
+    let router: Router
+    var parked = ParkedRequests()
+    var forwarded = ForwardedRequests()
+    /// The decisions that this node has made for its peers.
+    var decisions = RememberedDecisions()
+    var counters = Counters()
+    /// When this node decided one of its own forwarded requests. A decision that writes nothing causes no other wake-up.
+    var decidedAt: Instant?
+    /// The last turn in which a parked request ran. Each turn runs at least one, and leaves the rest to the next one once
+    /// the meter is exhausted, because thousands may wait for one large response.
+    private var lastTurn: Instant?
+    private var resumeAt: Instant?
+
+    struct Counters: Sendable {
+        var waits = 0, waitTimeouts = 0, waitsRefused = 0
+        var forwards = 0, forwardTimeouts = 0, forwardsRefused = 0
+        var decided = 0, turnedAway = 0, badFrames = 0
+    }
+
+    init(_ services: ServiceDirectory, _ router: Router) { (self.services, self.router) = (services, router) }
+
+    var wake: Instant? {
+        .earliest(parked.wake.map { max($0, resumeAt ?? $0) }, decidedAt ?? forwarded.wake)
+    }
+
+    /// While a decision waits for an entry of its coordinator, every event may be that entry.
+    var followedEvents: EventKinds { !forwarded.answered.isEmpty ? .all : parked.awaitsEvents ? .bus : [] }
+
+    // MARK: - Running
+
+    /// Handles a new request of the engine's caller. If that does not lead to a response at once, one follows later.
+    mutating func start(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) {
+        var job = job
+        guard let outcome = try run(&job, body, &engine, &reaction),
+            let decision = try settle(outcome, job, body, &engine, &reaction)
+        else { return }
+        send(decision, for: job, &engine, &reaction)
+    }
+
+    /// Runs the handler here, or forwards the request and returns nil.
+    private mutating func run(
+        _ job: inout Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) -> Outcome? {
+        if job.traits.needsWritable { try engine.checkWritable() }
+        job.call.hasRoomToWait = parked.hasRoom(for: job.label)
+        if let next = job.next { return try engine.withTransaction(services, call: job.call, &reaction, next) }
+        var coordinator: Coordinator?
+        if job.invocation.isCoordinated {
+            coordinator = try locate(job, &engine, &reaction)
+            job.call.attachment = coordinator?.attachment
+        }
+        if let coordinator {
+            try engine.checkWritable()
+            // A strict request waits like a forwarded one, and so does any request while this coordinator is not ready.
+            guard coordinator.node == engine.replica, !engine.isStale, !coordinator.isStrict else {
+                try forward(job, body, to: coordinator, &engine, &reaction)
+                return nil
+            }
+        }
+        let outcome = try invoke(job, body, &engine, &reaction)
+        guard let coordinator, case .proposed = outcome else { return outcome }
+        try forward(job, body, to: coordinator, decided: Decision(outcome), &engine, &reaction)
+        return nil
+    }
+
+    func locate(_ job: Job, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) -> Coordinator? {
+        try engine.withTransaction(services, call: job.call, &reaction, job.invocation.coordinator)
+    }
+
+    func invoke(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) -> Outcome {
+        try engine.withTransaction(services, call: job.call, &reaction) { (tx) throws(NodeError) in
+            try job.invocation.run(body, &tx)
+        }
+    }
+
+    /// Returns the response for an outcome, or nil if the request was parked or has responded itself.
+    mutating func settle(
+        _ outcome: Outcome, _ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) -> Decision? {
+        var job = job
+        switch outcome {
+        case .reply(let head, let body): return Decision(head, body: body)
+        case .sent: return nil
+        case .proposed: throw NodeError(status: 500, message: "a route without a coordinator has made a proposal")
+        case .restart:
+            // The pause keeps two nodes that disagree from exchanging frames at full speed.
+            let due = reaction.now.advanced(milliseconds: 20)
+            parked.add(ParkedRequests.Entry(job: job, body: body.array, keys: [], isLongPoll: false, due: due))
+            return nil
+        case .wait(let wait):
+            let deadline = job.call.startedAt.advanced(milliseconds: UInt64(max(wait.ms, 0)))
+            guard reaction.now < deadline, !(job.call.isClosing && wait.isLongPoll), job.call.client != .none else {
+                if wait.ms > 0 { counters.waitTimeouts += 1 }
+                let last: Outcome
+                do { last = try wait.timeout() } catch { throw NodeError(error) }
+                return try settle(last, job, body, &engine, &reaction)
+            }
+            let kept = wait.next == nil ? body.array : []
+            guard parked.hasRoom(for: job.label, bytes: kept.count) else {
+                counters.waitsRefused += 1
+                throw .unavailable("too many requests wait here already; retry later or at another node")
+            }
+            if job.call.startedAt == reaction.now { counters.waits += 1 }
+            job.next = wait.next ?? job.next
+            let retryAt = wait.retryAt.map { max($0, reaction.now.advanced(milliseconds: 1)) }
+            parked.add(
+                ParkedRequests.Entry(
+                    job: job, body: kept, keys: wait.keys, isLongPoll: wait.isLongPoll,
+                    due: min(retryAt ?? deadline, deadline)))
+            return nil
+        }
+    }
+
+    /// Continues a request after the input in which it arrived, with its caller's current rights. `step` returns the
+    /// response if there is one. `head` is the entry that the response reports, unless `step` writes one.
+    mutating func resume(
+        _ job: Job, head: EntryName? = nil, _ engine: inout Engine, _ reaction: inout Reaction,
+        _ step: (inout Dispatcher, inout Engine, inout Reaction) throws(NodeError) -> Decision?
+    ) {
+        let before = engine.lastOwnEntry
+        var decision: Decision?
+        engine.work(for: engine.caller(of: job.call.client), &reaction) { engine, reaction in
+            do throws(NodeError) { decision = try step(&self, &engine, &reaction) } catch {
+                engine.noteIfUnreadable(error)
+                decision = Decision(error, job.dialect)
+            }
+        }
+        guard let decision else { return }
+        engine.meter.charge(steps: Meter.steps(toParse: decision.body.span.bytes))
+        finish(job, decision, head: engine.lastOwnEntry == before ? head : engine.lastOwnEntry, &engine, &reaction)
+    }
+
+    // MARK: - Responding
+
+    /// Responds to a request that has waited.
+    func finish(_ job: Job, _ decision: Decision, head: EntryName?, _ engine: inout Engine, _ reaction: inout Reaction) {
+        send(decision, for: job, &engine, &reaction)
+        guard let id = job.call.request else { return }
+        guard decision.head.status < 300 else { return engine.completeRefusal(id, &reaction) }
+        engine.complete(id, at: head.map { ($0.log, $0.sequence) }, &reaction)
+    }
+
+    private func send(_ decision: Decision, for job: Job, _ engine: inout Engine, _ reaction: inout Reaction) {
+        let isError = decision.head.status >= 400
+        if isError { engine.counters.refused += 1 }
+        guard case .command(let session, let ref) = job.call.client, case .command(let command) = job.source else {
+            return reaction.reply(job.call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
+        }
+        guard engine.sessions[session] != nil else { return }
+        guard !isError else { return engine.send(error: decision.body, to: session, ref: ref, &reaction) }
+        switch command.signature.reply {
+        case .acknowledgement(let type): if ref != nil { engine.send(type, to: session, ref: ref, &reaction) }
+        case .data(let type):
+            engine.send(type, to: session, ref: ref, &reaction) { out in
+                out.append(key: "data")
+                out += decision.body
+            }
+        case .silent: break
+        }
+    }
+
+    // MARK: - Following the node
+
+    mutating func follow(_ change: Change, _ tx: borrowing Transaction) {
+        guard !parked.isEmpty else { return }
+        switch change {
+        case .document(let kind, let key): parked.wake(.document(kind, key))
+        case .everything: parked.wakeAll()
+        case .event(let event):
+            guard event.kind == .bus, parked.awaitsEvents, !event.view.correlation.isEmpty else { return }
+            let id = tx.events.read(at: event.position, for: .node) { Name(canonical: $0.extracting(event.view.correlation)) }
+            if let id { parked.wake(.correlation(id)) }
+        }
+    }
+
+    mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+        switch occurrence {
+        case .closing(let id):
+            parked.noteClosing(id)
+            for number in forwarded.numbers(where: { $0.request == id }) { forwarded[number]?.job.call.isClosing = true }
+        // The coordinator may still carry out a request whose client is gone.
+        case .abandoned(let id):
+            parked.remove(id)
+            for number in forwarded.numbers(where: { $0.request == id }) { withdraw(number, &engine, &reaction) }
+        case .closed(let session, _):
+            parked.remove(session)
+            for number in forwarded.numbers(where: { $0.session == session }) { withdraw(number, &engine, &reaction) }
+        case .caughtUp: parked.wakeAll()
+        case .frame(ForwardFrame.type, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)
+        case .stopping(let reason):
+            for job in parked.removeAll() {
+                let error = NodeError.unavailable("\(reason) while the request waited; send it again to another node")
+                finish(job, Decision(error, job.dialect), head: nil, &engine, &reaction)
+            }
+            stopForwarding(because: reason, &engine, &reaction)
+        default: break
+        }
+    }
+
+    /// Takes over the keys that services have announced.
+    mutating func takeWakeups(_ engine: inout Engine) {
+        guard !engine.wakeups.isEmpty else { return }
+        for key in exchange(&engine.wakeups, with: []) { parked.wake(key) }
+    }
+
+    /// Continues the requests that are due. Call it after the services have updated their indexes.
+    mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+        advanceForwarded(&engine, &reaction)
+        takeWakeups(&engine)
+        resumeAt = nil
+        while parked.wake.map({ $0 <= reaction.now }) == true {
+            // The state is inconsistent during a merge, which takes a few seconds at most.
+            guard !engine.postponesClients, lastTurn != reaction.now || !engine.meter.isExhausted else {
+                return resumeAt = reaction.now.advanced(milliseconds: 1)
+            }
+            guard var entry = parked.popDue(reaction.now) else { return }
+            lastTurn = reaction.now
+            resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
+                let body = entry.body
+                try engine.check(entry.job.needs)
+                guard let outcome = try dispatcher.run(&entry.job, body.span.bytes, &engine, &reaction) else { return nil }
+                return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
+            }
+            // Services have to follow these writes before the next handler reads their indexes.
+            if engine.hasNews { return }
+        }
+    }
+
+    func measure(into out: inout MetricsWriter) {
+        out.family("requests_waiting", .gauge, "Requests that wait for a change, by group of routes.")
+        for (label, count) in parked.countByLabel.sorted(by: <) { out.sample(["route": label], count) }
+        out.counter("waits_total", "Requests that have waited for a change.", counters.waits)
+        out.counter("wait_timeouts_total", "Waits that ended with their time limit.", counters.waitTimeouts)
+        out.counter("waits_refused_total", "Requests refused because too many waited.", counters.waitsRefused)
+        out.gauge("forwards_waiting", "Requests that wait for another node to decide.", forwarded.count)
+        out.counter("forwards_total", "Requests passed to another node to decide.", counters.forwards)
+        out.counter("forward_timeouts_total", "Forwarded requests without a decision in time.", counters.forwardTimeouts)
+        out.counter("forward_refused_total", "Requests refused because too many were forwarded.", counters.forwardsRefused)
+        out.counter("forward_decided_total", "Requests decided here for clients of peers.", counters.decided)
+        out.counter("forward_turned_away_total", "Requests of peers not decided here.", counters.turnedAway)
+        out.gauge("forward_decisions_remembered", "Decisions remembered for peers that ask again.", decisions.count)
+        out.counter("forward_frames_bad_total", "Malformed frames about forwarded requests.", counters.badFrames)
+    }
+
+    func checkInvariants() {
+        parked.checkInvariants()
+        forwarded.checkInvariants()
+    }
+}
+
+extension Decision {
+    /// The outcome of a handler at a coordinator, where it cannot wait.
+    init(_ outcome: Outcome) throws(NodeError) {
+        switch outcome {
+        case .reply(let head, let body): self.init(head, body: body)
+        case .proposed(let proposal, let stamp):
+            self.init(Reply(status: 202, stamp: stamp), body: proposal.encoded(), isProposal: true)
+        case .wait, .sent, .restart:
+            throw NodeError(status: 500, message: "a handler at a coordinator must respond or make a proposal")
+        }
+    }
+}

@@ -1,0 +1,83 @@
+import CRDT
+import Engine
+import Gossip
+import Kit
+
+/// Requests that wait for the decision of their coordinator. Each is sent again, to whichever node is the coordinator
+/// by then, until it has a decision or its time is up.
+struct ForwardedRequests: Sendable {
+    static let maximumCount = 4_096
+    /// The most bytes of their bodies and vectors.
+    static let maximumBytes = 32 << 20
+    /// The first and the longest pause before a request is sent again, in milliseconds.
+    private static let pausesMs: ClosedRange<UInt64> = 20...320
+
+    struct Entry: Sendable {
+        var job: Job
+        let body: [UInt8]
+        /// The coordinator of the last attempt.
+        var coordinator: Coordinator
+        /// What this node had read when the request arrived. The coordinator must have read it, too.
+        let read: VersionVector
+        let deadline: Instant
+        /// The decision, and the last entry of its coordinator's log, which this node must read before it responds.
+        var answer: (decision: Decision, head: EntryName?)?
+        var nextAttempt: Instant
+        var pauseMs = ForwardedRequests.pausesMs.lowerBound
+
+        fileprivate var due: Instant { answer == nil ? min(deadline, nextAttempt) : deadline }
+        fileprivate var byteCount: Int { body.count + read.entries.count * 16 }
+
+        mutating func noteAttempt(at now: Instant) {
+            nextAttempt = now.advanced(milliseconds: pauseMs)
+            pauseMs = min(pauseMs * 2, ForwardedRequests.pausesMs.upperBound)
+        }
+    }
+
+    private var entries: [UInt64: Entry] = [:]
+    private var deadlines = Deadlines()
+    private(set) var answered: Set<UInt64> = []
+    private var byteCount = 0
+    private var nextNumber: UInt64?
+
+    var count: Int { entries.count }
+    var wake: Instant? { deadlines.first?.at }
+
+    func hasRoom(for bytes: Int) -> Bool { entries.count < Self.maximumCount && byteCount + bytes <= Self.maximumBytes }
+
+    /// A coordinator recognises a repeated request by its number. Numbers begin at a random one, because those of an
+    /// earlier start of this node must not be used again.
+    mutating func newNumber(random: @autoclosure () -> UInt64) -> UInt64 {
+        let number = nextNumber ?? random() >> 1
+        nextNumber = number + 1
+        return number
+    }
+
+    subscript(number: UInt64) -> Entry? {
+        get { entries[number] }
+        set {
+            if let old = entries[number] {
+                deadlines.remove(number, at: old.due)
+                answered.remove(number)
+                byteCount -= old.byteCount
+            }
+            entries[number] = newValue
+            guard let newValue else { return }
+            deadlines.insert(number, at: newValue.due)
+            if newValue.answer != nil { answered.insert(number) }
+            byteCount += newValue.byteCount
+        }
+    }
+
+    /// The requests that have to be sent again, or whose time is up.
+    func due(_ now: Instant) -> [UInt64] { deadlines.due(now) }
+
+    func numbers(where isWanted: (Call) -> Bool) -> [UInt64] {
+        entries.filter { isWanted($0.value.job.call) }.keys.sorted()
+    }
+
+    func checkInvariants() {
+        precondition(deadlines.count == entries.count, "\(entries.count) forwarded requests, \(deadlines.count) deadlines")
+        precondition(answered.allSatisfy { entries[$0]?.answer != nil }, "a request without a decision counts as answered")
+    }
+}

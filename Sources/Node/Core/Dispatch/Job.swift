@@ -1,0 +1,91 @@
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// A request or a command on `/ws` whose input has been read, and that has no response yet.
+struct Job: Sendable {
+    /// The route or command.
+    enum Source: Sendable {
+        case route(Endpoint, RequestParameters)
+        case command(Router.CommandEntry)
+    }
+
+    let source: Source
+    let invocation: any Invocation
+    var call: Call
+    /// Runs in place of the handler (`Outcome.Wait.next`).
+    var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
+
+    init(_ source: Source, _ call: Call, body: RawSpan) throws(NodeError) {
+        var (handler, parameters) = (Handler?.none, RequestParameters())
+        switch source {
+        case .route(let endpoint, let given):
+            if case .service(let own, _) = endpoint.target { (handler, parameters) = (own, given) }
+        case .command(let command): handler = command.handler
+        }
+        guard case .parsed(let read)? = handler else { throw .notFound("this request cannot wait or be forwarded") }
+        (self.source, self.call, invocation) = (source, call, try read(parameters, body))
+    }
+
+    var traits: RequestTraits {
+        switch source {
+        case .route(let endpoint, _): endpoint.operation.traits
+        case .command(let command): command.signature.traits
+        }
+    }
+
+    var needs: [Need] {
+        switch source {
+        case .route(let endpoint, let parameters): endpoint.operation.needs.compactMap { $0.resolved(parameters) }
+        case .command(let command): command.signature.needs
+        }
+    }
+
+    var dialect: Dialect { if case .route(let endpoint, _) = source { endpoint.operation.tag.dialect } else { .standard } }
+
+    /// The group in which it is counted and limited while it waits.
+    var label: String { if case .route(let endpoint, _) = source { endpoint.operation.tag.label } else { "ws" } }
+}
+
+/// A final response, or the proposal of a coordinator.
+struct Decision: Sendable {
+    var head: Reply
+    /// JSON.
+    var body: [UInt8]
+    /// The body is for `Invocation.confirm`.
+    var isProposal = false
+
+    init(_ head: Reply, body: [UInt8], isProposal: Bool = false) {
+        (self.head, self.body, self.isProposal) = (head, body, isProposal)
+    }
+
+    init(_ error: NodeError, _ dialect: Dialect) { (head, body) = dialect.response(to: error) }
+}
+
+/// Times at which numbered things are due, in ascending order.
+struct Deadlines: Sendable {
+    private var entries: [(at: Instant, number: UInt64)] = []
+
+    var first: (at: Instant, number: UInt64)? { entries.first }
+    var count: Int { entries.count }
+
+    mutating func insert(_ number: UInt64, at time: Instant) { entries.insert((time, number), at: index(time, number)) }
+
+    mutating func remove(_ number: UInt64, at time: Instant) {
+        let at = index(time, number)
+        if at < entries.count, entries[at] == (time, number) { entries.remove(at: at) }
+    }
+
+    /// The numbers that are due by `now`, the earliest first.
+    func due(_ now: Instant) -> [UInt64] { entries.prefix { $0.at <= now }.map(\.number) }
+
+    private func index(_ time: Instant, _ number: UInt64) -> Int {
+        var (low, high) = (0, entries.count)
+        while low < high {
+            let middle = (low + high) / 2
+            if entries[middle] < (time, number) { low = middle + 1 } else { high = middle }
+        }
+        return low
+    }
+}

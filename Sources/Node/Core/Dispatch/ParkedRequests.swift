@@ -1,0 +1,114 @@
+import Engine
+import Gossip
+import JSON
+
+/// Requests that wait for a change or for the end of their time (`Response.wait`).
+///
+/// A request is due at its deadline, or at once when one of its keys has changed. Those that are due together run in the
+/// order in which they were parked.
+struct ParkedRequests: Sendable {
+    /// The most requests of one group of routes, so that one kind of wait cannot shut out the others.
+    static let maximumPerLabel = 10_000
+    /// The most bytes of the bodies of all requests.
+    static let maximumBytes = 64 << 20
+
+    struct Entry: Sendable {
+        var job: Job
+        let body: [UInt8]
+        let keys: [WaitKey]
+        let isLongPoll: Bool
+        var due: Instant
+    }
+
+    private var entries: [UInt64: Entry] = [:]
+    private var deadlines = Deadlines()
+    /// The requests that each key has not made due yet.
+    private var byKey: [WaitKey: Set<UInt64>] = [:]
+    private var byRequest: [RequestID: UInt64] = [:]
+    private var bySession: [SessionID: Set<UInt64>] = [:]
+    private(set) var countByLabel: [String: Int] = [:]
+    private var byteCount = 0
+    /// The number of keys of all requests that are correlation ids.
+    private var correlations = 0
+    private var nextNumber: UInt64 = 0
+
+    private static let immediately = Instant(microseconds: 0)
+
+    var isEmpty: Bool { entries.isEmpty }
+    var wake: Instant? { deadlines.first?.at }
+    var awaitsEvents: Bool { correlations > 0 }
+
+    func hasRoom(for label: String, bytes: Int = 0) -> Bool {
+        countByLabel[label, default: 0] < Self.maximumPerLabel && byteCount + bytes <= Self.maximumBytes
+    }
+
+    mutating func add(_ entry: Entry) {
+        nextNumber += 1
+        entries[nextNumber] = entry
+        deadlines.insert(nextNumber, at: entry.due)
+        for key in entry.keys { byKey[key, default: []].insert(nextNumber) }
+        if let id = entry.job.call.request { byRequest[id] = nextNumber }
+        if let session = entry.job.call.session { bySession[session, default: []].insert(nextNumber) }
+        count(entry, 1)
+    }
+
+    @discardableResult private mutating func remove(_ number: UInt64) -> Entry? {
+        guard let entry = entries.removeValue(forKey: number) else { return nil }
+        deadlines.remove(number, at: entry.due)
+        for key in entry.keys where byKey[key]?.remove(number) != nil && byKey[key]?.isEmpty == true { byKey[key] = nil }
+        if let id = entry.job.call.request { byRequest[id] = nil }
+        if let session = entry.job.call.session {
+            bySession[session]?.remove(number)
+            if bySession[session]?.isEmpty == true { bySession[session] = nil }
+        }
+        count(entry, -1)
+        return entry
+    }
+
+    private mutating func count(_ entry: Entry, _ sign: Int) {
+        countByLabel[entry.job.label, default: 0] += sign
+        byteCount += sign * entry.body.count
+        for case .correlation in entry.keys { correlations += sign }
+    }
+
+    // MARK: - Becoming due
+
+    mutating func wake(_ key: WaitKey) {
+        for number in byKey.removeValue(forKey: key)?.sorted() ?? [] { hurry(number) }
+    }
+
+    mutating func wakeAll() { for number in entries.keys.sorted() { hurry(number) } }
+
+    /// The client has closed its side, so a long poll ends now.
+    mutating func noteClosing(_ id: RequestID) {
+        guard let number = byRequest[id] else { return }
+        entries[number]?.job.call.isClosing = true
+        if entries[number]?.isLongPoll == true { hurry(number) }
+    }
+
+    private mutating func hurry(_ number: UInt64) {
+        guard let due = entries[number]?.due, due != Self.immediately else { return }
+        deadlines.remove(number, at: due)
+        deadlines.insert(number, at: Self.immediately)
+        entries[number]?.due = Self.immediately
+    }
+
+    // MARK: - Taking out
+
+    mutating func popDue(_ now: Instant) -> Entry? {
+        deadlines.first.flatMap { $0.at <= now ? remove($0.number) : nil }
+    }
+
+    mutating func remove(_ id: RequestID) { if let number = byRequest[id] { remove(number) } }
+
+    mutating func remove(_ session: SessionID) { for number in bySession[session] ?? [] { remove(number) } }
+
+    mutating func removeAll() -> [Job] { entries.keys.sorted().compactMap { remove($0)?.job } }
+
+    func checkInvariants() {
+        precondition(deadlines.count == entries.count, "\(entries.count) parked requests, \(deadlines.count) deadlines")
+        precondition(countByLabel.values.reduce(0, +) == entries.count, "the counts of parked requests have drifted")
+        let indexed = byRequest.count + bySession.values.reduce(0) { $0 + $1.count }
+        precondition(indexed == entries.count, "\(entries.count) parked requests, \(indexed) of them with a client")
+    }
+}

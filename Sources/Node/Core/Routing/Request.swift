@@ -1,0 +1,103 @@
+import Engine
+import JSON
+import Kit
+
+/// A route in the node's table, with everything that is worked out once for all of its requests.
+package final class Endpoint: Sendable {
+    /// The code that responds.
+    package enum Target: Sendable {
+        /// A service, which is named by its type.
+        case service(Handler, owner: ObjectIdentifier)
+        /// The core itself, for requests about the whole node.
+        case node(@Sendable (inout NodeCore, Request, _ body: RawSpan, inout Reaction) throws(NodeError) -> Outcome)
+        /// The server, because the response needs sockets or secrets.
+        case server(ServerRoute)
+    }
+
+    package let operation: Operation
+    package let target: Target
+    /// The index in `Router.labels` under which its requests are counted.
+    package let label: UInt8
+    /// Names it in frames between nodes, such as `POST /api/tasks/{id}/claim`.
+    let key: String
+    let pathNames: [String]
+    /// Its own query parameters, and those that all routes of its kind have.
+    let queryParameters: [Operation.Parameter]
+
+    init(_ operation: Operation, _ target: Target, label: UInt8) {
+        (self.operation, self.target, self.label) = (operation, target, label)
+        (key, pathNames) = ("\(operation.method.rawValue) \(operation.path)", Operation.names(in: operation.path))
+        let common = Reference.parameters.filter { operation.commonParameters.contains($0.key) }.map(\.parameter)
+        queryParameters = (operation.parameters + common).filter { $0.place == .query }
+    }
+}
+
+/// A request that the router has matched with a route. Its body travels beside it.
+///
+/// The server, adapters, tests and the simulator all make requests from a method and a URL, so they see the same node.
+package final class Request: Sendable, CustomStringConvertible {
+    /// The reason why a request reaches no handler.
+    package struct Refusal: Error, Sendable {
+        package let error: NodeError
+        package var dialect = Dialect.standard
+        /// The value of the header `Allow`, with 405.
+        package var allow: String?
+    }
+
+    package let route: Result<Endpoint, Refusal>
+    package let parameters: RequestParameters
+    package let traits: RequestTraits
+    /// See `Operation.attachment`.
+    package let attachment: (any Sendable)?
+    /// The method and the URL.
+    package let description: String
+
+    init(
+        _ route: Result<Endpoint, Refusal>, _ parameters: RequestParameters, _ description: String,
+        attachment: (any Sendable)? = nil
+    ) {
+        (self.route, self.parameters, self.description, self.attachment) = (route, parameters, description, attachment)
+        traits = (try? route.get())?.operation.traits ?? .status
+    }
+
+    /// Nil for a request that the router has refused.
+    package var endpoint: Endpoint? { if case .success(let endpoint) = route { endpoint } else { nil } }
+
+    /// The same request with a value that only the server has.
+    package func attaching(_ value: any Sendable) -> Request {
+        Request(route, parameters, description, attachment: value)
+    }
+
+    var dialect: Dialect {
+        switch route {
+        case .success(let endpoint): endpoint.operation.tag.dialect
+        case .failure(let refusal): refusal.dialect
+        }
+    }
+
+    /// Whether it shows the state of the node and changes nothing.
+    var isAboutNode: Bool { traits.kind == .status && endpoint?.operation.method == .get }
+}
+
+extension Request {
+    /// A request for the standard routes. Values that are interpolated into the URL are percent-encoded.
+    package static func make(_ method: Method, _ url: URLText, headers: [String: String] = [:]) -> Request {
+        Router.standard.request(method, url, headers: headers)
+    }
+
+    package static func get(_ url: URLText, headers: [String: String] = [:]) -> Request { make(.get, url, headers: headers) }
+
+    package static func post(_ url: URLText, headers: [String: String] = [:]) -> Request {
+        make(.post, url, headers: headers)
+    }
+
+    package static func put(_ url: URLText, headers: [String: String] = [:]) -> Request { make(.put, url, headers: headers) }
+
+    package static func patch(_ url: URLText, headers: [String: String] = [:]) -> Request {
+        make(.patch, url, headers: headers)
+    }
+
+    package static func delete(_ url: URLText, headers: [String: String] = [:]) -> Request {
+        make(.delete, url, headers: headers)
+    }
+}

@@ -1,0 +1,159 @@
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// The services of one node, and the dispatcher that runs their handlers.
+struct ServiceSet: Sendable {
+    let directory = ServiceDirectory()
+    var dispatcher: Dispatcher
+    private let hosts: [any ServiceHost]
+    /// When some service is due, and which kinds of events some service follows; nil if `schedule` has to find out again.
+    var due: (wake: Instant?, events: EventKinds)?
+    private var postponed: Instant?
+
+    init(_ router: Router) {
+        func host<Owner: Service>(_ type: Owner.Type, _ directory: ServiceDirectory) -> any ServiceHost {
+            Host(entry: directory.add(Owner()))
+        }
+        dispatcher = Dispatcher(directory, router)
+        hosts = router.services.map { [directory] in host($0, directory) }
+    }
+
+    /// When some service is due; nil for never.
+    var wake: Instant? { .earliest(due?.wake, postponed) }
+
+    /// See `Reconciler.backlog`.
+    func backlog(for request: Request) -> Int? {
+        guard case .service(_, let owner)? = request.endpoint?.target else { return nil }
+        return hosts.first { $0.type == owner }?.backlog
+    }
+
+    // MARK: - Requests
+
+    /// Runs a handler for the engine's caller.
+    mutating func run(
+        _ handler: Handler, _ parameters: RequestParameters, _ source: @autoclosure () -> Job.Source, _ call: Call,
+        _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        guard case .direct(let handler) = handler else {
+            due = nil
+            return try dispatcher.start(Job(source(), call, body: body), body, &engine, &reaction)
+        }
+        // No service changes, so events that none follows need not be listed for them.
+        engine.followed = due?.events ?? .all
+        defer { engine.followed = .all }
+        try engine.withTransaction(directory, call: call, &reaction) { (tx) throws(NodeError) in
+            try handler(parameters, body, &tx)
+        }
+    }
+
+    // MARK: - Following the log
+
+    /// Lets `advance` wait for the next turn, because this one has done enough.
+    mutating func postpone(from now: Instant) { postponed = now.advanced(milliseconds: 1) }
+
+    /// Lets the services follow a change; false if none of them does. `advance` has to come after it.
+    mutating func follow(_ change: Change, _ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
+        if case .event(let event) = change, let due, !due.events.contains(EventKinds(event.kind)) { return false }
+        engine.withTransaction(directory, &reaction) { [hosts] tx in
+            for host in hosts { host.follow(change, tx) }
+            dispatcher.follow(change, tx)
+        }
+        return true
+    }
+
+    /// Sends an event of a private kind to the clients that may see it.
+    func deliver(_ event: AppliedEvent, _ engine: inout Engine, _ reaction: inout Reaction) {
+        engine.withTransaction(directory, &reaction) { tx in for host in hosts { host.deliver(event, &tx) } }
+    }
+
+    mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
+        engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.notice(occurrence, &tx) } }
+        dispatcher.notice(occurrence, &engine, &reaction)
+        due = nil
+    }
+
+    /// Lets the services do what is due, and then continues the requests that wait.
+    mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+        // First, so that no service delivers anything to a client whose access has ended.
+        checkConnections(&engine, &reaction)
+        // Services have to learn first which requests and sessions were ended. `NodeCore.follow` calls this again.
+        guard !engine.hasOccurrences else { return }
+        postponed = nil
+        engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.advance(&tx) } }
+        dispatcher.advance(&engine, &reaction)
+        due = nil
+    }
+
+    /// Finds out when some service is due next, if that may have changed.
+    mutating func schedule(_ engine: inout Engine) {
+        guard due == nil else { return }
+        dispatcher.takeWakeups(&engine)
+        var plan = (wake: dispatcher.wake, events: dispatcher.followedEvents)
+        for host in hosts { host.plan(&plan.wake, &plan.events) }
+        due = plan
+    }
+
+    func measure(into out: inout MetricsWriter) {
+        for host in hosts { host.measure(into: &out) }
+        dispatcher.measure(into: &out)
+    }
+}
+
+/// A service with its reconcilers, whatever its type.
+private protocol ServiceHost: Sendable {
+    var type: ObjectIdentifier { get }
+    var backlog: Int? { get }
+    func follow(_ change: Change, _ tx: borrowing Transaction)
+    func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
+    func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
+    func advance(_ tx: inout Transaction)
+    func plan(_ wake: inout Instant?, _ events: inout EventKinds)
+    func measure(into out: inout MetricsWriter)
+}
+
+private struct Host<Owner: Service>: ServiceHost {
+    let entry: ServiceDirectory.Entry<Owner>
+    let reconcilers = Owner.reconcilers
+
+    var type: ObjectIdentifier { ObjectIdentifier(Owner.self) }
+    var backlog: Int? { inPlace { service in reconcilers.compactMap { $0.backlog(service) }.first } }
+
+    /// Reading the service through the class would copy it.
+    private func inPlace<Result>(_ work: (inout Owner) -> Result) -> Result { work(&entry.service) }
+
+    func follow(_ change: Change, _ tx: borrowing Transaction) {
+        inPlace { service in
+            if case .event(let event) = change {
+                guard service.followedEvents.contains(EventKinds(event.kind)) else { return }
+            } else {
+                for reconciler in reconcilers { reconciler.follow(change, &service) }
+            }
+            service.apply(change, tx)
+        }
+    }
+
+    func deliver(_ event: AppliedEvent, _ tx: inout Transaction) { entry.service.deliver(event, &tx) }
+
+    func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        for reconciler in reconcilers { reconciler.follow(occurrence, &entry.service) }
+        entry.service.notice(occurrence, &tx)
+    }
+
+    func advance(_ tx: inout Transaction) {
+        for reconciler in reconcilers { reconciler.run(&entry.service, &tx) }
+        tx.meter.beginUnit()
+        entry.service.advance(&tx)
+    }
+
+    func plan(_ wake: inout Instant?, _ events: inout EventKinds) {
+        inPlace { service in
+            for reconciler in reconcilers { wake = .earliest(wake, reconciler.wake(service)) }
+            wake = .earliest(wake, service.wake)
+            events.formUnion(service.followedEvents)
+        }
+    }
+
+    func measure(into out: inout MetricsWriter) { inPlace { $0.measure(into: &out) } }
+}

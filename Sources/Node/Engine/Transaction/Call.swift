@@ -1,0 +1,75 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The circumstances of the request that a handler runs for.
+package struct Call: Sendable {
+    /// Where the response goes.
+    package enum Client: Hashable, Sendable {
+        /// The node works on its own account.
+        case none
+        case request(RequestID)
+        /// A command on `/ws`. `ref` is the client's own mark of it, as JSON.
+        case command(SessionID, ref: [UInt8]?)
+        /// Another node has forwarded the request to this one, under a number of its own.
+        case peer(ReplicaID, number: UInt64)
+    }
+
+    package let client: Client
+    /// When the handler first ran. The time limit of a wait counts from here.
+    package let startedAt: Instant
+    /// The client has closed its side and may be gone, so it must not be given anything that others could have.
+    package var isClosing = false
+    /// False if the limit of waiting requests is reached. A handler that writes before it waits checks this first.
+    package var hasRoomToWait = true
+    /// A value that accompanies the request: one that only the server has (`Operation.attachment`), or the `JSONValue`
+    /// of a `Coordinator`.
+    package var attachment: (any Sendable)?
+
+    package init(client: Client, startedAt: Instant) { (self.client, self.startedAt) = (client, startedAt) }
+
+    /// Nil unless the request came over HTTP to this node.
+    package var request: RequestID? { if case .request(let id) = client { id } else { nil } }
+
+    /// Nil unless the request is a command on `/ws` at this node.
+    package var session: SessionID? { if case .command(let session, _) = client { session } else { nil } }
+
+    /// The `ref` of a command on `/ws`, as JSON.
+    package var ref: [UInt8]? { if case .command(_, let ref) = client { ref } else { nil } }
+}
+
+/// Something that a parked request waits for.
+package enum WaitKey: Hashable, Sendable {
+    /// Any write to a document.
+    case document(DocumentKind, Name)
+    /// A bus event with this `correlation_id`.
+    case correlation(Name)
+    /// A condition that a service announces with `Transaction.wake`, such as `.condition("mail", agent)`.
+    case condition(String, Name)
+}
+
+/// The services of a node by their types, for `Transaction.with`. The engine stores them and never calls one.
+package final class ServiceDirectory: @unchecked Sendable {
+    package final class Entry<Service>: @unchecked Sendable {
+        package var service: Service
+
+        fileprivate init(_ service: Service) { self.service = service }
+    }
+
+    private var entries: [ObjectIdentifier: AnyObject] = [:]
+
+    package init() {}
+
+    package func add<Service>(_ service: Service) -> Entry<Service> {
+        let entry = Entry(service)
+        entries[ObjectIdentifier(Service.self)] = entry
+        return entry
+    }
+
+    package subscript<Service>(type: Service.Type) -> Entry<Service> {
+        guard let entry = entries[ObjectIdentifier(type)] else {
+            preconditionFailure("\(type) is missing from the list of services")
+        }
+        return unsafeDowncast(entry, to: Entry<Service>.self)
+    }
+}

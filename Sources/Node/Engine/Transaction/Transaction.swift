@@ -1,0 +1,241 @@
+import CRDT
+import Gossip
+import JSON
+
+/// A service's access to the node while one input is processed.
+///
+/// A service reads and writes replicated state only through this, and takes time and randomness from it, so the same
+/// log gives the same responses at every node. Writes are applied at once and are not rolled back: a handler checks
+/// everything before its first write, or uses `staged`. All writes of one request reach the peers together.
+///
+/// A transaction borrows the engine for the duration of one call. It cannot be copied or created outside this module,
+/// so it cannot outlive that call. Code that takes it as `borrowing` can only read.
+package struct Transaction: ~Copyable {
+    let scope: Scope
+    /// The request that is being handled.
+    package let call: Call
+
+    /// The state that a transaction and its views share.
+    struct Scope {
+        let enginePointer: UnsafeMutablePointer<Engine>
+        let reactionPointer: UnsafeMutablePointer<Reaction>
+        unowned(unsafe) let services: ServiceDirectory
+    }
+
+    // MARK: - Time, ids and the node
+
+    /// The monotonic clock when the input arrived.
+    package var now: Instant { reaction.now }
+
+    /// The cluster's wall clock, in milliseconds since the Unix epoch.
+    package var nowMs: UInt64 { engine.nowMs(reaction) }
+
+    package mutating func newID() -> UUID { engine.newID() }
+
+    package var settings: NodeSettings { _read { yield engine.settings } }
+
+    /// Limits the work of one request and of one turn of the event loop.
+    package var meter: Meter { engine.meter }
+
+    package mutating func log(_ level: LogLevel, _ text: String) { reaction.log(level, text) }
+
+    /// Logs an error that no client receives, and counts it if it is about an unreadable stored value.
+    package func report(_ error: NodeError, while activity: @autoclosure () -> String) {
+        if error.isUnreadableValue { engine.counters.unreadableValues += 1 }
+        reaction.log(.warning, "\(activity()): \(error.message)")
+    }
+
+    // MARK: - The caller
+
+    /// The client during a request, and `Caller.nobody` outside one.
+    package var caller: Caller { engine.caller }
+
+    /// The agent that sends the request. `named` is the agent that the body names in `field`, if any.
+    ///
+    /// - Throws: 400 if no agent is named, and 403 if the caller may not act as the named one.
+    package func agent(or named: Name? = nil, _ field: StaticString = "agent_id") throws(NodeError) -> Name {
+        guard let agent = try caller.agent(or: named, field) else {
+            throw .invalid(field: field, "required, the id of the agent; or send the header Hypha-Agent")
+        }
+        return agent
+    }
+
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) -> Bool { engine.may(verb, kind, name.text) }
+
+    /// - Throws: 401 or 403 if the caller lacks the grant.
+    package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name) throws(NodeError) {
+        try engine.check(verb, kind, name.text)
+    }
+
+    package func check(_ needs: [Need]) throws(NodeError) { try engine.check(needs) }
+
+    /// Refuses an indirect effect if a `not` grant of the caller matches its target. No positive grant is required.
+    /// `name` is nil if the effect reaches all things of the kind.
+    package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?) throws(NodeError) {
+        try engine.checkIsNotDenied(verb, kind, name?.text)
+    }
+
+    /// Runs work with the rights of another caller, such as the author of a schedule.
+    package mutating func acting<Result>(
+        as caller: Caller, _ work: (inout Transaction) throws -> Result
+    ) throws(NodeError) -> Result {
+        let before = exchange(&engine.caller, with: caller)
+        defer { engine.caller = before }
+        do { return try work(&self) } catch { throw NodeError(error) }
+    }
+
+    // MARK: - Documents
+
+    /// All documents. A document is a named map of fields, and the last write to a field wins.
+    package var documents: DocumentMap { _read { yield engine.documents } }
+
+    /// The keys of all documents of a kind. The work is proportional to the number of all documents.
+    package func keys(of kind: DocumentKind) -> [Name] { engine.keys(of: kind) }
+
+    /// Writes to a document. All changes get one stamp, which is returned.
+    ///
+    /// - Throws: 400, 413 or 422 for a write that peers would refuse, and 507 at the memory limit.
+    @discardableResult
+    package mutating func put(_ document: String, _ changes: [DocumentMap.Change]) throws(NodeError) -> HybridTimestamp
+    { try engine.put(document, changes, &reaction) }
+
+    /// Creates a document, without the fields that an earlier one of this name may have left.
+    @discardableResult
+    package mutating func create(
+        _ document: String, _ changes: [DocumentMap.Change]
+    ) throws(NodeError) -> HybridTimestamp { try engine.create(document, changes, &reaction) }
+
+    @discardableResult
+    package mutating func putOrCreate(
+        _ document: String, _ changes: [DocumentMap.Change]
+    ) throws(NodeError) -> HybridTimestamp { try engine.putOrCreate(document, changes, &reaction) }
+
+    /// Refuses changes that would make a document grow beyond `limit` bytes. `subject` names it in the error message.
+    package func checkSize(
+        of document: String, after changes: [DocumentMap.Change], atMost limit: Int, _ subject: String
+    ) throws(NodeError) { try engine.checkSize(of: document, after: changes, atMost: limit, subject) }
+
+    /// The time that the writer's wall clock showed at a stamp, in milliseconds since the Unix epoch.
+    package func wallMs(of stamp: HybridTimestamp) -> UInt64 { engine.wallMs(of: stamp) }
+
+    /// Groups writes outside a request, so that every node applies all of them or none.
+    package mutating func atomically<Result>(_ work: (inout Transaction) throws -> Result) throws(NodeError) -> Result {
+        engine.beginRequest()
+        defer { engine.endRequest(&reaction) }
+        do { return try work(&self) } catch { throw NodeError(error) }
+    }
+
+    /// Holds back the writes of `work`, and commits them only if it returns. Later reads in it see earlier writes.
+    ///
+    /// - Returns: The result of `work`, and the final stamp for each provisional one that `put` has returned.
+    package mutating func staged<Result>(
+        _ work: (inout Transaction) throws -> Result
+    ) throws(NodeError) -> (result: Result, stamps: [HybridTimestamp: HybridTimestamp]) {
+        engine.beginTransaction()
+        do { return (try work(&self), engine.commitTransaction(&reaction)) } catch {
+            engine.endRehearsal()
+            throw NodeError(error)
+        }
+    }
+
+    // MARK: - Events
+
+    /// Publishes a bus event in the node's name. `source` is the agent that caused it. The event's `data` holds
+    /// `eventType`, the fields of `data` and `timestamp`. `replies` is the topic on which this node expects a reply, and
+    /// `subject` is described at `Report.Subject.field`.
+    package mutating func publish(
+        topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
+        id: UUID? = nil, subject: Name? = nil, _ data: some JSONRepresentable
+    ) throws(NodeError) {
+        guard case .object(let fields) = data as? JSONValue ?? data.json else {
+            throw NodeError(status: 500, message: "the data of the event \(type) is not an object")
+        }
+        try engine.publish(
+            topic: topic, type, source: source.text, correlation: correlation?.text, replies: replies, id: id,
+            subject: subject?.text, fields, &reaction)
+    }
+
+    // MARK: - Other services, and waiting requests
+
+    /// Lends another service. A service can name only those that its module imports, so calls cannot form a cycle.
+    package mutating func with<Other, Result>(
+        _ type: Other.Type, _ work: (inout Other, inout Transaction) throws -> Result
+    ) throws(NodeError) -> Result {
+        do { return try work(&scope.services[type].service, &self) } catch { throw NodeError(error) }
+    }
+
+    /// Makes the core run the requests again that wait for this key. Changes of documents and new events do so anyway.
+    package func wake(_ key: WaitKey) { engine.wakeups.append(key) }
+
+    // MARK: - Views
+
+    /// Reads events on behalf of a caller.
+    package var events: LogReader { _read { yield LogReader(scope: scope) } }
+
+    /// Accepts the events of clients.
+    package var posting: EventWriter {
+        _read { yield EventWriter(scope: scope) }
+        _modify {
+            var view = EventWriter(scope: scope)
+            yield &view
+        }
+    }
+
+    /// The members, the coordinators, and frames to peers.
+    package var cluster: ClusterState {
+        _read { yield ClusterState(scope: scope) }
+        _modify {
+            var view = ClusterState(scope: scope)
+            yield &view
+        }
+    }
+
+    /// The clients that are connected to `/ws` or to an event stream.
+    package var clients: Connections {
+        _read { yield Connections(scope: scope) }
+        _modify {
+            var view = Connections(scope: scope)
+            yield &view
+        }
+    }
+
+    /// The agents and their skills.
+    package var agents: AgentDirectory { _read { yield AgentDirectory(scope: scope) } }
+}
+
+/// A transaction, or one of its views.
+protocol EngineView: ~Copyable {
+    var scope: Transaction.Scope { get }
+}
+
+extension Transaction: EngineView {}
+
+extension EngineView where Self: ~Copyable {
+    @inline(__always) var engine: Engine {
+        unsafeAddress { UnsafePointer(scope.enginePointer) }
+        nonmutating unsafeMutableAddress { scope.enginePointer }
+    }
+
+    @inline(__always) var reaction: Reaction {
+        unsafeAddress { UnsafePointer(scope.reactionPointer) }
+        nonmutating unsafeMutableAddress { scope.reactionPointer }
+    }
+}
+
+extension Engine {
+    /// Lends the engine to a service.
+    @inline(__always) package mutating func withTransaction<Result, Failure>(
+        _ services: ServiceDirectory, call: Call? = nil, _ reaction: inout Reaction,
+        _ work: (inout Transaction) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        let call = call ?? Call(client: .none, startedAt: reaction.now)
+        return try withUnsafeMutablePointer(to: &self) { (engine) throws(Failure) in
+            try withUnsafeMutablePointer(to: &reaction) { (reaction) throws(Failure) in
+                var transaction = Transaction(
+                    scope: Transaction.Scope(enginePointer: engine, reactionPointer: reaction, services: services),
+                    call: call)
+                return try work(&transaction)
+            }
+        }
+    }
+}

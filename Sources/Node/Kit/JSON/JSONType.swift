@@ -1,0 +1,389 @@
+import CRDT
+
+/// How strictly a value is read. Types and limits are always checked.
+package enum Strictness: Sendable {
+    /// For requests and configuration files: an unknown field is an error.
+    case strict
+    /// For the protocols of other products, whose own servers ignore unknown fields.
+    case ignoringUnknownFields
+    /// For stored values, which a later version may have written: unknown fields are ignored, and
+    /// `JSONRecord.validate` is not called.
+    case stored
+}
+
+/// The reader, validator, writer and schema for values of one Swift type.
+///
+/// Types are built from the static members below and adapted with `converting`. There is no initializer that takes a
+/// schema, so a schema cannot say something else than the reader checks.
+package struct JSONType<Value: Sendable>: Sendable {
+    package internal(set) var schema: @Sendable (Schema.Direction) -> Schema
+    /// Completes "expected …" in an error message.
+    var expected: String
+    var reader: @Sendable (JSONValue, Strictness) throws(NodeError) -> Value
+    var writer: @Sendable (Value, inout [UInt8]) -> Void
+    /// Converts the text of a path segment, query parameter or header.
+    var fromText: @Sendable (String) -> JSONValue = { .string($0) }
+    /// Whether null is a value of this type. Otherwise a field that is null counts as missing.
+    var acceptsNull = false
+    /// Whether a field with this value is left out.
+    var isAbsent: (@Sendable (Value) -> Bool)?
+
+    /// - Throws: 400, with the path of the field at fault.
+    package func read(_ json: JSONValue, _ strictness: Strictness = .strict) throws(NodeError) -> Value {
+        try reader(json, strictness)
+    }
+
+    /// Reads a value that a node has stored. `location` names it in the error message.
+    ///
+    /// - Throws: `NodeError.unreadable`. Callers must not treat that as an absent value.
+    package func read(stored bytes: [UInt8], at location: @autoclosure () -> String) throws(NodeError) -> Value {
+        guard let json = try? JSONValue(bytes) else { throw .unreadable(location(), "it is not JSON") }
+        do { return try reader(json, .stored) } catch { throw .unreadable(location(), error.problem) }
+    }
+
+    package func write(_ value: Value, into out: inout [UInt8]) { writer(value, &out) }
+
+    package func encoded(_ value: Value) -> [UInt8] {
+        var out: [UInt8] = []
+        writer(value, &out)
+        return out
+    }
+
+    /// A type with the same JSON shape for another Swift type. `read` may refuse more values with `NodeError.invalid`.
+    package func converting<Other>(
+        read: @escaping @Sendable (Value) throws -> Other, write: @escaping @Sendable (Other) -> Value
+    ) -> JSONType<Other> {
+        JSONType<Other>(
+            schema: schema, expected: expected,
+            reader: { (json, strictness) throws(NodeError) in
+                let value = try reader(json, strictness)
+                do { return try read(value) } catch { throw NodeError(error) }
+            }, writer: { writer(write($0), &$1) }, fromText: fromText, acceptsNull: acceptsNull)
+    }
+
+    /// The same for a conversion that returns nil for bad values. `expected` completes "expected …".
+    package func converting<Other>(
+        expecting expected: String, read: @escaping @Sendable (Value) -> Other?,
+        write: @escaping @Sendable (Other) -> Value
+    ) -> JSONType<Other> {
+        var type = JSONType<Other>(schema(.request), expected, write: { writer(write($0), &$1) }) { json in
+            (try? reader(json, .strict)).flatMap(read)
+        }
+        (type.schema, type.fromText) = (schema, fromText)
+        return type
+    }
+
+    /// The same type, listed under a name in the API reference.
+    package func named(_ name: String) -> Self {
+        var type = self
+        type.schema = { direction in .named(name) { schema(direction) } }
+        return type
+    }
+}
+
+extension JSONType {
+    /// A type without parts. `read` returns nil for a value of another type or outside the limits.
+    init(
+        _ schema: Schema, _ expected: String, write: @escaping @Sendable (Value, inout [UInt8]) -> Void,
+        read: @escaping @Sendable (JSONValue) -> Value?
+    ) {
+        self.init(
+            schema: { _ in schema }, expected: expected,
+            reader: { (json, _) throws(NodeError) in
+                guard let value = read(json) else { throw .expected(expected, found: json) }
+                return value
+            }, writer: write)
+    }
+
+    fileprivate func readingText(_ convert: @escaping @Sendable (String) -> JSONValue) -> Self {
+        var type = self
+        type.fromText = convert
+        return type
+    }
+}
+
+// MARK: - Strings
+
+extension JSONType<String> {
+    package static let text = text(bytes: 0...Int.max)
+
+    /// A string of 1 to 1,024 bytes that is not an id, such as a reason or a label.
+    package static let shortText = text(bytes: 1...Name.maximumBytes)
+
+    /// `format` and `pattern` only describe the string. Check them with `converting`.
+    package static func text(bytes: ClosedRange<Int>, format: String? = nil, pattern: String? = nil) -> Self {
+        let expected =
+            switch (bytes.lowerBound, bytes.upperBound) {
+            case (0, .max): "a string"
+            case (1, .max): "a non-empty string"
+            default: "a string of \(bytes.lowerBound) to \(bytes.upperBound) bytes"
+            }
+        let schema = Schema.text(format: format, length: bytes == 0...Int.max ? nil : bytes, pattern: pattern)
+        return Self(schema, expected, write: { $1.append(json: $0) }) {
+            $0.string.flatMap { bytes.contains($0.utf8.count) ? $0 : nil }
+        }
+    }
+
+    package static func oneOf(_ words: [String]) -> Self {
+        Self(.text(choices: words), "one of \(words.joined(separator: ", "))", write: { $1.append(json: $0) }) { json in
+            words.first { json.string?.isSame(as: $0) == true }
+        }
+    }
+}
+
+extension JSONType<Name> {
+    /// The name of a new thing, or of one that a request refers to: 1 to 1,024 bytes.
+    package static let name = name(bytes: 1...Name.maximumBytes)
+
+    /// A name that is only looked up or shown. If it is too long, there is no such thing.
+    package static let anyName = name(bytes: 0...Int.max)
+
+    package static func name(bytes: ClosedRange<Int>, pattern: String? = nil) -> Self {
+        JSONType<String>.text(bytes: bytes, pattern: pattern).converting(read: { Name($0) }, write: { $0.text })
+    }
+}
+
+extension JSONType where Value: CaseIterable & RawRepresentable<String> {
+    /// One of the cases of an enum, by its raw value.
+    package static var choice: Self {
+        JSONType<String>.oneOf(Value.allCases.map(\.rawValue))
+            .converting(read: { Value(rawValue: $0)! }, write: { $0.rawValue })
+    }
+}
+
+extension JSONType<UUID> {
+    package static let uuid = JSONType<String>.text(bytes: 0...Int.max, format: "uuid")
+        .converting(expecting: "a UUID", read: { UUID($0) }, write: { $0.text })
+}
+
+extension JSONType<ReplicaID> {
+    /// The id of a node or of one of its logs.
+    package static let replica = JSONType<String>.text(bytes: 0...Int.max, pattern: "^[0-9a-f]{16}$")
+        .converting(expecting: "16 hexadecimal digits", read: { ReplicaID(text: $0) }, write: { $0.description })
+}
+
+extension JSONType<HybridTimestamp> {
+    package static let stamp = JSONType<String>.text(bytes: 0...Int.max, pattern: "^[0-9a-f]{16}-[0-9a-f]{16}$")
+        .converting(expecting: "a stamp", read: { HybridTimestamp(text: $0) }, write: { $0.description })
+}
+
+// MARK: - Numbers
+
+extension JSONType where Value: FixedWidthInteger {
+    package static var count: Self { .integer(0...Int.max) }
+
+    package static var integer: Self { .integer(Int.min...Int.max) }
+
+    package static func integer(_ range: ClosedRange<Int>) -> Self {
+        let (least, most) = (range.lowerBound, range.upperBound)
+        let limits = least == .min ? "" : most == .max ? " from \(least) on" : " from \(least) to \(most)"
+        return Self(.integer(least == .min ? nil : range), "a whole number" + limits, write: { $1 += "\($0)".utf8 }) {
+            guard case .number(let text) = $0, let number = Int(text) ?? Double(text).flatMap({ Int(exactly: $0) })
+            else { return nil }
+            return range.contains(number) ? Value(exactly: number) : nil
+        }.readingText(JSONValue.init(numberOrText:))
+    }
+}
+
+extension JSONType<Double> {
+    package static let number = number(nil)
+
+    package static func number(_ range: ClosedRange<Double>?) -> Self {
+        let limits = range.map { " from \($0.lowerBound) to \($0.upperBound)" } ?? ""
+        return Self(.number(range), "a number" + limits, write: { $1.append(json: $0.isFinite ? $0 : 0) }) {
+            $0.double.flatMap { $0.isFinite && range?.contains($0) ?? true ? $0 : nil }
+        }.readingText(JSONValue.init(numberOrText:))
+    }
+}
+
+extension JSONType<UInt64> {
+    /// Milliseconds since the Unix epoch. It is written as RFC 3339, and read as that or as a number.
+    package static let time: Self = {
+        let (text, limit) = (Schema.text(format: "date-time"), 1 << 47 - 1)
+        let expected = "a time like 2026-01-31T12:00:00Z, or milliseconds since 1970"
+        var type = Self(text, expected, write: { $1.append(time: min($0, UInt64(limit))) }) { json in
+            json.string.flatMap { ISOTime.milliseconds($0) } ?? json.whole.flatMap { $0 <= limit ? $0 : nil }
+        }
+        type.schema = { $0 == .request ? .anyOf([text, .integer(0...limit)]) : text }
+        return type.readingText(JSONValue.init(numberOrText:))
+    }()
+}
+
+extension JSONType<Bool> {
+    /// In a query, `1`, `0` and Python's `True` and `False` are accepted, too.
+    package static let bool = Self(.boolean, "true or false", write: { $1.append(constant: $0 ? "true" : "false") }) {
+        if case .bool(let value) = $0 { value } else { nil }
+    }.readingText { text in
+        switch text.lowercased() {
+        case "true", "1": .bool(true)
+        case "false", "0": .bool(false)
+        case "": .null
+        default: .string(text)
+        }
+    }
+}
+
+// MARK: - Free-form data
+
+extension JSONType<JSONValue> {
+    /// Any value, including null.
+    package static let json: Self = {
+        var type = Self(.any, "a JSON value", write: { $0.write(into: &$1) }, read: { $0 })
+        type.acceptsNull = true
+        return type
+    }()
+
+    /// An object with any fields.
+    package static let object = Self(.object([], isOpen: true), "an object", write: { $0.write(into: &$1) }) {
+        if case .object = $0 { $0 } else { nil }
+    }
+}
+
+// MARK: - Types with parts
+
+extension JSONType {
+    /// In a query, the elements are separated by commas.
+    package static func list<Element>(of element: JSONType<Element>, count: ClosedRange<Int> = 0...Int.max) -> Self
+    where Value == [Element] {
+        let expected =
+            switch (count.lowerBound, count.upperBound) {
+            case (0, .max): "an array"
+            case (0, let most): "an array of at most \(most) values"
+            case (let least, .max): "an array of at least \(least) values"
+            case (let least, let most): "an array of \(least) to \(most) values"
+            }
+        return Self(
+            schema: { .array(element.schema($0), length: count == 0...Int.max ? nil : count) }, expected: expected,
+            reader: { (json, strictness) throws(NodeError) in
+                guard let all = json.elements, count.contains(all.count) else { throw .expected(expected, found: json) }
+                return try all.indices.map { (index) throws(NodeError) in
+                    do throws(NodeError) { return try element.reader(all[index], strictness) } catch {
+                        throw error.located(at: "[\(index)]")
+                    }
+                }
+            },
+            writer: { values, out in
+                out.append(UInt8(ascii: "["))
+                for (index, value) in values.enumerated() {
+                    if index > 0 { out.append(UInt8(ascii: ",")) }
+                    element.writer(value, &out)
+                }
+                out.append(UInt8(ascii: "]"))
+            }, fromText: { .array($0.utf8.split(separator: 0x2c).map { element.fromText(Name(bytes: $0).text) }) })
+    }
+
+    /// A list in which only the first of equal elements is kept. The lower limit applies to those.
+    package static func distinct<Element: Hashable>(_ element: JSONType<Element>, count: ClosedRange<Int>) -> Self
+    where Value == [Element] {
+        list(of: element, count: count).converting(
+            read: { all in
+                var seen: Set<Element> = []
+                let kept = all.filter { seen.insert($0).inserted }
+                guard count.contains(kept.count) else {
+                    throw NodeError.invalid("expected at least \(count.lowerBound) different values")
+                }
+                return kept
+            }, write: { $0 })
+    }
+
+    /// An object whose values have one type, in the order of the text. A key may not appear twice.
+    package static func entries<Element>(
+        of element: JSONType<Element>, atMost most: Int = .max, keyBytes: ClosedRange<Int>? = nil
+    ) -> Self where Value == [(key: Name, value: Element)] {
+        let expected = most == .max ? "an object" : "an object with at most \(most) fields"
+        return Self(
+            schema: { .map(element.schema($0), keys: keyBytes) }, expected: expected,
+            reader: { (json, strictness) throws(NodeError) in
+                guard case .object(let all) = json, all.count <= most else { throw .expected(expected, found: json) }
+                var seen: Set<Name> = []
+                return try all.map { (key, value) throws(NodeError) in
+                    guard seen.insert(Name(key)).inserted else { throw .duplicate(field: key) }
+                    if let keyBytes, !keyBytes.contains(key.utf8.count) {
+                        throw .invalid("expected keys of \(keyBytes.lowerBound) to \(keyBytes.upperBound) bytes")
+                    }
+                    do throws(NodeError) { return (Name(key), try element.reader(value, strictness)) } catch {
+                        throw error.located(at: key.shown)
+                    }
+                }
+            },
+            writer: { entries, out in
+                var object = JSONObjectWriter(&out)
+                for (key, value) in entries {
+                    object.key(key.text, into: &out)
+                    element.writer(value, &out)
+                }
+                object.close(into: &out)
+            })
+    }
+
+    /// The same as a dictionary. It is written in the order of its keys.
+    package static func map<Element>(
+        of element: JSONType<Element>, atMost most: Int = .max, keyBytes: ClosedRange<Int>? = nil
+    ) -> Self where Value == [Name: Element] {
+        JSONType<[(key: Name, value: Element)]>.entries(of: element, atMost: most, keyBytes: keyBytes).converting(
+            read: { Dictionary(uniqueKeysWithValues: $0) }, write: { $0.sorted { $0.key < $1.key } })
+    }
+
+    /// Nil means that the field is missing or null, and is written as null. If the wrapped type has a null of its own
+    /// (`json`, `nullable`), nil means only that the field is missing, and it is left out.
+    package static func optional<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
+        var optional = nullable(type)
+        optional.acceptsNull = type.acceptsNull
+        guard type.acceptsNull else { return optional }
+        optional.schema = type.schema
+        optional.reader = { (json, strictness) throws(NodeError) in .some(try type.reader(json, strictness)) }
+        optional.isAbsent = { $0 == nil }
+        return optional
+    }
+
+    /// Null is read as nil. Use `.optional(.nullable(…))` in a patch, where null removes a value and a missing field
+    /// keeps it.
+    package static func nullable<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
+        Self(
+            schema: { .nullable(type.schema($0)) }, expected: type.expected,
+            reader: { (json, strictness) throws(NodeError) in
+                if case .null = json { return nil }
+                return try type.reader(json, strictness)
+            },
+            writer: { value, out in
+                if let value { type.writer(value, &out) } else { out.append(constant: "null") }
+            }, fromText: type.fromText, acceptsNull: true)
+    }
+
+    /// A value of one of two types. The first one that can read it is used.
+    package static func either<First, Second>(_ first: JSONType<First>, _ second: JSONType<Second>) -> Self
+    where Value == Either<First, Second> {
+        let expected = first.expected == second.expected ? first.expected : "\(first.expected), or \(second.expected)"
+        return Self(
+            schema: { .anyOf([first.schema($0), second.schema($0)]) }, expected: expected,
+            reader: { (json, strictness) throws(NodeError) in
+                var errors: [NodeError] = []
+                do throws(NodeError) { return .first(try first.reader(json, strictness)) } catch { errors = [error] }
+                do throws(NodeError) { return .second(try second.reader(json, strictness)) } catch {
+                    errors.append(error)
+                }
+                // An error inside the value is more helpful than a list of the types.
+                let mismatches = [first.expected, second.expected].map { NodeError.expected($0, found: json) }
+                throw errors.first { !mismatches.contains($0) } ?? .expected(expected, found: json)
+            },
+            writer: { value, out in
+                switch value {
+                case .first(let value): first.writer(value, &out)
+                case .second(let value): second.writer(value, &out)
+                }
+            }, fromText: first.fromText)
+    }
+}
+
+/// A value with one of two shapes.
+package enum Either<First: Sendable, Second: Sendable>: Sendable {
+    case first(First)
+    case second(Second)
+}
+
+extension JSONValue {
+    /// A number if the text is one in JSON's syntax, and otherwise a string.
+    fileprivate init(numberOrText text: String) {
+        if case .number? = try? JSONValue(Array(text.utf8)) { self = .number(text) } else { self = .string(text) }
+    }
+}

@@ -1,0 +1,105 @@
+/// The parts of a request besides its body, percent-decoded.
+package struct RequestParameters: Sendable {
+    package enum Place: String, CaseIterable, Sendable { case path, query, header }
+
+    package var path: [String: String] = [:]
+    /// Several values for one name are joined with commas.
+    package var query: [String: String] = [:]
+    /// The headers that the route declares, by their declared names.
+    package var headers: [String: String] = [:]
+
+    package init() {}
+
+    package subscript(place: Place) -> [String: String] {
+        get { place == .path ? path : place == .query ? query : headers }
+        set {
+            switch place {
+            case .path: path = newValue
+            case .query: query = newValue
+            case .header: headers = newValue
+            }
+        }
+    }
+}
+
+/// Assigns the fields of a record to the path, query, headers and body of a request, and reads them from there.
+package struct RequestLayout<Input: JSONRecord>: Sendable {
+    private let parameterParts: [(place: RequestParameters.Place, part: JSONField<Input>.Part)]
+    private let bodyParts: [JSONField<Input>.Part]
+
+    /// - Parameters:
+    ///   - pathNames: The parameters of the path template. `Input` must have a field for each.
+    ///   - hasBody: Whether unmarked fields are in the body. Otherwise they are in the query.
+    package init(pathNames: [String], hasBody: Bool) {
+        var parameters: [(place: RequestParameters.Place, part: JSONField<Input>.Part)] = []
+        var (body, unbound) = ([JSONField<Input>.Part](), pathNames)
+        for var part in Input.parts where part.read != nil || part.role == .rule {
+            // A second field of the same name is not a path parameter.
+            if part.role == .field, let index = unbound.firstIndex(of: part.name) {
+                unbound.remove(at: index)
+                part.isRequired = true
+                parameters.append((.path, part))
+            } else if part.role == .header {
+                parameters.append((.header, part))
+            } else if part.role == .query || part.role == .field && !hasBody {
+                parameters.append((.query, part))
+            } else {
+                body.append(part)
+            }
+        }
+        precondition(unbound.isEmpty, "\(Input.self) has no field for the path parameters \(unbound)")
+        (parameterParts, bodyParts) = (parameters, body)
+    }
+
+    package var parameters: [(place: RequestParameters.Place, property: Schema.Property)] {
+        let defaults = Input()
+        return parameterParts.compactMap { place, part in
+            part.requestProperty(defaults: defaults, isParameter: true).map { (place, $0) }
+        }
+    }
+
+    /// Nil if the request takes no body.
+    package var body: (schema: Schema, isRequired: Bool)? {
+        if let whole = bodyParts.first(where: { $0.role == .body }) { return (whole.schema(.request), whole.isRequired) }
+        guard bodyParts.contains(where: { $0.role != .rule }) else { return nil }
+        return (Input.requestSchema(bodyParts), bodyParts.contains(where: \.isRequired))
+    }
+
+    /// Reads and validates a request. An empty body counts as an object without fields.
+    ///
+    /// - Throws: 400, with the parameter or field at fault.
+    package func read(_ given: RequestParameters, body: RawSpan, _ strictness: Strictness) throws(NodeError) -> Input {
+        var input = Input()
+        for (place, part) in parameterParts {
+            do throws(NodeError) {
+                let json = given[place][part.name].map(part.fromText) ?? .null
+                if case .null = json {
+                    if part.isRequired { throw .invalid("required, \(part.expected)") }
+                } else {
+                    try part.read?(json, strictness, &input)
+                }
+            } catch {
+                throw place == .query ? .badQuery(part.name, error.problem) : error.located(at: part.name)
+            }
+        }
+        if let whole = bodyParts.first(where: { $0.role == .body }) {
+            if whole.isRequired || body.byteCount > 0 { try whole.read?(JSONValue(request: body), strictness, &input) }
+        } else {
+            let json = body.byteCount == 0 ? .object([]) : try JSONValue(request: body)
+            guard case .object = json else { throw .invalid("the body must be one JSON object, not \(json.phrase)") }
+            try input.read(json, into: bodyParts, strictness)
+        }
+        try input.validate(bodyParts)
+        return input
+    }
+}
+
+extension JSONRecord {
+    /// Reads a message whose envelope has further fields, such as `type` in a WebSocket command.
+    package init(json: JSONValue, envelope: [String]) throws(NodeError) {
+        self.init()
+        let parts = Self.parts
+        try read(json, into: parts, .strict, ignoring: envelope)
+        try validate(parts)
+    }
+}

@@ -1,0 +1,104 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+
+/// The receipts in one document: for each log, which of its entries a queue group or a mailbox has settled.
+///
+/// Each start of a node writes another log, so receipts have to be removed once a log has ended and retention has dropped
+/// its entries. A node that was away, or an old backup, may still hold the entries, and would deliver them again without
+/// their receipts. So a log is declared expired first, and no node delivers its entries from then on.
+package struct Receipts {
+    /// Has a field for each expired log: a varint of its last number.
+    private static let expiredLogs = "logs/expired"
+
+    private let document: String
+    /// The name of a receipt is this, the id of its log, and anything after a slash.
+    private let prefix: String
+
+    package init(in document: String, prefix: String) { (self.document, self.prefix) = (document, prefix) }
+
+    /// Whether an entry belongs to a log that was declared expired.
+    package static func isExpired(_ log: ReplicaID, _ sequence: UInt64, _ tx: borrowing Transaction) -> Bool {
+        guard tx.events.isRetired(log), let value = tx.documents.value(of: log.description, in: expiredLogs) else {
+            return false
+        }
+        var cursor = ByteCursor(value.span.bytes)
+        return sequence <= (try? cursor.varint(value.span.bytes)) ?? 0
+    }
+
+    /// Declares the logs expired that have receipts here and of which nothing is held. Returns the changes that remove
+    /// some of these receipts.
+    package func expire(_ tx: inout Transaction) -> (logs: [ReplicaID], changes: [DocumentMap.Change]) {
+        guard tx.events.hasFreedLogs else { return ([], []) }
+        let receipts = NodeFields(in: document, prefix: prefix).named(tx) { tx.events.isFreed($0) }
+        let logs = Set(receipts.map(\.id)).sorted()
+        let declarations = logs.filter { !Self.isExpired($0, tx.events.head(of: $0), tx) }.map { log in
+            var last: [UInt8] = []
+            last.append(varint: tx.events.head(of: log))
+            return DocumentMap.Change.set(field: log.description, value: last)
+        }
+        guard declarations.isEmpty || (try? tx.putOrCreate(Self.expiredLogs, declarations)) != nil else {
+            return ([], [])
+        }
+        return (logs, receipts.map { .unset(field: $0.name) })
+    }
+
+    /// This node's receipt for a log: the join of the fields that its own logs have written.
+    package func own(for log: ReplicaID, _ tx: borrowing Transaction) -> Settled {
+        let fields = tx.documents.fields(of: document, prefix: "\(prefix)\(log)/\(tx.cluster.me)")
+        return fields.reduce(into: Settled()) { joined, field in
+            if let part = try? Settled(field.value.span.bytes) { joined.merge(part) }
+        }
+    }
+
+    /// The changes that replace this node's receipt for a log, or remove it. `settled` must include the present one.
+    ///
+    /// Each log of a node writes a field of its own, and expires those writes of the node's other logs that it has read. So
+    /// a disk image or a clone, which has the node's id, cannot overwrite newer receipts.
+    package func changes(
+        storing settled: Settled?, for log: ReplicaID, _ tx: borrowing Transaction
+    ) -> [DocumentMap.Change] {
+        let shared = "\(prefix)\(log)/\(tx.cluster.me)"
+        let own = tx.cluster.myLog == tx.cluster.me ? shared : "\(shared)/\(tx.cluster.myLog)"
+        var value: [UInt8] = []
+        settled?.encode(into: &value)
+        return [settled == nil ? .unset(field: own) : .set(field: own, value: value)]
+            + NodeFields(in: document, prefix: shared).expiring(allBut: own, tx)
+    }
+}
+
+/// The fields of a document in which each node or log writes under its own id, after a prefix.
+package struct NodeFields {
+    /// The most fields that one write removes.
+    package static let mostForgotten = 64
+    /// The most earlier fields that a new one replaces.
+    package static let mostReplaced = 3
+
+    private let document: String
+    private let prefix: String
+
+    package init(in document: String, prefix: String) { (self.document, self.prefix) = (document, prefix) }
+
+    /// The changes that remove the fields which `own` replaces. Writes to them that this node has not read stay.
+    package func expiring(allBut own: String, _ tx: borrowing Transaction) -> [DocumentMap.Change] {
+        tx.documents.fields(of: document, prefix: prefix).filter { $0.name != own }.prefix(Self.mostReplaced).map {
+            .expire(field: $0.name, written: $0.stamp)
+        }
+    }
+
+    /// The changes that remove some fields of nodes which are gone for good, and of whose logs nothing is held.
+    package func forgettable(_ tx: borrowing Transaction) -> [DocumentMap.Change] {
+        named(tx) { tx.cluster.isGoneWithoutTrace($0) }.map { .unset(field: $0.name) }
+    }
+
+    fileprivate func named(
+        _ tx: borrowing Transaction, where isWanted: (ReplicaID) -> Bool
+    ) -> [(name: String, id: ReplicaID)] {
+        let all = tx.documents.fields(of: document, prefix: prefix).compactMap { field in
+            let text = field.name.utf8.dropFirst(prefix.utf8.count).prefix { $0 != UInt8(ascii: "/") }
+            return ReplicaID(text: String(decoding: text, as: UTF8.self)).map { (name: field.name, id: $0) }
+        }
+        return Array(all.filter { isWanted($0.id) }.prefix(Self.mostForgotten))
+    }
+}

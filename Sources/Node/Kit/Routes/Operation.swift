@@ -1,0 +1,152 @@
+import Engine
+import JSON
+
+/// A group of routes in the API reference and in metrics.
+package struct Tag: Sendable {
+    /// The heading in the reference.
+    package let name: String
+    /// The value of the label `route` in metrics.
+    package let label: String
+    /// Whether `Hypha-Agent` and `?agent=` name the caller on these routes.
+    package let readsAgent: Bool
+    package let dialect: Dialect
+
+    /// The label is the name in lower case by default.
+    package init(_ name: String, label: String? = nil, readsAgent: Bool = true, dialect: Dialect = .standard) {
+        (self.name, self.label, self.readsAgent, self.dialect) = (name, label ?? name.lowercased(), readsAgent, dialect)
+    }
+}
+
+/// The conventions of an API. An adapter brings those of the product that it imitates.
+package struct Dialect: Sendable {
+    package var strictness = Strictness.strict
+    /// The status of a validation error.
+    package var invalidStatus: UInt16 = 400
+    package var errorBody: @Sendable (NodeError) -> JSONValue = { $0.json }
+    /// Whether a browser's `EventSource` opens its streams. Such a stream takes a ticket in place of a header, and is
+    /// told to retry in place of a 503, after which a browser would give up (HTML standard, section 9.2.3).
+    package var streamsToBrowsers = true
+
+    package init() {}
+
+    package static let standard = Dialect()
+
+    /// The response for an error.
+    package func response(to error: NodeError) -> (head: Reply, body: [UInt8]) {
+        let status = error.status == 400 ? invalidStatus : error.status
+        return (Reply(status: status, retrySeconds: error.retrySeconds), errorBody(error).encoded())
+    }
+}
+
+/// The description of one route. Requests are routed and checked by it, and `/openapi.json` is made from it.
+package struct Operation: Sendable {
+    package struct Parameter: Sendable {
+        package let name: String
+        package let place: RequestParameters.Place
+        package let schema: Schema
+        package var isRequired = false
+        package let about: String
+
+        /// It takes several values, separated by commas or each under the name again.
+        package var isList: Bool { if case .array = schema { true } else { false } }
+    }
+
+    package struct Body: Sendable {
+        package let schema: Schema
+        package var isRequired = true
+        /// Media types that are accepted besides `application/json`.
+        package var otherTypes: [String] = []
+    }
+
+    /// One documented status. `Reference.swift` adds the errors that all routes of a kind have.
+    package struct Status: Sendable {
+        package let code: Int
+        package let about: String
+        /// Nil if the response has no body.
+        package var schema: Schema?
+        package var mediaType = "application/json"
+
+        static func error(_ code: Int, _ about: String) -> Status {
+            Status(code: code, about: about, schema: ErrorBody.jsonType.schema(.response))
+        }
+    }
+
+    package let method: Method
+    /// `{name}` matches one segment that is not empty, and `{name...}` one or more with the slashes between them.
+    package let path: String
+    package let tag: Tag
+    /// One line, without a full stop.
+    package let summary: String
+    package let about: String
+    package let needs: [Need]
+    package let traits: RequestTraits
+    package let parameters: [Parameter]
+    package var body: Body?
+    package var statuses: [Status]
+    /// The names of `Reference.headers` that its responses have besides those of all routes of its kind.
+    package var headers: [String] = []
+    /// The most bytes of the body, if that is more than other requests may have.
+    package var maximumBodyBytes: Int?
+    /// The type of the value that the server attaches to each request, such as measurements or random bytes.
+    package var attachment: (any Sendable.Type)?
+    /// The caller's credential is for someone else, and is neither read nor checked.
+    package var skipsAuthentication = false
+
+    /// - Parameters:
+    ///   - needs: The grants that the caller needs. A name like `"{id}"` refers to a path or query parameter.
+    ///   - traits: By default a `GET` is a read, a list or a stream, depending on `Output`, and other methods write.
+    ///   - statuses: Descriptions by status. Successes have `Output` as their body, and errors `ErrorBody`. Without a
+    ///     success, the route has 200, or 204 if `Output` is `NoContent`.
+    package init<Input, Output: JSONRepresentable>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], input: RequestLayout<Input>,
+        output: Output.Type
+    ) {
+        (self.method, self.path, self.tag, self.summary, self.about) = (method, path, tag, summary, about)
+        parameters = input.parameters.map { place, field in
+            Parameter(
+                name: field.name, place: place, schema: field.schema, isRequired: field.isRequired, about: field.about)
+        }
+        body = input.body.map { Body(schema: $0.schema, isRequired: $0.isRequired) }
+        let (schema, isEmpty) = (Output.jsonType.schema(.response), Output.self == NoContent.self)
+        let mediaType = (Output.self as? any TextBody.Type)?.mediaType ?? "application/json"
+        var all = statuses.map { (code: $0.key, about: $0.value) }
+        if !all.contains(where: { $0.code < 400 }) { all.append((isEmpty ? 204 : 200, summary + ".")) }
+        self.statuses = all.map { code, about in
+            guard code < 400 else { return .error(code, about) }
+            return Status(code: code, about: about, schema: isEmpty || code == 204 ? nil : schema, mediaType: mediaType)
+        }
+        var reading = Output.self == EventStream.self ? RequestTraits.stream : .read
+        if case .array = schema { reading = .list }
+        (self.traits, self.needs) = (traits ?? (method == .get ? reading : .write), needs)
+        for name in needs.compactMap(\.parameter) {
+            precondition(parameters.contains { $0.name == name }, "\(path) needs a grant for the unknown {\(name)}")
+        }
+    }
+
+    /// The names in a path template, in order.
+    package static func names(in path: String) -> [String] {
+        path.split(separator: "/").filter { $0.first == "{" }.map { String($0.dropFirst().prefix { !"}.".contains($0) }) }
+    }
+
+    /// Whether `If-Match` and `If-None-Match` work on this route (RFC 9110, section 13.1).
+    package var takesConditions: Bool { parameters.contains { $0.name == "If-None-Match" } }
+}
+
+extension RequestLayout {
+    package init(_ method: Method, _ path: String) {
+        self.init(pathNames: Operation.names(in: path), hasBody: method != .get && method != .delete)
+    }
+}
+
+/// The body of an error response.
+package struct ErrorBody: JSONRecord {
+    package var message = ""
+
+    package static let schemaName: String? = "Error"
+    package static let fields: [JSONField<Self>] = [
+        .required("message", \.message, .text, "The problem, and what to do about it.")
+    ]
+
+    package init() {}
+}

@@ -1,0 +1,178 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+
+/// The result of a handler, without its type. Only the core inspects it.
+package enum Outcome {
+    case reply(Reply, body: [UInt8])
+    /// The handler has responded itself, for example by opening a stream.
+    case sent
+    indirect case wait(Wait)
+    /// See `Response.proposed`.
+    case proposed(JSONValue, stamp: HybridTimestamp?)
+    /// See `Response.restart`.
+    case restart
+
+    package struct Wait {
+        package let keys: [WaitKey]
+        /// The time limit, counted from `Call.startedAt`.
+        package let ms: Int
+        /// When to run again even if nothing has changed.
+        package var retryAt: Instant?
+        /// Whether the wait ends early once the client has closed its side.
+        package var isLongPoll = true
+        package let timeout: () throws -> Outcome
+        /// Runs in place of the handler from now on.
+        package var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
+    }
+}
+
+/// The result of a handler whose successful responses have the shape of `Body`. To refuse a request, throw a `NodeError`.
+package struct Response<Body: JSONRepresentable> {
+    package let outcome: Outcome
+
+    /// `stamp` is that of the write which the response reports, for the header `Hypha-Stamp`.
+    package static func ok(_ body: Body, stamp: HybridTimestamp? = nil) -> Self {
+        with(Reply(status: 200, stamp: stamp), body)
+    }
+
+    package static func created(_ body: Body, stamp: HybridTimestamp? = nil) -> Self {
+        with(Reply(status: 201, stamp: stamp), body)
+    }
+
+    package static func noContent(stamp: HybridTimestamp? = nil) -> Self {
+        Self(outcome: .reply(Reply(status: 204, stamp: stamp), body: []))
+    }
+
+    /// A response with any status and headers.
+    package static func with(_ head: Reply, _ body: Body) -> Self {
+        guard let text = body as? any TextBody else { return Self(outcome: .reply(head, body: body.encoded())) }
+        var head = head
+        head.content = type(of: text).content
+        return Self(outcome: .reply(head, body: text.bytes))
+    }
+
+    /// A response whose body has the shape that `Route.responding` declares for its status.
+    package static func other(_ head: Reply, _ body: some JSONRepresentable) -> Self {
+        Self(outcome: .reply(head, body: body.encoded()))
+    }
+
+    /// Throws the error. It is for the `else` of a wait.
+    package static func refused(_ error: NodeError) throws -> Self { throw error }
+
+    /// The handler has opened a stream or sent its own frame.
+    package static var sent: Self { Self(outcome: .sent) }
+
+    /// The same response for a route with a wider type, such as an `Either` that includes `Body`.
+    package func widened<Other>() -> Response<Other> { Response<Other>(outcome: outcome) }
+
+    // MARK: - Waiting
+
+    /// A long poll. The core runs the handler again whenever one of the keys changes, and once more when `ms` have passed
+    /// since its first run. If the handler still wants to wait then, `timeout` is the response.
+    ///
+    /// The core ends the wait when the client leaves, the node stops or the caller's rights change.
+    package static func wait(
+        for keys: WaitKey..., ms: Int, else timeout: @escaping @autoclosure () throws -> Self
+    ) -> Self { Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms) { try timeout().outcome })) }
+
+    /// The same for a handler that must not run twice, because it has written something or keeps state between runs. The
+    /// core runs `next` in its place, and also at `retryAt`. Unless `isLongPoll`, the wait continues if the client closes
+    /// its sending side.
+    package static func wait<Owner: Service>(
+        for keys: WaitKey..., ms: Int, retryAt: Instant? = nil, isLongPoll: Bool = false,
+        else timeout: @escaping @autoclosure () throws -> Self,
+        then next: @escaping @Sendable (inout Owner, inout Transaction) throws -> Self
+    ) -> Self {
+        var wait = Outcome.Wait(keys: keys, ms: ms, retryAt: retryAt, isLongPoll: isLongPoll) { try timeout().outcome }
+        wait.next = { (tx) throws(NodeError) in try tx.with(Owner.self, next).outcome }
+        return Self(outcome: .wait(wait))
+    }
+
+    // MARK: - Coordinated routes
+
+    /// The coordinator's decision is not final. The node that received the request passes `proposal` to the route's
+    /// `confirm`, once it has read what the coordinator has written.
+    package static func proposed(_ proposal: JSONValue = .null, stamp: HybridTimestamp? = nil) -> Self {
+        Self(outcome: .proposed(proposal, stamp: stamp))
+    }
+
+    /// For `confirm`: withdraws the proposal, and handles the request again from the start.
+    package static var restart: Self { Self(outcome: .restart) }
+}
+
+extension Response {
+    /// A JSON array of the items for which `element` returns a value. It is cut at `limitBytes`, or once it has taken the
+    /// work of one page. Then `more` gets the last item that was looked at, and returns the value of `Hypha-More`.
+    package static func list<Item, Element>(
+        _ items: some Sequence<Item>, _ meter: Meter, head: Reply = Reply(status: 200),
+        atMost limitBytes: Int = Paging.maximumBytes, more: (Item) -> HybridTimestamp? = { _ in nil },
+        _ element: (Item) throws -> Element?
+    ) throws(NodeError) -> Self where Body == [Element] {
+        var (head, out, last) = (head, [UInt8(ascii: "[")], Item?.none)
+        let (slice, type) = (meter.slice(steps: Meter.stepsPerPage), Element.jsonType)
+        for item in items {
+            guard out.count < limitBytes, !meter.isOver(slice) else {
+                if let stamp = last.flatMap(more) { head.more = stamp }
+                break
+            }
+            last = item
+            let value: Element?
+            do { value = try element(item) } catch { throw NodeError(error) }
+            guard let value else { continue }
+            if out.count > 1 { out.append(UInt8(ascii: ",")) }
+            let start = out.count
+            type.write(value, into: &out)
+            meter.charge(steps: 4, bytes: 2 * (out.count - start))
+        }
+        return Self(outcome: .reply(head, body: out + [UInt8(ascii: "]")]))
+    }
+
+    /// A page of events that the caller may read, copied from the log. `Hypha-More` says how to continue.
+    package static func events<Event>(_ page: EventPage, _ tx: borrowing Transaction) throws(NodeError) -> Self
+    where Body == [Encoded<Event>] {
+        try list(
+            page.positions, tx.meter, head: Reply(status: 200, more: page.next), atMost: Paging.maximumBulkBytes,
+            more: { tx.events.stamp(at: $0) }
+        ) { tx.events.read(at: $0, for: tx.caller) { Encoded(bytes: $0.array) } }
+    }
+}
+
+// MARK: - Bodies that are not JSON
+
+/// The body of a route that responds with 204.
+package struct NoContent: JSONView {
+    package static let fields: [JSONField<Self>] = []
+}
+
+/// A response body that is text of another media type.
+package protocol TextBody: JSONRepresentable {
+    static var mediaType: String { get }
+    static var content: Reply.Content { get }
+    var bytes: [UInt8] { get }
+    init(bytes: [UInt8])
+}
+
+extension TextBody {
+    package static var jsonType: JSONType<Self> {
+        JSONType<String>.text.converting(read: { Self(bytes: Array($0.utf8)) }, write: { Name(bytes: $0.bytes).text })
+    }
+}
+
+/// Server-Sent Events. The handler opens the stream through `Transaction.clients` and returns `.sent`.
+package struct EventStream: TextBody {
+    package static let mediaType = "text/event-stream"
+    package static let content = Reply.Content.json
+    package let bytes: [UInt8]
+
+    package init(bytes: [UInt8]) { self.bytes = bytes }
+}
+
+package struct HTMLPage: TextBody {
+    package static let mediaType = "text/html"
+    package static let content = Reply.Content.page
+    package let bytes: [UInt8]
+
+    package init(bytes: [UInt8]) { self.bytes = bytes }
+}

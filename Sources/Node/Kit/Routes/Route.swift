@@ -1,0 +1,234 @@
+import CRDT
+import Engine
+import JSON
+
+/// One HTTP route of a service, with its handler.
+///
+///     Route(.get, "/api/polls/{poll}", "Count the votes", tag: tag, needs: [.read(.memory, "polls")]) {
+///         (polls, read: Read, tx) in .ok(try polls.tally(read.poll, tx))
+///     }
+///
+/// Before the handler runs, the core has authenticated the caller, checked `needs`, waited for the request's
+/// `Hypha-Clock`, refused a write that the node cannot take, and read `Input` from the path, query, headers and body.
+/// `Operation.init` describes the parameters.
+package struct Route<Owner: Service>: Sendable {
+    package private(set) var operation: Operation
+    package let handler: Handler
+
+    package init<Input: JSONRecord, Output>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:],
+        coordinated: Coordination<Owner, Input, Output>? = nil,
+        handler: @escaping @Sendable (inout Owner, Input, inout Transaction) throws -> Response<Output>
+    ) {
+        let layout = RequestLayout<Input>(method, path)
+        operation = Operation(
+            method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
+            input: layout, output: Output.self)
+        self.handler = .parsed { (parameters, body) throws(NodeError) in
+            let input = try layout.read(parameters, body: body, tag.dialect.strictness)
+            return BoundHandler(input: input, coordination: coordinated) { try handler(&$0, $1, &$3) }
+        }
+    }
+
+    /// A route whose handler gets the body as bytes, because it stores them without building a tree, as for events.
+    /// `Input` holds the other parts of the request. `rawBody` is the shape that the handler's own reader enforces.
+    package init<Input: JSONRecord, Output, Body: JSONRepresentable>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], rawBody: Body.Type,
+        coordinated: Coordination<Owner, Input, Output>? = nil,
+        handler: @escaping @Sendable (inout Owner, Input, RawSpan, inout Transaction) throws -> Response<Output>
+    ) {
+        let layout = RequestLayout<Input>(pathNames: Operation.names(in: path), hasBody: false)
+        operation = Operation(
+            method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
+            input: layout, output: Output.self)
+        operation.body = Operation.Body(schema: Body.jsonType.schema(.request))
+        self.handler = .parsed { (parameters, _) throws(NodeError) in
+            let input = try layout.read(parameters, body: RawSpan(), tag.dialect.strictness)
+            return BoundHandler(input: input, coordination: coordinated, handler: handler)
+        }
+    }
+
+    /// A route on the hot path, for which nothing is allocated. Its handler responds itself, and uses no service.
+    package init(
+        _ operation: Operation,
+        direct handler: @escaping @Sendable (RequestParameters, RawSpan, inout Transaction) throws(NodeError) -> Void
+    ) { (self.operation, self.handler) = (operation, .direct(handler)) }
+
+    /// Changes the rarely used properties of the operation.
+    package func with(_ change: (inout Operation) -> Void) -> Self {
+        var route = self
+        change(&route.operation)
+        return route
+    }
+
+    /// Declares a status whose body is neither the route's output nor an error. See `Response.other`.
+    package func responding<Body: JSONRepresentable>(_ code: Int, _ about: String, _ body: Body.Type) -> Self {
+        with { $0.respond(code, about, body) }
+    }
+}
+
+extension Operation {
+    /// Declares a status with a body of its own, or another media type for a status.
+    package mutating func respond<Body: JSONRepresentable>(_ code: Int, _ about: String, _ body: Body.Type) {
+        let mediaType = (Body.self as? any TextBody.Type)?.mediaType ?? "application/json"
+        statuses.removeAll { $0.code == code && $0.mediaType == mediaType }
+        statuses.append(Status(code: code, about: about, schema: Body.jsonType.schema(.response), mediaType: mediaType))
+    }
+
+    /// Declares the body of a route whose handler reads the bytes itself.
+    package mutating func accept<Shape: JSONRepresentable>(_ shape: Shape.Type, otherTypes: [String] = []) {
+        body = Body(schema: Shape.jsonType.schema(.request), otherTypes: otherTypes)
+    }
+}
+
+/// One command of a service on `/ws`: a JSON object with `type`, an optional `ref`, and the fields of `Input`.
+///
+/// It can wait and be forwarded like a route, and often shares its handler with one. An error is sent as
+/// `{"type":"error","ref":…,"message":…}`.
+package struct Command<Owner: Service>: Sendable {
+    package let signature: CommandSignature
+    package let handler: Handler
+
+    /// - Parameter selector: A field that tells this command from another one of the same type.
+    package init<Input: JSONRecord, Output>(
+        _ type: StaticString, withField selector: StaticString? = nil, reply: CommandSignature.ReplyStyle, needs: [Need],
+        traits: RequestTraits = RequestTraits(.write, needsWritable: false),
+        coordinated: Coordination<Owner, Input, Output>? = nil,
+        handler: @escaping @Sendable (inout Owner, Input, inout Transaction) throws -> Response<Output>
+    ) {
+        signature = CommandSignature(type: type, selector: selector, reply: reply, needs: needs, traits: traits)
+        self.handler = .parsed { (_, message) throws(NodeError) in
+            let input = try Input(json: JSONValue(request: message), envelope: ["type", "ref"])
+            return BoundHandler(input: input, coordination: coordinated) { try handler(&$0, $1, &$3) }
+        }
+    }
+
+    /// A command whose handler gets the whole message as bytes, and refuses unknown fields itself. It is for events,
+    /// which are stored without building a tree.
+    package init<Output>(
+        _ type: StaticString, reply: CommandSignature.ReplyStyle, needs: [Need],
+        traits: RequestTraits = RequestTraits(.write, needsWritable: false),
+        raw handler: @escaping @Sendable (inout Owner, RawSpan, inout Transaction) throws -> Response<Output>
+    ) {
+        signature = CommandSignature(type: type, selector: nil, reply: reply, needs: needs, traits: traits)
+        self.handler = .parsed { _, _ in
+            BoundHandler(input: NoInput(), coordination: nil) { try handler(&$0, $2, &$3) }
+        }
+    }
+
+    /// A command on the hot path. Its handler responds itself, and uses no service.
+    package init(
+        _ type: StaticString,
+        direct handler: @escaping @Sendable (RequestParameters, RawSpan, inout Transaction) throws(NodeError) -> Void
+    ) {
+        let traits = RequestTraits(.write, needsWritable: false)
+        signature = CommandSignature(type: type, selector: nil, reply: .silent, needs: [], traits: traits)
+        self.handler = .direct(handler)
+    }
+}
+
+/// The part of a `Command` that does not depend on its service.
+package struct CommandSignature: Sendable {
+    /// The message that reports success.
+    package enum ReplyStyle: Sendable {
+        /// `{"type":…,"ref":…}`, only if the command has a `ref`.
+        case acknowledgement(StaticString)
+        /// `{"type":…,"ref":…,"data":…}` with the response's body.
+        case data(StaticString)
+        /// The handler sends its own.
+        case silent
+    }
+
+    package let type: StaticString
+    package let selector: StaticString?
+    package let reply: ReplyStyle
+    package let needs: [Need]
+    package let traits: RequestTraits
+}
+
+// MARK: - Coordinators
+
+/// The node that decides a request, whichever node receives it.
+package struct Coordinator: Sendable {
+    package let node: ReplicaID
+    /// What the request is about, for error messages: `task t1`.
+    package let subject: String
+    /// The coordinator needs the `MajorityLease` before it runs the handler.
+    package var isStrict: Bool
+    /// Something that only the receiving node knows. The handler gets it as `Call.attachment`.
+    package var attachment: JSONValue?
+    /// The entries that the coordinator must have read; by default all that the receiving node has.
+    package var after: VersionVector?
+
+    package init(
+        _ node: ReplicaID, of subject: String, isStrict: Bool = false, attachment: JSONValue? = nil,
+        after: VersionVector? = nil
+    ) {
+        (self.node, self.subject, self.isStrict) = (node, subject, isStrict)
+        (self.attachment, self.after) = (attachment, after)
+    }
+}
+
+/// Makes a route's handler run at a coordinator.
+///
+/// The receiving node forwards the request, and responds once it has itself read what the coordinator has written. It
+/// repeats the request until there is a response, which the coordinator remembers. If the coordinator dies with it, its
+/// successor runs the handler again, so the handler must be idempotent.
+package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepresentable>: Sendable {
+    package typealias Locate = @Sendable (inout Owner, Input, inout Transaction) throws -> Coordinator?
+    package typealias Confirm =
+        @Sendable (inout Owner, Input, _ proposal: JSONValue, inout Transaction) throws -> Response<Output>?
+
+    let locate: Locate
+    let confirm: Confirm?
+
+    /// - Parameters:
+    ///   - locate: Returns the coordinator, or nil to run the handler here. It runs before each attempt, and again at the
+    ///     coordinator, which must agree. It should refuse a request that no node could carry out.
+    ///   - confirm: Runs at the receiving node after `Response.proposed`, following each change, until it returns a
+    ///     response. If the request ends without one, the coordinator gets `Occurrence.withdrawn`.
+    package init(by locate: @escaping Locate, confirm: Confirm? = nil) { (self.locate, self.confirm) = (locate, confirm) }
+}
+
+// MARK: - Handlers without their types
+
+/// A handler as the core calls it.
+package enum Handler: Sendable {
+    /// Reads the input of a request.
+    case parsed(@Sendable (RequestParameters, _ body: RawSpan) throws(NodeError) -> any Invocation)
+    case direct(@Sendable (RequestParameters, _ body: RawSpan, inout Transaction) throws(NodeError) -> Void)
+}
+
+/// A handler with the input of one request.
+package protocol Invocation: Sendable {
+    var isCoordinated: Bool { get }
+    func coordinator(_ tx: inout Transaction) throws(NodeError) -> Coordinator?
+    func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Outcome
+    func confirm(_ proposal: JSONValue, _ tx: inout Transaction) throws(NodeError) -> Outcome?
+}
+
+private struct BoundHandler<Owner: Service, Input: JSONRecord, Output: JSONRepresentable>: Invocation {
+    let input: Input
+    let coordination: Coordination<Owner, Input, Output>?
+    let handler: @Sendable (inout Owner, Input, RawSpan, inout Transaction) throws -> Response<Output>
+
+    var isCoordinated: Bool { coordination != nil }
+
+    func coordinator(_ tx: inout Transaction) throws(NodeError) -> Coordinator? {
+        guard let locate = coordination?.locate else { return nil }
+        return try tx.with(Owner.self) { try locate(&$0, input, &$1) }
+    }
+
+    func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Outcome {
+        try tx.with(Owner.self) { try handler(&$0, input, body, &$1).outcome }
+    }
+
+    func confirm(_ proposal: JSONValue, _ tx: inout Transaction) throws(NodeError) -> Outcome? {
+        guard let confirm = coordination?.confirm else {
+            throw NodeError(status: 500, message: "the route has made a proposal, and has no way to confirm it")
+        }
+        return try tx.with(Owner.self) { try confirm(&$0, input, proposal, &$1)?.outcome }
+    }
+}

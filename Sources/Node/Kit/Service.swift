@@ -1,0 +1,57 @@
+import Engine
+import Gossip
+
+/// A feature of the node: routes, and state derived from the replicated log.
+///
+/// A service builds indexes from the changes that the engine has applied, responds from them, and changes anything only
+/// by writing through its `Transaction`. So the same log gives the same responses at every node. All members but `init`
+/// have defaults. docs/internals/services.md builds a whole service.
+package protocol Service: Sendable {
+    init()
+
+    static var routes: [Route<Self>] { get }
+
+    /// Its commands on `/ws`.
+    static var commands: [Command<Self>] { get }
+
+    /// Its background work on documents.
+    static var reconcilers: [Reconciler<Self>] { get }
+
+    /// What the engine has to know about its documents and topics.
+    static var declarations: Declarations { get }
+
+    /// The kinds of events for which `apply` is called. `apply` itself cannot change them.
+    var followedEvents: EventKinds { get }
+
+    /// Updates its indexes. The same change may arrive twice, so read the document again and never add up.
+    mutating func apply(_ change: Change, _ tx: borrowing Transaction)
+
+    /// Sends an event of a private kind to the clients that may see it. Called in the order of the log, after `apply`.
+    mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
+
+    /// Reacts to clients and peers that come and go, and to frames from peers.
+    mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
+
+    /// Does work that has become due. Called after its reconcilers, following changes and occurrences, and at `wake`.
+    mutating func advance(_ tx: inout Transaction)
+
+    /// When `advance` is due without any change; nil for never.
+    var wake: Instant? { get }
+
+    /// Writes its metrics.
+    func measure(into out: inout MetricsWriter)
+}
+
+extension Service {
+    package static var routes: [Route<Self>] { [] }
+    package static var commands: [Command<Self>] { [] }
+    package static var reconcilers: [Reconciler<Self>] { [] }
+    package static var declarations: Declarations { Declarations() }
+    package var followedEvents: EventKinds { [] }
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {}
+    package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}
+    package mutating func advance(_ tx: inout Transaction) {}
+    package var wake: Instant? { nil }
+    package func measure(into out: inout MetricsWriter) {}
+}
