@@ -42,34 +42,26 @@ package enum Merit: String, CaseIterable, Sendable {
 /// | field of `reputation/<agent>` | value |
 /// |---|---|
 /// | `<merit>/<log>` | how often, as decimal digits |
-/// | `reason/<node>/<number>` | JSON `{merit, about, by, note, at}`: one of the last 20 that the node has counted |
+/// | `reason/<node>/<number>` | a `Reason`: one of the last 20 that the node has counted |
 ///
 /// A log writes only its own slots, and only higher numbers. So the last write to a slot is its highest, and the slots
 /// are those of a `PNCounter`.
 package struct Reputation: Equatable, Sendable {
-    private static let reasonPrefix = "reason/"
+    private static let reasons = Table(.reputation, "reason", Reason.jsonType)
     private static let maximumReasons = 20
 
     private var counts: [Merit: GCounter] = [:]
     /// Good less bad.
     private var total = PNCounter()
-    /// The newest first.
-    package private(set) var reasons: [JSONValue] = []
 
     init(_ fields: [DocumentMap.Field]) {
         for field in fields {
             let parts = field.name.split(separator: "/")
-            guard parts.count >= 2, let node = ReplicaID(text: String(parts[1])) else { continue }
-            if let merit = Merit(rawValue: String(parts[0])), let count = Self.count(field.value) {
-                counts[merit, default: GCounter()].add(UInt64(count), by: node)
-                total.add(merit.isGood ? count : -count, by: node)
-            } else if field.name.hasPrefix(Self.reasonPrefix), let reason = try? JSONValue(field.value) {
-                reasons.append(reason)
-            }
-        }
-        func time(_ reason: JSONValue) -> String { reason["at"]?.string ?? "" }
-        reasons.sort {
-            time($0) == time($1) ? $1.encoded().lexicographicallyPrecedes($0.encoded()) : time($0) > time($1)
+            guard parts.count >= 2, let node = ReplicaID(text: String(parts[1])),
+                let merit = Merit(rawValue: String(parts[0])), let count = Self.count(field.value)
+            else { continue }
+            counts[merit, default: GCounter()].add(UInt64(count), by: node)
+            total.add(merit.isGood ? count : -count, by: node)
         }
     }
 
@@ -92,7 +84,7 @@ package struct Reputation: Equatable, Sendable {
 
     /// Counts one more in this node's slots.
     fileprivate static func changes(
-        _ merit: Merit, _ reason: JSONValue, of document: String, _ tx: borrowing Transaction
+        _ merit: Merit, _ reason: Reason, of document: String, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {
         let slot = "\(merit.rawValue)/\(tx.cluster.myLog)"
         let before = tx.documents.value(of: slot, in: document).flatMap { count($0) } ?? 0
@@ -105,7 +97,7 @@ package struct Reputation: Equatable, Sendable {
         }
         return [
             .set(field: slot, value: Array("\(before + 1)".utf8)),
-            .set(field: "\(reasonPrefix)\(tx.cluster.me)/\(number)", value: reason.encoded()),
+            reasons["\(tx.cluster.me)/\(number)"].set(reason),
         ]
     }
 }
@@ -115,6 +107,13 @@ extension Reputation {
         self.init(tx.documents.fields(of: DocumentKind.reputation.name(agent)))
     }
 
+    /// The last events that have counted for an agent, the newest first.
+    package static func reasons(of agent: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Reason] {
+        try reasons.entries(of: agent, tx).map(\.value).sorted {
+            $0.atMs == $1.atMs ? $1.encoded().lexicographicallyPrecedes($0.encoded()) : $0.atMs > $1.atMs
+        }
+    }
+
     /// Counts something for an agent's reputation. `about` is the task or chat, and `by` the agent that says so.
     package static func count(
         _ merit: Merit, of agent: Name, about: Name, by: Name? = nil, note: String? = nil, _ tx: inout Transaction
@@ -122,7 +121,7 @@ extension Reputation {
         let document = DocumentKind.reputation.name(agent)
         var reason = Reason()
         (reason.merit, reason.about, reason.by, reason.note, reason.atMs) = (merit, about, by, note, tx.nowMs)
-        try tx.putOrCreate(document, changes(merit, reason.json, of: document, tx))
+        try tx.putOrCreate(document, changes(merit, reason, of: document, tx))
     }
 
     /// One event that has counted.

@@ -97,7 +97,9 @@ extension BoundedCounter {
 
 extension ClusterState {
     /// The names of the first three of these nodes, for a message.
-    package func names(of nodes: [ReplicaID]) -> String { nodes.prefix(3).map { name(of: $0).shown }.joined(separator: ", ") }
+    package func names(of nodes: [ReplicaID]) -> String {
+        nodes.prefix(3).map { name(of: $0).shown }.joined(separator: ", ")
+    }
 }
 
 /// How much of some counters of a document a node needs. It asks a peer with such a frame, and the answer is what that one writes to
@@ -179,7 +181,9 @@ private struct ShareSearch: Sendable {
 
     /// Asks the next peer if the last one has given too little, or nothing in time.
     mutating func advance(_ wanted: SharesWanted, _ tx: inout Transaction) {
-        let shares = wanted.amounts.map { BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0 }
+        let shares = wanted.amounts.map {
+            BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0
+        }
         guard shares != had || askAgain.map({ $0 <= tx.now }) == true else { return }
         (had, askAgain) = (shares, nil)
         guard let richest = wanted.richest(besides: asked, tx) else { return }
@@ -199,13 +203,15 @@ package enum Spent<Body: JSONRepresentable> {
 
 extension Response {
     /// Runs `attempt`, and again whenever a peer has given this node a part of its share, for at most 1.5 s.
+    /// `refusals` counts the requests that get too little in that time.
     package static func spending<Owner: Service>(
-        _ owner: inout Owner, _ tx: inout Transaction,
+        _ owner: inout Owner, _ tx: inout Transaction, refusals: (any WritableKeyPath<Owner, Int> & Sendable)? = nil,
         _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>
-    ) throws -> Self { try spending(&owner, &tx, ShareSearch(), attempt) }
+    ) throws -> Self { try spending(&owner, &tx, ShareSearch(), refusals, attempt) }
 
     private static func spending<Owner: Service>(
         _ owner: inout Owner, _ tx: inout Transaction, _ search: ShareSearch,
+        _ refusals: (any WritableKeyPath<Owner, Int> & Sendable)?,
         _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>
     ) throws -> Self {
         switch try attempt(&owner, &tx) {
@@ -213,12 +219,16 @@ extension Response {
         case .lacking(let wanted, let refusal):
             guard tx.now.milliseconds(since: tx.call.startedAt) < ShareSearch.longestMs,
                 let (kind, key) = DocumentKind.split(Array(wanted.document.utf8).span.bytes)
-            else { throw refusal }
+            else {
+                if let refusals { owner[keyPath: refusals] += 1 }
+                throw refusal
+            }
             var search = search
             search.advance(wanted, &tx)
             return .wait(
-                for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.askAgain, else: try .refused(refusal)
-            ) { [search] (owner: inout Owner, tx) in try spending(&owner, &tx, search, attempt) }
+                for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.askAgain,
+                else: try .refused(refusal)
+            ) { [search] (owner: inout Owner, tx) in try spending(&owner, &tx, search, refusals, attempt) }
         }
     }
 }

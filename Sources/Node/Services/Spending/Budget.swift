@@ -11,7 +11,7 @@ extension DocumentKind {
 
 /// What an agent may spend: the shared context `budgets/AGENT`.
 struct Budget: Equatable, Sendable {
-    package enum Period: String, CaseIterable, Sendable {
+    enum Period: String, CaseIterable, Sendable {
         case day, month, total
 
         /// The time that it is now, as it stands in the document's name; `offset` days later.
@@ -28,13 +28,13 @@ struct Budget: Equatable, Sendable {
     /// Dollars are counted in millionths.
     enum Unit: String, CaseIterable, Sendable { case usd, tokens }
 
-    let agent: String
+    let agent: Name
     let period: Period
     let limits: [Unit: UInt64]
     /// The node that wrote it makes the first share of each period: if two could, twice as much would be spent.
     let owner: ReplicaID
 
-    init?(_ agent: String, _ documents: borrowing DocumentMap) {
+    init?(_ agent: Name, _ documents: borrowing DocumentMap) {
         guard let field = documents.field("key/\(agent)", of: "context/budgets"),
             let value = (try? JSONValue(field.value))?["value"]
         else { return nil }
@@ -49,15 +49,17 @@ struct Budget: Equatable, Sendable {
 
     /// The budget that a document is a time of; nil for any other document.
     init?(of document: String, _ documents: borrowing DocumentMap) {
-        guard document.hasPrefix(DocumentKind.budget.prefix), let end = document.lastIndex(of: "@") else { return nil }
-        self.init(String(document[..<end].dropFirst(DocumentKind.budget.prefix.count)), documents)
+        guard let key = document.dropping(prefix: DocumentKind.budget.prefix)?.utf8,
+            let end = key.lastIndex(of: UInt8(ascii: "@"))
+        else { return nil }
+        self.init(Name(bytes: key[..<end]), documents)
     }
 
     /// The budgets of all agents.
     static func all(_ documents: borrowing DocumentMap) -> [Budget] {
         var all: [Budget] = []
         for field in documents.fields(of: "context/budgets", prefix: "key/") {
-            if let budget = Budget(field.name.dropping(bytes: 4), documents) { all.append(budget) }
+            if let budget = Budget(Name(field.name.dropping(bytes: 4)), documents) { all.append(budget) }
         }
         return all
     }

@@ -17,83 +17,94 @@ extension Spending {
             }
             // A client has written them: with any other number, a cost could not be counted in whole millionths.
             func price(_ value: Double) -> Double { min(max(0, value), 1_000_000) }
-            prices.byModel[field.name.dropping(bytes: 4)] = (price(input), price(value["output"]?.double ?? input))
+            prices.byModel[Name(field.name.dropping(bytes: 4))] = (
+                price(input), price(value["output"]?.double ?? input)
+            )
         }
         return prices
     }
 
     /// Adds questions to the counts of the day. `isFirst`: they are the first of an execution.
     package static func count(
-        _ usages: [Usage], by asker: String, isFirst: Bool, _ tx: inout Transaction
+        _ usages: [Usage], by asker: Name, isFirst: Bool, _ tx: inout Transaction
     ) throws(NodeError) {
         guard !usages.isEmpty else { return }
         var isFirst = isFirst
-        let document = DocumentKind.spend.name(String(ISOTime.text(milliseconds: tx.nowMs).prefix(10)))
+        let day = Name(Budget.Period.day.name(tx.nowMs))
+        let document = DocumentKind.spend.name(day)
         var counts: [String: SpendCount] = [:]
         for usage in usages {
-            var (model, agent) = (usage.model, asker)
-            func field() -> String {
-                let name = Array("\(model)\u{0}\(agent)".utf8)
-                var text: [UInt8] = []
-                text.append(hex: XXH64.hash(name.span.bytes), digits: 16)
-                return "\(tx.cluster.myLog)/\(String(decoding: text, as: UTF8.self))"
-            }
-            if tx.documents.value(of: field(), in: document) == nil, counts[field()] == nil,
+            var blank = SpendCount(model: usage.model, agent: asker)
+            var field = blank.field(of: tx.cluster.myLog)
+            if tx.documents.value(of: field.name, in: document) == nil, counts[field.name] == nil,
                 tx.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
             {
-                (model, agent) = ("others", "")
+                blank = SpendCount(model: "others")
+                field = blank.field(of: tx.cluster.myLog)
             }
-            let stored = tx.documents.value(of: field(), in: document).flatMap { try? JSONValue($0) }
-            var count = counts[field()] ?? stored.flatMap { SpendCount($0) } ?? SpendCount(model: model, agent: agent)
+            if counts[field.name] == nil { counts[field.name] = try field.value(of: day, tx) }
+            var count = counts[field.name] ?? blank
             count.add(usage)
-            if isFirst { count.executions += 1 }
-            isFirst = false
-            counts[field()] = count
+            if exchange(&isFirst, with: false) { count.executions += 1 }
+            counts[field.name] = count
         }
         try tx.putOrCreate(
-            document, counts.sorted { $0.key < $1.key }.map { .set(field: $0.key, value: $0.value.json.encoded()) })
+            document, counts.sorted { $0.key < $1.key }.map { .set(field: $0.key, value: $0.value.encoded()) })
+    }
+}
+
+extension SpendCount {
+    fileprivate func field(of log: ReplicaID) -> Stored<SpendCount> {
+        let key = model.bytes + [0] + agent.bytes
+        var hash: [UInt8] = []
+        hash.append(hex: XXH64.hash(key.span.bytes), digits: 16)
+        return Stored(.spend, "\(log)/\(Name(bytes: hash))", .record)
+    }
+}
+
+/// The costs of all model calls, in dollars.
+struct CostSummary: JSONView {
+    private struct Sum: JSONView {
+        var calls = 0, usage = Usage.zero, cost = 0.0
+
+        static let fields: [JSONField<Self>] = [
+            .computed("count", \.calls, .count), .computed("tokens", \.usage.tokens, .count),
+            .computed("cost", \.cost, .number),
+        ]
+
+        mutating func add(_ spent: SpendCount, _ cost: Double?) {
+            calls += spent.calls
+            usage = usage + spent.usage
+            self.cost += cost ?? 0
+        }
     }
 
-    static func summary(_ tx: borrowing Transaction) -> JSONValue {
-        let prices = prices(tx)
-        var (total, unpriced, executions) = (Sum(), Usage.zero, 0)
-        var (byModel, byAgent, byDay) = ([String: Sum](), [String: Sum](), [String: Sum]())
-        for key in tx.keys(of: .spend) {
-            let day = String(decoding: key, as: UTF8.self)
-            for field in tx.documents.fields(of: DocumentKind.spend.name(day)) {
-                let stored = field.value
-                guard let count = tx.meter.parse(stored.span.bytes).flatMap({ SpendCount($0) }) else { continue }
+    private var total = Sum(), unpriced = Usage.zero, executions = 0
+    private var byModel: [Name: Sum] = [:], byAgent: [Name: Sum] = [:], byDay: [Name: Sum] = [:]
+
+    static let schemaName: String? = "CostSummary"
+    static let fields: [JSONField<Self>] = [
+        .computed("total", \.total.cost, .number), .computed("totalTokens", \.total.usage.tokens, .count),
+        .computed("executionCount", \.executions, .count), .computed("unpricedTokens", \.unpriced.tokens, .count),
+        .computed("byModel", \.byModel, .map(of: .record)), .computed("byAgent", \.byAgent, .map(of: .record)),
+        .computed("byDay", \.byDay, .map(of: .record)),
+    ]
+
+    init(_ tx: borrowing Transaction) throws(NodeError) {
+        let prices = Spending.prices(tx)
+        for day in tx.keys(of: .spend) {
+            let fields = tx.documents.fields(of: DocumentKind.spend.name(day))
+            tx.meter.charge(steps: fields.parseSteps)
+            for field in fields {
+                let count = try SpendCount.jsonType.read(stored: field.value, at: "\(field.name) of spend/\(day)")
                 let cost = prices.cost(of: count.usage)
                 if cost == nil { unpriced = unpriced + count.usage }
                 total.add(count, cost)
                 executions += count.executions
-                byModel[count.usage.model, default: Sum()].add(count, cost)
+                byModel[count.model, default: Sum()].add(count, cost)
                 byAgent[count.agent, default: Sum()].add(count, cost)
                 byDay[day, default: Sum()].add(count, cost)
             }
-        }
-        func list(_ sums: [String: Sum]) -> JSONValue {
-            .object(sums.sorted { $0.key < $1.key }.map { ($0.key, $0.value.json) })
-        }
-        return .object([
-            ("total", .number("\(total.cost)")), ("totalTokens", .number(total.usage.tokens)),
-            ("executionCount", .number(executions)),
-            ("unpricedTokens", .number(unpriced.tokens)), ("byModel", list(byModel)), ("byAgent", list(byAgent)),
-            ("byDay", list(byDay)),
-        ])
-    }
-
-    private struct Sum {
-        var (count, usage, cost) = (0, Usage.zero, 0.0)
-
-        mutating func add(_ spent: SpendCount, _ cost: Double?) {
-            count += spent.calls
-            usage = usage + spent.usage
-            self.cost += cost ?? 0
-        }
-
-        var json: JSONValue {
-            .object([("count", .number(count)), ("tokens", .number(usage.tokens)), ("cost", .number("\(cost)"))])
         }
     }
 }

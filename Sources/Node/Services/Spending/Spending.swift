@@ -9,8 +9,6 @@ import Kit
 /// A budget is a `BoundedCounter`: each node has a share of it and spends only that. When its share is too small, it asks the node
 /// with the largest one for more.
 package struct Spending: Service {
-    package typealias Request = SpendingRequest
-
     /// The topic on which nodes publish each model call that a gateway reports.
     package static let topic = "ModelCalls"
 
@@ -18,78 +16,24 @@ package struct Spending: Service {
     /// How long it may take to say what a question took, in milliseconds.
     private static let settleMs: UInt64 = 3_600_000
 
-    private struct Question: Sendable {
-        let budget: Budget
-        let amounts: [Budget.Unit: UInt64]
-
-        /// What it takes of the time that it is now.
-        func wanted(_ nowMs: UInt64) -> SharesWanted {
-            SharesWanted(
-                budget.document(budget.period.name(nowMs)),
-                amounts.sorted { $0.key.rawValue < $1.key.rawValue }.map { ($0.key.rawValue, $0.value) },
-                madeBy: budget.owner)
-        }
-    }
-
     private struct Reservation: Sendable {
         let document: String
         let amounts: [Budget.Unit: UInt64]
         let until: Instant
     }
 
-    private var waiting = ShareWaits<Question>()
     private var reservations: [Int: Reservation] = [:]
     private var number = 0
-    private var counters = (reserved: 0, refused: 0)
+    private var refused = 0
 
     package init() {}
 
-    package mutating func answer(
-        _ request: SpendingRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        switch request {
-        case .summary: reaction.reply(call.id, Self.summary(tx))
-        case .budgets(let page):
-            let (nowMs, fields) = (
-                tx.nowMs, tx.documents.fields(of: "context/budgets", prefix: "key/")
-            )
-            let list = try page.json(of: fields.map { Array($0.name.utf8.dropFirst(4)) }, within: tx.meter) {
-                let stored = tx.documents.value(of: "key/\($0)", in: "context/budgets") ?? []
-                tx.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
-                return Budget($0, tx.documents).map { Self.view(of: $0, nowMs, tx) }
-            }
-            reaction.reply(call.id) { $0 += list }
-        case .reserve(let agent): try reserve(agent, call, body, &tx)
-        }
-    }
-
-    private static func view(of budget: Budget, _ nowMs: UInt64, _ tx: borrowing Transaction) -> JSONValue {
-        let document = budget.document(budget.period.name(nowMs))
-        var members: [(key: String, value: JSONValue)] = [
-            ("agent", .string(budget.agent)), ("per", .string(budget.period.rawValue)),
-        ]
-        for unit in Budget.Unit.allCases {
-            guard let limit = budget.limits[unit] else { continue }
-            let left = tx.documents.counter(unit.rawValue, of: document).map { UInt64(max(0, $0.value)) } ?? limit
-            func shown(_ amount: UInt64) -> JSONValue {
-                unit == .usd ? .number("\(Double(amount) / 1_000_000)") : .number(Int(amount))
-            }
-            members += [(unit.rawValue, shown(limit)), ("\(unit.rawValue)Left", shown(left))]
-        }
-        return .object(members)
-    }
-
     // MARK: - Reserving
 
-    private mutating func reserve(
-        _ agent: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        let body = try RequestBody(bytes)
-        let usage = Usage(
-            model: try body.requiredText("model"), promptTokens: try body.number("promptTokens", Usage.reportable) ?? 0,
-            completionTokens: try body.number("completionTokens", Usage.reportable) ?? 0)
-        guard let budget = Budget(agent, tx.documents) else { return reaction.reply(call.id, .object([])) }
+    mutating func reserve(_ call: Estimate, _ tx: inout Transaction) throws -> Response<Reserved> {
+        let agent = call.agent
+        let usage = Usage(model: call.model, promptTokens: call.promptTokens, completionTokens: call.completionTokens)
+        guard let budget = Budget(agent, tx.documents) else { return .ok(Reserved(id: nil)) }
         var amounts: [Budget.Unit: UInt64] = [:]
         if budget.limits[.tokens] != nil { amounts[.tokens] = UInt64(usage.tokens) }
         if budget.limits[.usd] != nil {
@@ -102,20 +46,22 @@ package struct Spending: Service {
             }
             amounts[.usd] = cost + 1
         }
-        let question = Question(budget: budget, amounts: amounts)
-        guard let id = try take(question, &tx) else {
-            let wanted = question.wanted(tx.nowMs)
-            return try waiting.add(call.id, question, for: wanted, &tx)
+        return try .spending(&self, &tx, refusals: \Self.refused) { [amounts] spending, tx in
+            let wanted = SharesWanted(
+                budget.document(budget.period.name(tx.nowMs)),
+                amounts.map { ($0.key.rawValue, $0.value) }.sorted(by: <), madeBy: budget.owner)
+            try spending.open(budget, &tx)
+            guard let id = try spending.take(wanted, amounts, &tx) else {
+                return .lacking(wanted, refusal: NodeError(status: 429, message: Self.refusal(of: budget, wanted, tx)))
+            }
+            return .done(.ok(Reserved(id: id)))
         }
-        reaction.reply(call.id, .object([("id", .string(id))]))
     }
 
-    /// Takes the amounts from this node's share; nil if that is too small.
+    /// Takes the amounts from this node's share, and returns the id of the reservation; nil if the share is too small.
     private mutating func take(
-        _ question: Question, _ tx: inout Transaction
+        _ wanted: SharesWanted, _ amounts: [Budget.Unit: UInt64], _ tx: inout Transaction
     ) throws(NodeError) -> String? {
-        let wanted = question.wanted(tx.nowMs)
-        try open(question.budget, &tx)
         var changes: [DocumentMap.Change] = []
         for (name, amount) in wanted.amounts {
             guard var counter = BoundedCounter(name, of: wanted.document, tx), counter.spend(amount, by: tx.cluster.me)
@@ -126,9 +72,8 @@ package struct Spending: Service {
         }
         try tx.put(wanted.document, changes)
         number += 1
-        counters.reserved += 1
         reservations[number] = Reservation(
-            document: wanted.document, amounts: question.amounts,
+            document: wanted.document, amounts: amounts,
             until: tx.now.advanced(milliseconds: Self.settleMs))
         if reservations.count > Self.maximumReservations {
             reservations = reservations.filter { $0.value.until > tx.now }
@@ -158,7 +103,7 @@ package struct Spending: Service {
             let everything = budget.limits.keys.map(\.rawValue).sorted().map { (name: $0, amount: UInt64.max) }
             for document in budget.documents(nowMs) {
                 do throws(NodeError) {
-                    try tx.give(SharesWanted(document, everything), to: peer)
+                    try SharesWanted(document, everything).give(to: peer, &tx)
                 } catch {
                     tx.log(.warning, "this node keeps its part of \(document): \(error.message)")
                 }
@@ -166,7 +111,7 @@ package struct Spending: Service {
         }
     }
 
-    // MARK: - Waiting
+    // MARK: - Peers
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
@@ -177,48 +122,20 @@ package struct Spending: Service {
             do throws(NodeError) {
                 try tx.cluster.checkWritable()
                 try open(budget, &tx)
-                try tx.give(wanted, to: peer)
+                try wanted.give(to: peer, &tx)
             } catch {
                 tx.log(.warning, "a peer gets nothing of a budget: \(error.message)")
             }
-        case .abandoned(let id): waiting.remove(id)
-        case .stopping(let why):
-            handOver(&tx)
-            for question in waiting.takeAll() {
-                tx.refuseDeferred(
-                    question.id, NodeError(status: 503, message: "\(why); ask another node"))
-            }
+        case .stopping: handOver(&tx)
         default: break
         }
     }
 
-    package mutating func advance(_ tx: inout Transaction) {
-        for question in waiting.takeReady(tx.now) {
-            do throws(NodeError) {
-                if let taken = try take(question.content, &tx) {
-                    reaction.reply(question.id, .object([("id", .string(taken))]))
-                    tx.complete(question.id, isWritten: true)
-                } else if question.isLate(tx.now) {
-                    counters.refused += 1
-                    throw refusal(question.content, tx)
-                } else {
-                    waiting.keep(question, for: question.content.wanted(tx.nowMs), &tx)
-                }
-            } catch {
-                tx.refuseDeferred(question.id, error)
-            }
-        }
-    }
-
-    private func refusal(_ question: Question, _ tx: borrowing Transaction) -> NodeError
-    {
-        let (budget, wanted) = (question.budget, question.wanted(tx.nowMs))
+    private static func refusal(of budget: Budget, _ wanted: SharesWanted, _ tx: borrowing Transaction) -> String {
         guard tx.documents.exists(wanted.document) else {
-            return NodeError(
-                status: 429,
-                message:
-                    "the budget of \(budget.agent.shown) begins at the node where it was set, which is not reachable; set it "
-                    + "again here if that node is gone for good")
+            return
+                "the budget of \(budget.agent.shown) begins at the node where it was set, which is not reachable; set it "
+                + "again here if that node is gone for good"
         }
         var absent: Set<ReplicaID> = []
         for (name, amount) in wanted.amounts {
@@ -229,18 +146,12 @@ package struct Spending: Service {
             absent.formUnion(counter.holders.filter { $0 != tx.cluster.me && !tx.cluster.isPresent($0) })
         }
         guard !absent.isEmpty else {
-            return NodeError(
-                status: 429, message: "the budget of \(budget.agent.shown) is used up for now; see GET /api/budgets")
+            return "the budget of \(budget.agent.shown) is used up for now; see GET /api/budgets"
         }
-        return NodeError(
-            status: 429,
-            message:
-                "the budget of \(budget.agent.shown) is used up here, and the rest is held by "
-                + "\(tx.cluster.names(of: absent.sorted())), which is not reachable; ask there or wait for it: no other node "
-                + "may spend its part")
+        return "the budget of \(budget.agent.shown) is used up here, and the rest is held by "
+            + "\(tx.cluster.names(of: absent.sorted())), which is not reachable; ask there or wait for it: no other node "
+            + "may spend its part"
     }
-
-    package var wake: Instant? { waiting.wake }
 
     // MARK: - Settling
 
@@ -269,9 +180,8 @@ package struct Spending: Service {
     }
 
     package func measure(into out: inout MetricsWriter) {
-        out.gauge("budget_waits", "Questions to models that wait for a part of a budget.", waiting.count)
         out.counter(
-            "budget_reserved_total", "Questions for which a part of a budget was put aside here.", counters.reserved)
-        out.counter("budget_refused_total", "Questions refused as the budget is used up.", counters.refused)
+            "budget_reserved_total", "Questions for which a part of a budget was put aside here.", number)
+        out.counter("budget_refused_total", "Questions refused as the budget is used up.", refused)
     }
 }

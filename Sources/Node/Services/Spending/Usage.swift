@@ -4,7 +4,7 @@ import JSON
 ///
 /// Clients report these numbers, and every node adds them up. Each count is clamped to `0...maximum`, and sums saturate
 /// there, so no report can overflow. Add values with `+`, never their counts.
-package struct Usage: Equatable, Sendable {
+package struct Usage: Equatable, JSONView {
     /// The counts that a client may report for one call.
     package static let reportable = 0...1 << 40
     /// The largest count. The sum of two is still exact as a JSON number.
@@ -18,13 +18,13 @@ package struct Usage: Equatable, Sendable {
 
     package static let zero = Usage(model: "", promptTokens: 0, completionTokens: 0)
 
-    package let model: String
+    package let model: Name
     package let promptTokens: Int
     package let completionTokens: Int
 
     var tokens: Int { promptTokens + completionTokens }
 
-    package init(model: String, promptTokens: Int, completionTokens: Int) {
+    package init(model: Name, promptTokens: Int, completionTokens: Int) {
         self.model = model
         self.promptTokens = min(max(0, promptTokens), Self.maximum)
         self.completionTokens = min(max(0, completionTokens), Self.maximum)
@@ -65,7 +65,7 @@ package struct Usage: Equatable, Sendable {
         guard prompt != nil || completion != nil else { return nil }
         let model = value["model"]?.string ?? "unknown"
         self.init(
-            model: String(decoding: model.utf8.prefix(Self.maximumModelBytes), as: UTF8.self),
+            model: Name(bytes: model.utf8.prefix(Self.maximumModelBytes)),
             promptTokens: prompt ?? 0, completionTokens: completion ?? 0)
     }
 
@@ -74,18 +74,15 @@ package struct Usage: Equatable, Sendable {
         (value.elements ?? [value]).prefix(maximumCalls).compactMap { Usage($0) }
     }
 
-    /// `{promptTokens, completionTokens, totalTokens}`.
-    package var json: [(key: String, value: JSONValue)] {
-        [
-            ("promptTokens", .number(promptTokens)), ("completionTokens", .number(completionTokens)),
-            ("totalTokens", .number(tokens)),
-        ]
-    }
+    package static let fields: [JSONField<Self>] = [
+        .computed("promptTokens", \.promptTokens, .count), .computed("completionTokens", \.completionTokens, .count),
+        .computed("totalTokens", \.tokens, .count),
+    ]
 }
 
 /// What models cost, in dollars for a million tokens.
 package struct Prices: Sendable {
-    var byModel: [String: (input: Double, output: Double)] = [:]
+    var byModel: [Name: (input: Double, output: Double)] = [:]
 
     /// What a question cost, in dollars; nil for a model without a price.
     package func cost(of usage: Usage) -> Double? {
@@ -100,35 +97,23 @@ package struct Prices: Sendable {
 
 /// One field of the document `spend/<day>`: what one node has counted for one agent and one model on that day. Only that node writes it, so
 /// the sums are exact after any partition.
-struct SpendCount: Sendable {
-    let agent: String
-    private(set) var usage: Usage
-    private(set) var calls = 0
-    /// Executions whose first call it was.
+struct SpendCount: JSONRecord {
+    var model: Name = "", agent: Name = ""
+    var calls = 0, promptTokens = 0, completionTokens = 0
+    /// The executions whose first call is among these.
     var executions = 0
 
-    init(model: String, agent: String) {
-        (self.agent, usage) = (agent, Usage(model: model, promptTokens: 0, completionTokens: 0))
-    }
+    static let fields: [JSONField<Self>] = [
+        .required("model", \.model, .anyName), .required("agent", \.agent, .anyName), .field("calls", \.calls, count),
+        .field("executions", \.executions, count), .field("prompt", \.promptTokens, count),
+        .field("completion", \.completionTokens, count),
+    ]
+    private static let count = JSONType<Int>.integer(0...Usage.maximum)
 
-    init?(_ value: JSONValue) {
-        guard let model = value["model"]?.string, let agent = value["agent"]?.string else { return nil }
-        func number(_ name: String) -> Int { Int(min(max(0, value[name]?.double ?? 0), Double(Usage.maximum))) }
-        self.agent = agent
-        usage = Usage(model: model, promptTokens: number("prompt"), completionTokens: number("completion"))
-        (calls, executions) = (number("calls"), number("executions"))
-    }
+    var usage: Usage { Usage(model: model, promptTokens: promptTokens, completionTokens: completionTokens) }
 
     mutating func add(_ call: Usage) {
-        calls += 1
-        usage = usage + call
-    }
-
-    var json: JSONValue {
-        .object([
-            ("model", .string(usage.model)), ("agent", .string(agent)), ("calls", .number(calls)),
-            ("executions", .number(executions)), ("prompt", .number(usage.promptTokens)),
-            ("completion", .number(usage.completionTokens)),
-        ])
+        let sum = usage + call
+        (calls, promptTokens, completionTokens) = (calls + 1, sum.promptTokens, sum.completionTokens)
     }
 }

@@ -17,36 +17,36 @@ struct TaskDecider: Sendable {
         case due(UInt64)
         /// An agent with the required skills claims the task, or renews its claim; nil for the lease that the task
         /// names. An agent that waits for work gets it over this connection.
-        case claim(String, leaseMs: UInt64?, at: ConsumerID? = nil)
+        case claim(Name, leaseMs: UInt64?, at: ConsumerID? = nil)
         /// The task is reserved for a bidder that is not connected.
-        case award(String)
+        case award(Name)
         /// A majority has stored the proposed claim.
         case confirm
         /// The connection over which an agent was given the task is gone for good.
         case lost
-        case complete(String, FencingToken, JSONValue)
+        case complete(Name, FencingToken, JSONValue)
         /// With `isLost`, the agent is gone and has not failed.
-        case fail(String, FencingToken, reason: String?, isLost: Bool = false)
-        case cancel(by: String)
+        case fail(Name, FencingToken, reason: String?, isLost: Bool = false)
+        case cancel(by: Name)
         /// 1 for well, -1 for badly: the work, or if the agent says so that did it, whoever posted the task.
-        case rate(Int, by: String, note: String? = nil)
+        case rate(Int, by: Name, note: String? = nil)
     }
 
     /// What is to be done, in order.
     enum Effect: Equatable, Sendable {
-        case set(field: String, JSONValue)
-        case count(Merit, String, by: String? = nil, note: String? = nil)
+        case set(field: String, [UInt8])
+        case count(Merit, Name, by: Name? = nil, note: String? = nil)
         case publish(Announcement)
         /// Remove the document.
         case forget
     }
 
     /// An event about the task.
-    struct Announcement: Equatable, Sendable {
+    struct Announcement: Equatable, JSONView {
         let type: String
-        var agent: String?
+        var agent: Name?
         /// Who did it; nil for the node.
-        var by: String?
+        var by: Name?
         var token: FencingToken?
         var untilMs: UInt64?
         var attempt: Int?
@@ -54,6 +54,16 @@ struct TaskDecider: Sendable {
         var rating: Int?
         /// The task has ended.
         var isFinal = false
+
+        static let fields =
+            ([
+                .computed("agentId", \.agent, .optional(.anyName)), .computed("by", \.by, .optional(.anyName)),
+                .computed("token", \.token, .optional(.record)), .computed("attempt", \.attempt, .optional(.count)),
+                .computed("retryAt", { $0.type == "TaskFailed" ? $0.untilMs : nil }, .optional(.time)),
+                .computed("until", { $0.type == "TaskFailed" ? nil : $0.untilMs }, .optional(.time)),
+                .computed("reason", \.reason, .optional(.text)), .computed("rating", \.rating, .optional(.integer)),
+                .computed("isFinal", \.isFinal, .bool),
+            ] as [JSONField<Self>]).map(\.omittingNull)
     }
 
     private(set) var state: TaskState
@@ -61,7 +71,7 @@ struct TaskDecider: Sendable {
 
     init(_ state: TaskState, _ cluster: ClusterView) { (self.state, self.cluster) = (state, cluster) }
 
-    var id: String { state.terms.id }
+    var id: Name { state.terms.id }
 
     /// Whether the task is strict and this node has no majority. The majority may have renewed the claim, so no timer
     /// ends anything here.
@@ -87,12 +97,12 @@ struct TaskDecider: Sendable {
     // MARK: - Commands
 
     private mutating func claim(
-        _ agent: String, _ leaseMs: UInt64?, _ seat: ConsumerID?, isAward: Bool = false, into effects: inout [Effect]
+        _ agent: Name, _ leaseMs: UInt64?, _ seat: ConsumerID?, isAward: Bool = false, into effects: inout [Effect]
     ) throws(NodeError) {
         try checkNotOver()
         let until = Lease(untilMs: cluster.nowMs + (leaseMs ?? state.terms.leaseMs))
         if let claimed = state.claimed {
-            guard claimed.agent.isSame(as: agent) else {
+            guard claimed.agent == agent else {
                 throw .conflict(
                     "task \(id.shown) is claimed by \(claimed.agent.shown) until \(claimed.lease.text); claim another, "
                         + "or this one if it is open again then")
@@ -150,13 +160,13 @@ struct TaskDecider: Sendable {
     }
 
     /// Refuses claims while agents bid, and then those of agents that did not.
-    private func checkBids(_ agent: String) throws(NodeError) {
+    private func checkBids(_ agent: Name) throws(NodeError) {
         if let until = state.bidsUntilMs {
             throw .conflict(
                 "task \(id.shown) takes bids until \(ISOTime.text(milliseconds: until)); bid with POST /api/tasks/{id}/bids"
             )
         }
-        guard state.bids.isEmpty || state.bids.contains(where: { $0.agent.isSame(as: agent) }) else {
+        guard state.bids.isEmpty || state.bids.contains(where: { $0.agent == agent }) else {
             throw .conflict("task \(id.shown) goes to one of the \(state.bids.count) agents that have bid for it")
         }
     }
@@ -167,10 +177,10 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func complete(
-        _ agent: String, _ token: FencingToken, _ result: JSONValue, into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ result: JSONValue, into effects: inout [Effect]
     ) throws(NodeError) {
         // A repeated command.
-        if let done = state.result, done.agent.isSame(as: agent), done.token == token { return }
+        if let done = state.result, done.agent == agent, done.token == token { return }
         let claim = try checkHolds(agent, token)
         write(
             TaskResult(
@@ -181,10 +191,10 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func fail(
-        _ agent: String, _ token: FencingToken, _ reason: String?, _ isLost: Bool, into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ reason: String?, _ isLost: Bool, into effects: inout [Effect]
     ) throws(NodeError) {
         // A repeated command.
-        if state.result == nil, let highest = state.highest, highest.agent.isSame(as: agent), highest.token == token,
+        if state.result == nil, let highest = state.highest, highest.agent == agent, highest.token == token,
             highest.state == .waiting || highest.state == .failed || isLost && highest.state == .open
         {
             return
@@ -194,7 +204,7 @@ struct TaskDecider: Sendable {
         end(claim, by: agent, reason ?? "\(agent.shown) failed", into: &effects)
     }
 
-    private mutating func cancel(_ by: String, into effects: inout [Effect]) throws(NodeError) {
+    private mutating func cancel(_ by: Name, into effects: inout [Effect]) throws(NodeError) {
         // A repeated command.
         guard state.status != .cancelled else { return }
         try checkNotOver()
@@ -206,27 +216,24 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func rate(
-        _ rating: Int, _ by: String, _ note: String?, into effects: inout [Effect]
+        _ rating: Int, _ by: Name, _ note: String?, into effects: inout [Effect]
     ) throws(NodeError) {
         guard let result = state.result else {
             throw .conflict(
                 "task \(id.shown) is \(state.status.rawValue); what is rated is the work on a completed task")
         }
         // Both sides may judge each other.
-        let isOfPoster = by.isSame(as: result.agent) && !by.isSame(as: state.terms.createdBy)
-        if let known = (isOfPoster ? state.posterRating : state.rating)?["rating"]?.double {
-            guard known == Double(rating) else {
-                throw .conflict("task \(id.shown) was rated \(Int(known)) already; a task is rated once")
+        let isOfPoster = by == result.agent && by != state.terms.createdBy
+        if let known = (isOfPoster ? state.posterRating : state.rating)?.rating {
+            guard known == rating else {
+                throw .conflict("task \(id.shown) was rated \(known) already; a task is rated once")
             }
             return
         }
-        let value: JSONValue = .object([
-            ("rating", .number(rating)), ("by", .string(by)), ("at", .number(Int(cluster.nowMs))),
-            ("note", .optional(note)),
-        ])
+        let value = TaskRating(rating: rating, by: by, atMs: cluster.nowMs, note: note)
         let judged = isOfPoster ? state.terms.createdBy : result.agent
         if isOfPoster { state.posterRating = value } else { state.rating = value }
-        effects.append(.set(field: isOfPoster ? TaskState.posterRatingField : TaskState.ratingField, value))
+        effects.append(.set(field: (isOfPoster ? TaskField.posterRating : TaskField.rating).name, value.encoded()))
         let merit: Merit = isOfPoster ? rating > 0 ? .fair : .unfair : rating > 0 ? .up : .down
         effects.append(.count(merit, judged, by: by, note: note))
         effects.append(
@@ -248,8 +255,8 @@ struct TaskDecider: Sendable {
     }
 
     /// The claim under which an agent does the task. The refusal says what has become of that claim.
-    private func checkHolds(_ agent: String, _ token: FencingToken) throws(NodeError) -> TaskClaim {
-        if let claimed = state.claimed, claimed.agent.isSame(as: agent), claimed.token == token {
+    private func checkHolds(_ agent: Name, _ token: FencingToken) throws(NodeError) -> TaskClaim {
+        if let claimed = state.claimed, claimed.agent == agent, claimed.token == token {
             // Without a majority the claim is not ended here, but the other side may have given the task away.
             if min(claimed.lease.untilMs, state.terms.deadlineMs ?? .max) <= cluster.nowMs { try checkMajority() }
             return claimed
@@ -262,7 +269,7 @@ struct TaskDecider: Sendable {
                 "unknown token \(token.rawValue): as far as this node has read, task \(id.shown) was not claimed under "
                     + "it; send the Hypha-Clock of the answer that granted it along")
         }
-        guard state.result == nil, highest.agent.isSame(as: agent) else {
+        guard state.result == nil, highest.agent == agent else {
             throw .conflict("token \(token.rawValue) is not \(agent.shown)'s: \(whose)")
         }
         throw .conflict("your claim under token \(token.rawValue) has ended: \(whose)")
@@ -325,7 +332,7 @@ struct TaskDecider: Sendable {
     }
 
     /// An attempt has failed.
-    private mutating func end(_ claimed: TaskClaim, by: String?, _ reason: String, into effects: inout [Effect]) {
+    private mutating func end(_ claimed: TaskClaim, by: Name?, _ reason: String, into effects: inout [Effect]) {
         let isLast = claimed.attempt >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
         claim.reason = reason
@@ -374,7 +381,7 @@ struct TaskDecider: Sendable {
     }
 
     /// What counts: the result, or else the decision with the highest token.
-    private var kept: (how: String, agent: String, token: FencingToken)? {
+    private var kept: (how: String, agent: Name, token: FencingToken)? {
         if let result = state.result { return ("completed", result.agent, result.token) }
         return state.highest.map { ("claimed", $0.agent, $0.grant?.token ?? $0.token) }
     }
@@ -385,7 +392,7 @@ struct TaskDecider: Sendable {
         var found = state.claims.superseded(at: cluster.nowMs)
         if state.result != nil, let claim = state.highest, claim.holds(at: cluster.nowMs) { found.append(claim) }
         return found.filter { claim in
-            !state.results.contains { $0.token == claim.token && $0.agent.isSame(as: claim.agent) }
+            !state.results.contains { $0.token == claim.token && $0.agent == claim.agent }
         }
     }
 
@@ -399,9 +406,9 @@ struct TaskDecider: Sendable {
     /// and what was revoked for that since a moment.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
         guard let kept else { return [] }
-        func conflict(_ how: String, _ agent: String, _ token: FencingToken) -> Conflict {
+        func conflict(_ how: String, _ agent: Name, _ token: FencingToken) -> Conflict {
             Conflict(
-                kind: .doubleClaim, subject: id, detail: Conflict.both(agent, kept.agent),
+                kind: .doubleClaim, subject: id.text, detail: Conflict.both(agent.text, kept.agent.text),
                 kept: "\(kept.how) by \(kept.agent), token \(kept.token.rawValue)",
                 lost: "\(how) by \(agent), token \(token.rawValue)")
         }
@@ -449,17 +456,17 @@ struct TaskDecider: Sendable {
         var claim = claim
         claim.confirmed = claim.confirmed ?? state.claims.first { $0.node == claim.node }?.confirmed
         state.set(claim)
-        effects.append(.set(field: cluster.decisionField(TaskState.claimPrefix, of: claim.node), claim.json))
+        effects.append(.set(field: cluster.decisionField(TaskField.claims.prefix, of: claim.node), claim.encoded()))
     }
 
     private mutating func write(_ result: TaskResult, into effects: inout [Effect]) {
         state.set(result)
-        effects.append(.set(field: TaskState.donePrefix + result.node.description, result.json))
+        effects.append(.set(field: TaskField.results["\(result.node)"].name, result.encoded()))
     }
 
     /// Publishes an event about a claim.
     private func publish(
-        _ type: String, _ claim: TaskClaim, by: String? = nil, untilMs: UInt64? = nil, reason: String? = nil,
+        _ type: String, _ claim: TaskClaim, by: Name? = nil, untilMs: UInt64? = nil, reason: String? = nil,
         isFinal: Bool = false, into effects: inout [Effect]
     ) {
         let announcement = Announcement(

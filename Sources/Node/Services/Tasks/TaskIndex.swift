@@ -1,7 +1,8 @@
 import CRDT
+import JSON
 import Kit
 
-/// Finds tasks for lists, and counts them. Names are bytes.
+/// Finds tasks for lists, and counts them.
 struct TaskIndex: Sendable {
     /// The most tasks that there may be.
     static let maximum = 1_000_000
@@ -11,28 +12,28 @@ struct TaskIndex: Sendable {
         let created: HybridTimestamp
         let status: TaskState.Status
         /// Who does it, or did it last; empty for nobody.
-        let agent: [UInt8]
-        let skills: [[UInt8]]
+        let agent: Name
+        let skills: [Name]
         /// The only agents that may do it; empty for any.
-        let reservedFor: [[UInt8]]
+        let reservedFor: [Name]
 
         init(_ state: TaskState) {
             (created, status) = (state.created, state.status)
-            agent = Array((state.agent ?? "").utf8)
-            skills = state.terms.skills.map { Array($0.utf8) }
-            reservedFor = state.terms.reservedFor.map { Array($0.utf8) }
+            agent = state.agent ?? ""
+            skills = state.terms.skills
+            reservedFor = state.terms.reservedFor
         }
     }
 
     private(set) var all = DocumentsByAge<Entry>()
     /// The tasks that each agent has claimed.
-    private var claims: [[UInt8]: Set<[UInt8]>] = [:]
+    private var claims: [Name: Set<Name>] = [:]
 
     var hasRoom: Bool { all.count < Self.maximum }
-    func claimed(by agent: [UInt8]) -> Set<[UInt8]> { claims[agent] ?? [] }
+    func claimed(by agent: Name) -> Set<Name> { claims[agent] ?? [] }
 
     /// Notes what has become of a task; nil if it is gone.
-    mutating func note(_ key: [UInt8], _ entry: Entry?) {
+    mutating func note(_ key: Name, _ entry: Entry?) {
         if let before = all.note(key, entry), before.status == .claimed {
             claims[before.agent]?.remove(key)
             if claims[before.agent]?.isEmpty ?? false { claims[before.agent] = nil }

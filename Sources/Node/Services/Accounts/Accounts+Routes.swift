@@ -1,0 +1,153 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension Accounts {
+    private static let tag = Tag("Accounts")
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/accounts", "List accounts", about: "Agents that have ever had credits, ordered by id.",
+            tag: tag, needs: [.read(.agent)]
+        ) { (_, page: Page, tx) in try list(page, tx) },
+        Route(
+            .get, "/api/accounts/{agent_id}", "Read an account", tag: tag, needs: [.read(.agent, "{agent_id}")],
+            statuses: [200: "The account.", 404: "Unknown agent."]
+        ) { (_, owner: Owner, tx) in
+            try tx.agents.check(owner.agent)
+            return .ok(Account(of: owner.agent, tx))
+        },
+        Route(
+            .get, "/api/accounts/{agent_id}/statement", "List an agent's earnings and expenses",
+            about: "The newest first, as long as events are kept. They are also events on the topic `AccountEvents`.",
+            tag: tag, needs: [.read(.agent, "{agent_id}")], statuses: [200: "The entries.", 404: "Unknown agent."]
+        ) { (_, query: StatementQuery, tx) in try statement(query, tx) }.with { $0.headers = ["Hypha-More"] },
+        Route(
+            .post, "/api/accounts/{agent_id}/grants", "Give an agent new credits",
+            about: "For operators. Credits are created in no other way.", tag: tag, needs: [.manage("accounts")],
+            statuses: [200: "The updated account.", 403: "The caller is not an operator.", 404: "Unknown agent."]
+        ) { try $0.grant($1, &$2) },
+        Route(
+            .post, "/api/accounts/{agent_id}/transfers", "Pay another agent", tag: tag, needs: [.act(as: "{agent_id}")],
+            statuses: [
+                200: "The updated account.", 403: "The request comes from another agent.", 404: "Unknown agent.",
+                409: "The account has too few credits, or unreachable nodes hold them.",
+            ]
+        ) { try $0.transfer($1, &$2) },
+    ]
+
+    // MARK: - Requests
+
+    private struct Owner: JSONRecord {
+        var agent: Name = ""
+
+        static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The account's owner.")]
+    }
+
+    private struct Page: JSONRecord {
+        var after: Name = "", limit = Paging.defaultLimit
+
+        static let fields: [JSONField<Self>] = [
+            .field("after", \.after, .anyName, "Only agents whose ids follow this one: the next page."),
+            .limit(\.limit),
+        ]
+    }
+
+    private struct StatementQuery: JSONRecord {
+        var owner = Owner(), before: String?, limit = Paging.defaultLimit
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.owner),
+            .field(
+                "before", \.before, .optional(.text), "Only entries older than this: an entry's id, a stamp or a time."),
+            .limit(\.limit),
+        ]
+    }
+
+    struct Payment: JSONRecord {
+        private var owner = Owner()
+        var amount = 0, note: String?, id: UUID?
+
+        var agent: Name { owner.agent }
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.owner), .required("amount", \.amount, .integer(amounts)),
+            .field("note", \.note, .optional(.shortText)),
+            .field("id", \.id, .optional(.uuid), "Chosen by the client. Repeating the request then moves nothing."),
+        ]
+    }
+
+    struct Transfer: JSONRecord {
+        var payment = Payment(), to: Name = ""
+
+        static let fields: [JSONField<Self>] = [.required("to", \.to, .name, "The recipient."), .inline(\.payment)]
+    }
+
+    // MARK: - Responses
+
+    struct Account: JSONView {
+        private let agent: Name
+        private let balance: Int64, granted: Int64
+        private let spendable: Int?
+        private var waiting: [Name: Int] = [:]
+
+        static let schemaName: String? = "Account"
+        static let fields: [JSONField<Self>] = [
+            .computed("agent_id", \.agent, .anyName), .computed("balance", \.balance, .integer),
+            .computed("granted", \.granted, .count, "The credits that operators have given it."),
+            .computed(
+                "spendable_here", \.spendable, .optional(.count),
+                "The credits that this node can spend without its peers."
+            ).omittingNull,
+            .computed(
+                "waiting", \.waiting, .map(of: .count),
+                "The credits that absent nodes hold, by replica. They wait for the node, or for `hypha members remove`."
+            ).omitting(json: "{}"),
+        ]
+
+        /// Without `showsShare`, all nodes that see the same members show the same.
+        init(of agent: Name, showsShare: Bool = true, _ tx: borrowing Transaction) {
+            let (name, credits) = (DocumentKind.account.name(agent), Accounts.credits(of: agent, tx))
+            (self.agent, balance) = (agent, Accounts.balance(credits, of: name, tx))
+            granted = tx.documents.counter(grantedName, of: name)?.value ?? 0
+            spendable = showsShare ? Int(clamping: credits.share(of: tx.cluster.me)) : nil
+            for node in credits.holders where node != tx.cluster.me && !tx.cluster.isPresent(node) {
+                waiting["\(node)"] = Int(clamping: credits.share(of: node))
+            }
+        }
+    }
+
+    private struct StatementEntry: JSONView {
+        let id: UUID, movement: Movement
+
+        static let schemaName: String? = "AccountEntry"
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .uuid), .inline(computed: \.movement.entry),
+            .computed("timestamp", \.movement.atMs, .time),
+        ]
+    }
+
+    private static func list(_ page: Page, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Account]> {
+        var agents: [Name] = []
+        for agent in tx.keys(of: .account) where agents.count < page.limit && page.after < agent {
+            if tx.may(.read, .agent, agent) { agents.append(agent) }
+        }
+        return try .list(agents, tx.meter) { Account(of: $0, showsShare: false, tx) }
+    }
+
+    private static func statement(
+        _ query: StatementQuery, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[StatementEntry]> {
+        try tx.agents.check(query.owner.agent)
+        let (name, before) = (query.owner.agent.canonical, try tx.events.stamp(before: query.before))
+        let candidates = tx.events.index.candidates(trace: name.span.bytes)
+        let found = tx.events.page(candidates, before: before, most: query.limit) { view, json in
+            view.kind == .bus && json.extracting(view.address).isEqual(to: Array(topic.utf8))
+                && json.extracting(view.correlation).isEqual(to: name)
+        }
+        return try .list(
+            found.positions, tx.meter, head: Reply(status: 200, more: found.next), more: { tx.events.stamp(at: $0) }
+        ) { try movement(at: $0, for: tx.caller, tx).map { StatementEntry(id: $0.id, movement: $0.movement) } }
+    }
+}
