@@ -59,7 +59,7 @@ let features: [Target] = [
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
     adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
     adapter("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
-    adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "Search"]),
+    adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "SoormaEvents", "Search"]),
     adapter("SoormaTracker", "Soorma/Tracker", uses: ["Soorma", "SoormaMemory"]),
 ]
 
@@ -92,7 +92,7 @@ let package = Package(
         module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
         module("Commands", uses: system, embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
         .executableTarget(
-            name: "Server", dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Commands", "Console", "Access"],
+            name: "Server", dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Commands", "Console", "Access", "NATS"],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],

@@ -29,6 +29,8 @@ package protocol JSONRecord: JSONView {
     static var requestSchemaName: String? { get }
     /// Checks rules that involve several fields, after all were read. It is not called for stored values.
     mutating func validate() throws(NodeError)
+    /// Rewrites an object before its fields are read, for protocols with several spellings. Not called for stored values.
+    static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue
 }
 
 extension JSONRepresentable {
@@ -56,6 +58,8 @@ extension JSONView {
             reader: { (_, _) throws(NodeError) in throw .invalid("is set by the node; leave it out") }, writer: write)
     }
 
+    package static var fieldNames: [String] { parts.filter(\.role.isNamed).map(\.name) }
+
     static var parts: [JSONField<Self>.Part] { fields.flatMap(\.parts) }
 
     fileprivate static var responseSchema: Schema {
@@ -76,6 +80,8 @@ extension JSONRecord {
     package static var requestSchemaName: String? { nil }
 
     package mutating func validate() throws(NodeError) {}
+
+    package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue { json }
 
     package static var jsonType: JSONType<Self> {
         JSONType(
@@ -102,6 +108,7 @@ extension JSONRecord {
     mutating func read(
         _ json: JSONValue, into parts: [JSONField<Self>.Part], _ strictness: Strictness, ignoring ignored: [String] = []
     ) throws(NodeError) {
+        let json = strictness == .stored ? json : try Self.normalized(json)
         guard case .object(let given) = json else { throw .expected("an object", found: json) }
         let known = parts.filter { $0.read != nil && $0.role.isNamed }
         var (isSeen, isSet) = (known.map { _ in false }, known.map { _ in false })

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Soorma
 
 /// The kinds of documents that the memory service stores, besides `taskContext`. Their keys are the tenant and an id.
 extension DocumentKind {
@@ -27,8 +28,6 @@ package struct MemoryDocument: Sendable {
 
     /// The wall time of a stamp, in milliseconds since the Unix epoch.
     package func wallMs(_ stamp: HybridTimestamp) -> UInt64 { leads.wallMs(of: stamp) }
-    /// The same as JSON.
-    func time(_ stamp: HybridTimestamp) -> [UInt8] { JSONValue.time(wallMs(stamp)).encoded() }
 
     /// Reads the document of a name; nil if it does not exist.
     package init?(_ name: String, _ documents: borrowing DocumentMap) {
@@ -51,18 +50,15 @@ package struct MemoryDocument: Sendable {
         return low < fields.count && fields[low].name.isSame(as: name) ? fields[low].value : nil
     }
 
-    /// The JSON of a field, or this JSON if the document has no such field.
-    subscript(name: String, default json: String) -> [UInt8] { self[name] ?? Array(json.utf8) }
-
     /// The value of a field; nil if the document has no such field.
     package func value(_ name: String) -> JSONValue? { self[name].flatMap { try? JSONValue($0) } }
     /// The text of a field; nil if the document has no such field, or no text in it.
     package func text(_ name: String) -> String? { value(name)?.string }
 
     /// The fields whose names begin with a prefix, by the rest of their names.
-    func members(_ prefix: StaticString) -> [(key: String, value: [UInt8])] {
+    func entries(_ prefix: StaticString) -> [(key: Name, value: [UInt8])] {
         fields.filter { $0.name.utf8.starts(with: "\(prefix)".utf8) }
-            .map { ($0.name.dropping(bytes: prefix.utf8CodeUnitCount), $0.value) }
+            .map { (Name($0.name.dropping(bytes: prefix.utf8CodeUnitCount)), $0.value) }
     }
 }
 
@@ -94,7 +90,7 @@ struct MemoryChanges {
             throw NodeError(
                 status: 413,
                 message: "all of it may have \(Self.maximumBytes) bytes, and would have more with "
-                    + "\(name.prefix(64)); remove what is no longer needed, or keep it in working memory")
+                    + "\(name.shown); remove what is no longer needed, or keep it in working memory")
         }
         list.append(.set(field: name, value: value))
         onlyRemoves = false
@@ -106,16 +102,18 @@ struct MemoryChanges {
         throw NodeError(
             status: 413,
             message:
-                "\(name.prefix(64)): one value may have \(maximumValueBytes) bytes, and this one has \(value.count); "
+                "\(name.shown): one value may have \(maximumValueBytes) bytes, and this one has \(value.count); "
                 + "spread it over several keys, or keep it elsewhere and name it here")
     }
 
-    /// Sets a field to a text; with nil it stays as it is.
-    mutating func set(_ name: String, text: String?) throws(NodeError) { if let text { try set(name, text.json) } }
+    /// Sets a field, unless the value is nil.
+    mutating func set(_ name: String, to value: (some JSONRepresentable)?) throws(NodeError) {
+        if let value { try set(name, value.encoded()) }
+    }
 
-    /// Sets a field to an object. With nil it stays as it is, and is empty at first.
-    mutating func set(_ name: String, object: [(key: String, value: JSONValue)]?) throws(NodeError) {
-        if let object = object ?? (old == nil ? [] : nil) { try set(name, JSONValue.object(object).encoded()) }
+    /// The same for a field that a new document has even if the value is nil.
+    mutating func set<Value: JSONRepresentable>(_ name: String, to value: Value?, initially: Value) throws(NodeError) {
+        try set(name, to: value ?? (old == nil ? initially : nil))
     }
 
     /// Removes a field.
@@ -133,28 +131,33 @@ struct MemoryChanges {
     }
 }
 
-extension String {
-    /// The text as JSON.
-    var json: [UInt8] { JSONValue.string(self).encoded() }
+/// A response that shows a document. The values of its fields are copied, not parsed.
+protocol DocumentView: JSONView {
+    /// The tenant and the id.
+    var key: Name { get }
+    var document: MemoryDocument { get }
 }
 
-extension [UInt8] {
-    /// An object whose values are at hand as JSON; nil stands for null.
-    init(object members: [(key: String, value: [UInt8]?)]) {
-        self.init()
-        var object = JSONObjectWriter(&self)
-        for (key, value) in members { object.add(key, json: value ?? Array("null".utf8), into: &self) }
-        object.close(into: &self)
+extension JSONField where Record: DocumentView {
+    /// A field of the document. `json` is its value if it is not set.
+    static func stored<Value>(_ name: String, _ type: JSONType<Value>, default json: String) -> Self {
+        .computed(name, { $0.document[name] ?? Array(json.utf8) }, type.copied)
     }
 
-    /// An array of values that are at hand as JSON, cut where a list may end. Empty values are left out.
-    init(array values: some Sequence<[UInt8]>) {
-        self = [UInt8(ascii: "[")]
-        for value in values where !value.isEmpty {
-            guard count < Paging.maximumBulkBytes else { break }
-            if count > 1 { append(UInt8(ascii: ",")) }
-            self += value
-        }
-        append(UInt8(ascii: "]"))
+    static func storedOrNull<Value>(_ name: String, _ type: JSONType<Value>) -> Self {
+        stored(name, .nullable(type), default: "null")
     }
+
+    static var tenant: Self { .computed("tenantId", { Tenancy.parts($0.key)[0] }, .anyName) }
+
+    static func id<Value>(_ name: String, _ type: JSONType<Value>) -> Self {
+        .computed(name, { (Tenancy.parts($0.key).last ?? "").encoded() }, type.copied)
+    }
+
+    static func time(_ name: String, _ stamp: @escaping @Sendable (Record) -> HybridTimestamp) -> Self {
+        .computed(name, { $0.document.wallMs(stamp($0)) }, .time)
+    }
+
+    static var createdAt: Self { time("createdAt") { $0.document.created } }
+    static var updatedAt: Self { time("updatedAt") { $0.document.updated } }
 }

@@ -9,7 +9,7 @@ struct MemoryIndex: Sendable {
     /// The most documents of one kind.
     var maximumDocuments = 100_000
     /// The most sub-tasks of a task, keys of its state, and correlation ids of a plan.
-    var maximumParts = 1_000
+    static let maximumParts = 1_000
     /// The most keys of a plan's working memory.
     var maximumKeys = 10_000
     /// Writes refused at one of these bounds.
@@ -22,19 +22,17 @@ struct MemoryIndex: Sendable {
         DocumentIndex(.planContext) { _, field, value, terms in
             guard field.isEqual(to: "correlationIds") else { return }
             for id in (try? JSONValue(value))?.elements ?? [] {
-                if let text = id.string, !text.isEmpty { terms.insert(Array(text.utf8)) }
+                if let text = id.string, !text.isEmpty { terms.insert(Name(text)) }
             }
         },
         DocumentIndex(.plan) { key, field, value, terms in
-            terms.insert(tenant(of: key))
+            terms.insert(Tenancy.tenantKey(of: key))
             guard field.isEqual(to: "sessionId"), let session = value.jsonText else { return }
-            terms.insert(Tenancy.key(String(decoding: session, as: UTF8.self), besides: key))
+            terms.insert(Tenancy.key(Name(bytes: session), besides: key))
         },
-        DocumentIndex(.session) { key, _, _, terms in terms.insert(tenant(of: key)) },
+        DocumentIndex(.session) { key, _, _, terms in terms.insert(Tenancy.tenantKey(of: key)) },
         DocumentIndex(.working),
     ]
-
-    private static func tenant(of key: [UInt8]) -> [UInt8] { Array(key.prefix { $0 != UInt8(ascii: "/") }) }
 
     // MARK: - Following documents
 
@@ -64,17 +62,17 @@ struct MemoryIndex: Sendable {
     subscript(kind: DocumentKind) -> DocumentIndex { indexes.first { $0.kind == kind } ?? DocumentIndex(kind) }
 
     /// The id of the newest document of a tenant that has a term.
-    func newest(_ kind: DocumentKind, _ term: String, of tenancy: Tenancy) -> String? {
-        self[kind].newest(term.utf8, of: tenancy).flatMap { Tenancy.parts($0).last }
+    func newest(_ kind: DocumentKind, _ term: Name, of tenancy: Tenancy) -> Name? {
+        self[kind].newest(term, of: tenancy).flatMap { Tenancy.parts($0).last }
     }
 
     /// When a plan or its context was last written.
-    func updated(plan key: [UInt8]) -> HybridTimestamp? {
+    func updated(plan key: Name) -> HybridTimestamp? {
         self[.plan].updated(key).map { max($0, self[.planContext].updated(key) ?? $0) }
     }
 
     /// When a session or one of its plans was last written.
-    func updated(session key: [UInt8]) -> HybridTimestamp? {
+    func updated(session key: Name) -> HybridTimestamp? {
         guard let session = self[.session].updated(key) else { return nil }
         let (plans, contexts) = (self[.plan], self[.planContext])
         return plans.keys(key).reduce(session) { max($0, plans.updated($1) ?? $0, contexts.updated($1) ?? $0) }

@@ -4,70 +4,121 @@ import JSON
 import Kit
 import Soorma
 
-/// What planners store about plans: the document `plan-context/<tenant>/<plan>` has a field for each member, and a copy
-/// of the state's own `status`.
-extension SoormaMemory {
-    /// `POST` creates a context or replaces its members; `PUT`, which names the plan, writes only those of the state.
-    mutating func writePlanContext(
-        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let body = try RequestBody(soorma: bytes)
-        let plan = try body.id(named, or: "planId")
-        let key = Tenancy.key(tenancy.tenant, plan)
-        let old = MemoryDocument(DocumentKind.planContext.name(key), tx.documents)
-        var changes = MemoryChanges(old)
-        if named == nil {
-            try changes.setGoal(body)
-            try changes.set("responseEvent", text: try body.shortText("responseEvent"))
-        } else if old == nil {
-            throw .unknownContext(ofPlan: plan)
-        }
-        let state = try body.object("state").map { JSONValue.object($0) } ?? (old == nil ? .object([]) : nil)
-        if let state, old?["state"] != state.encoded() {
+private struct CorrelationPath: JSONRecord {
+    var id: Name = ""
+
+    static let fields: [JSONField<Self>] = [.required("correlation_id", \.id, .anyName, "The correlation id.")]
+}
+
+/// The parts of a context that change while the plan runs.
+private struct PlanProgress: JSONRecord {
+    var state: JSONValue?, currentState: Name?, correlations: [Name]?
+
+    static let fields: [JSONField<Self>] = [
+        .field("state", \.state, .optional(.object), "Its `status` becomes that of the plan."),
+        .field("currentState", \.currentState, .short),
+        .field(
+            "correlationIds", \.correlations,
+            .optional(.list(of: .name(bytes: 0...Name.maximumBytes), count: 0...MemoryIndex.maximumParts))),
+    ]
+
+    func write(into changes: inout MemoryChanges) throws(NodeError) {
+        if let state = state ?? (changes.old == nil ? .object([]) : nil), changes.old?["state"] != state.encoded() {
             try changes.set("state", state.encoded())
             if let status = state["status"]?.string, status.utf8.count <= Name.maximumBytes {
                 // Always, so that state and status have one stamp.
-                try changes.set("status", status.json, always: true)
+                try changes.set("status", Name(status).encoded(), always: true)
             } else {
                 changes.unset("status")
             }
         }
-        try changes.set("currentState", text: try body.shortText("currentState"))
-        if let ids = try body.shortTexts("correlationIds", most: index.maximumParts) ?? (old == nil ? [] : nil) {
-            try changes.set("correlationIds", JSONValue.texts(ids).encoded())
-        }
-        let reply = try write(.planContext, key, changes, &tx)
-        return Answer(try planContext(plan, of: tenancy, tx), reply)
-    }
-
-    func planContext(_ plan: String, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) -> [UInt8] {
-        let name = DocumentKind.planContext.name(Tenancy.key(tenancy.tenant, plan))
-        guard let document = MemoryDocument(name, tx.documents) else { throw .unknownContext(ofPlan: plan) }
-        return [UInt8](object: [
-            ("tenantId", tenancy.tenant.json), ("planId", plan.json), ("sessionId", document["sessionId"]),
-            ("goalEvent", document["goalEvent", default: "\"\""]), ("goalData", document["goalData", default: "{}"]),
-            ("responseEvent", document["responseEvent"]), ("state", document["state", default: "{}"]),
-            ("currentState", document["currentState"]),
-            ("correlationIds", document["correlationIds", default: "[]"]),
-            ("createdAt", document.time(document.created)),
-            ("updatedAt", document.time(document.updated)),
-        ])
-    }
-
-    /// SDKs ask this for every result of an action, and most of those belong to no plan.
-    mutating func planContext(
-        ofCorrelation id: String, of tenancy: Tenancy, _ tx: borrowing Transaction
-    ) throws(NodeError) -> [UInt8] {
-        index.refresh(.planContext, in: tx.documents)
-        guard let plan = index.newest(.planContext, id, of: tenancy) else {
-            throw .notFound("no plan of this tenant has the correlation id \(id.prefix(64)); its context names them")
-        }
-        return try planContext(plan, of: tenancy, tx)
+        try changes.set("currentState", to: currentState)
+        try changes.set("correlationIds", to: correlations, initially: [])
     }
 }
 
-extension NodeError {
-    fileprivate static func unknownContext(ofPlan plan: String) -> NodeError {
-        .notFound("no context of plan \(plan.prefix(64)) for this tenant; POST /v1/memory/plan-context keeps one")
+private struct PlanContextUpdate: JSONRecord {
+    var plan = PlanPath(), progress = PlanProgress()
+
+    static let requestSchemaName: String? = "PlanContextUpdate"
+    static let fields: [JSONField<Self>] = [.inline(\.plan), .inline(\.progress)]
+}
+
+private struct NewPlanContext: JSONRecord {
+    var goal = PlanGoal(), responseEvent: Name?, progress = PlanProgress()
+
+    static let requestSchemaName: String? = "NewPlanContext"
+    static let fields: [JSONField<Self>] = [
+        .inline(\.goal), .field("responseEvent", \.responseEvent, .short), .inline(\.progress),
+    ]
+}
+
+private struct PlanContext: DocumentView {
+    let key: Name, document: MemoryDocument
+
+    static let schemaName: String? = "PlanContext"
+    static let fields: [JSONField<Self>] = [
+        .tenant, .id("planId", .text), .storedOrNull("sessionId", .text), .stored("goalEvent", .text, default: "\"\""),
+        .stored("goalData", .object, default: "{}"), .storedOrNull("responseEvent", .text),
+        .stored("state", .object, default: "{}"), .storedOrNull("currentState", .text),
+        .stored("correlationIds", .list(of: .text), default: "[]"), .createdAt, .updatedAt,
+    ]
+
+    init(_ plan: Name, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) {
+        key = Tenancy.key(tenancy.tenant, plan)
+        guard let document = MemoryDocument(DocumentKind.planContext.name(key), tx.documents) else {
+            throw .notFound("no context of plan \(plan.shown) for this tenant; POST /v1/memory/plan-context keeps one")
+        }
+        self.document = document
     }
+}
+
+/// The data that planners store about plans. The document `plan-context/<tenant>/<plan>` has the fields of the request,
+/// and a copy of the state's own `status`.
+extension SoormaMemory {
+    static let planContextRoutes: [Route<Self>] = [
+        .memory(
+            .post, "plan-context", "Store the context of a plan", about: "Creates a context or updates its fields.",
+            of: .merged, statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+        ) { (memory, new: NewPlanContext, tenancy, tx) -> Response<PlanContext> in
+            let key = Tenancy.key(tenancy.tenant, new.goal.plan)
+            var changes = MemoryChanges(MemoryDocument(DocumentKind.planContext.name(key), tx.documents))
+            try new.goal.write(into: &changes)
+            try changes.set("responseEvent", to: new.responseEvent)
+            try new.progress.write(into: &changes)
+            let stamp = try memory.write(.planContext, key, changes, &tx)
+            return .ok(try PlanContext(new.goal.plan, of: tenancy, tx), stamp: stamp)
+        },
+        .memory(
+            .get, "plan-context/{plan_id}", "Read the context of a plan", of: .tenant,
+            statuses: [404: MemoryStatus.noContext]
+        ) { (_, plan: PlanPath, tenancy, tx) in .ok(try PlanContext(plan.id, of: tenancy, tx)) },
+        // SDKs send this for every result of an action, and most of those belong to no plan.
+        .memory(
+            .get, "plan-context/by-correlation/{correlation_id}", "Find the plan that a correlation id belongs to",
+            about: "If several contexts name the id, returns the newest.", of: .tenant,
+            statuses: [404: "No context names it."]
+        ) { (memory, correlation: CorrelationPath, tenancy, tx) -> Response<PlanContext> in
+            try noteLookup(correlation.id, &tx)
+            guard let plan = memory.index.newest(.planContext, correlation.id, of: tenancy) else {
+                throw NodeError.notFound(
+                    "no plan of this tenant has the correlation id \(correlation.id.shown); its context names them")
+            }
+            return .ok(try PlanContext(plan, of: tenancy, tx))
+        },
+        .memory(
+            .put, "plan-context/{plan_id}", "Change the context of a plan", about: "Omitted fields are kept.",
+            of: .merged, statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong]
+        ) { (memory, update: PlanContextUpdate, tenancy, tx) -> Response<PlanContext> in
+            let old = try PlanContext(update.plan.id, of: tenancy, tx)
+            var changes = MemoryChanges(old.document)
+            try update.progress.write(into: &changes)
+            let stamp = try memory.write(.planContext, old.key, changes, &tx)
+            return .ok(try PlanContext(update.plan.id, of: tenancy, tx), stamp: stamp)
+        },
+        .memory(
+            .delete, "plan-context/{plan_id}", "Delete the context of a plan", of: .tenant,
+            statuses: [404: MemoryStatus.noContext]
+        ) { (memory, plan: PlanPath, tenancy, tx) in try memory.delete([.planContext], plan.id, of: tenancy, &tx) },
+    ]
 }

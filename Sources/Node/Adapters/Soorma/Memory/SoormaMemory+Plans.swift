@@ -4,136 +4,237 @@ import JSON
 import Kit
 import Soorma
 
-/// Plans and the sessions that they belong to: the documents `plan/<tenant>/<plan>` and `session/<tenant>/<session>`
-/// have a field for each member.
-extension SoormaMemory {
-    /// `POST` creates a plan or writes what differs: a goal that is delivered again creates its plan again. `PUT`,
-    /// which names the plan, sets its status.
-    mutating func writePlan(
-        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let body = try RequestBody(soorma: bytes)
-        let plan = try body.id(named, or: "planId")
-        let key = Tenancy.key(tenancy.tenant, plan)
-        var changes = MemoryChanges(MemoryDocument(DocumentKind.plan.name(key), tx.documents))
-        if named == nil {
-            try changes.setGoal(body)
-            try changes.set("parentPlanId", text: try body.shortText("parentPlanId"))
-            try changes.setNewPlan(of: tenancy)
-        } else {
-            let status = try body.requiredText("status").json
-            guard changes.old != nil else {
-                throw .notFound("no plan \(plan.prefix(64)) of this tenant; POST /v1/memory/plans makes one")
-            }
-            // Written again if the plan's context has said something else since.
-            if tx.documents.planStatus(key) != status { try changes.set("status", status, always: true) }
-        }
-        let reply = try write(.plan, key, changes, &tx)
-        index.refresh(.plan, .planContext, in: tx.documents)
-        return Answer(index.plan(key, tx.documents), reply)
-    }
+struct PlanPath: JSONRecord {
+    var id: Name = ""
 
-    /// Creates a plan as SDK 0.7 reports it to the tracker, or replaces its goal.
-    package mutating func writePlan(
-        _ plan: String, goal: String, data: JSONValue, of tenancy: Tenancy, _ tx: inout Transaction
-    ) throws(NodeError) -> Reply {
-        let key = Tenancy.key(tenancy.tenant, plan)
+    static let fields: [JSONField<Self>] = [.required("plan_id", \.id, .anyName, "The plan.")]
+}
+
+/// The fields that plans and their contexts both have.
+struct PlanGoal: JSONRecord {
+    var plan: Name = "", event: Name = "", session: Name?, data: JSONValue?
+
+    static let fields: [JSONField<Self>] = [
+        .required("planId", \.plan, .name, "All field names may be written in snake_case, too."),
+        .required("goalEvent", \.event, .name), .field("sessionId", \.session, .short),
+        .field("goalData", \.data, .optional(.object)),
+    ]
+
+    func write(into changes: inout MemoryChanges) throws(NodeError) {
+        try changes.set("sessionId", to: session)
+        try changes.set("goalEvent", to: event)
+        try changes.set("goalData", to: data, initially: .object([]))
+    }
+}
+
+private struct NewPlan: JSONRecord {
+    var goal = PlanGoal(), parent: Name?
+
+    static let requestSchemaName: String? = "NewPlan"
+    static let fields: [JSONField<Self>] = [.inline(\.goal), .field("parentPlanId", \.parent, .short)]
+}
+
+private struct PlanUpdate: JSONRecord {
+    var plan = PlanPath(), status: Name = ""
+
+    static let requestSchemaName: String? = "PlanUpdate"
+    static let fields: [JSONField<Self>] = [
+        .inline(\.plan),
+        .required("status", \.status, .name, "`running`, `completed`, `failed`, `paused`, or any other word."),
+    ]
+}
+
+private struct ListLimit: JSONRecord {
+    var limit = 20
+
+    static let fields: [JSONField<Self>] = [.limit(\.limit)]
+}
+
+private struct PlanQuery: JSONRecord {
+    var status: Name?, session: Name?, page = ListLimit()
+
+    static let fields: [JSONField<Self>] = [
+        .field("status", \.status, .optional(.anyName), "Only plans with this status."),
+        .field("session_id", \.session, .optional(.anyName), "Only plans of this session."), .inline(\.page),
+    ]
+}
+
+private struct Plan: DocumentView {
+    /// The status of a new plan.
+    static let running: Name = "running"
+
+    let key: Name, document: MemoryDocument, status: [UInt8], updated: HybridTimestamp
+
+    static let schemaName: String? = "Plan"
+    static let fields: [JSONField<Self>] = [
+        .tenant, .stored("userId", .text, default: "\"\(Tenancy.defaultUser)\""), .id("planId", .text),
+        .storedOrNull("sessionId", .text), .stored("goalEvent", .text, default: "\"\""),
+        .stored("goalData", .object, default: "{}"), .computed("status", \.status, JSONType<String>.text.copied),
+        .storedOrNull("parentPlanId", .text), .createdAt, .time("updatedAt", \.updated),
+    ]
+
+    init?(_ key: Name, _ index: MemoryIndex, _ documents: borrowing DocumentMap) {
+        guard let document = MemoryDocument(DocumentKind.plan.name(key), documents) else { return nil }
+        (self.key, self.document, updated) = (key, document, index.updated(plan: key) ?? document.updated)
+        status = documents.planStatus(key) ?? Self.running.encoded()
+    }
+}
+
+private struct NewSession: JSONRecord {
+    var id: Name = "", name: Name?, metadata: JSONValue?
+
+    static let requestSchemaName: String? = "NewMemorySession"
+    static let fields: [JSONField<Self>] = [
+        .required("sessionId", \.id, .name, "All field names may be written in snake_case, too."),
+        .field("name", \.name, .short), .field("metadata", \.metadata, .optional(.object)),
+    ]
+}
+
+private struct MemorySession: DocumentView {
+    let key: Name, document: MemoryDocument, updated: HybridTimestamp
+
+    static let schemaName: String? = "MemorySession"
+    static let fields: [JSONField<Self>] = [
+        .tenant, .stored("userId", .text, default: "\"\(Tenancy.defaultUser)\""), .id("sessionId", .text),
+        .storedOrNull("name", .text), .stored("metadata", .object, default: "{}"), .createdAt,
+        .time("lastInteraction", \.updated),
+    ]
+
+    init?(_ key: Name, _ index: MemoryIndex, _ documents: borrowing DocumentMap) {
+        guard let document = MemoryDocument(DocumentKind.session.name(key), documents) else { return nil }
+        (self.key, self.document, updated) = (key, document, index.updated(session: key) ?? document.updated)
+    }
+}
+
+/// Plans and the sessions that they belong to: the documents `plan/<tenant>/<plan>` and `session/<tenant>/<session>`.
+extension SoormaMemory {
+    private static let listed = "Lists those of the user, or of all users if the request names none; at most 16 MiB."
+
+    static let planRoutes: [Route<Self>] = [
+        // A goal that is delivered again creates its plan again.
+        .memory(
+            .post, "plans", "Create a plan", about: "If the plan exists, updates its fields.", of: .merged,
+            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+        ) { (memory, new: NewPlan, tenancy, tx) -> Response<Plan> in
+            let stamp = try memory.write(new, of: tenancy, &tx)
+            return try memory.plan(Tenancy.key(tenancy.tenant, new.goal.plan), stamp: stamp, tx)
+        },
+        .memory(.get, "plans", "List plans, the newest first", about: listed, of: .tenant) {
+            $0.plans($1, of: $2, $3)
+        },
+        .memory(
+            .put, "plans/{plan_id}", "Set the status of a plan",
+            about: "The status applies until the plan's context gets another one.", of: .merged,
+            statuses: [404: "Unknown plan."]
+        ) { (memory, update: PlanUpdate, tenancy, tx) -> Response<Plan> in
+            let (key, status) = (Tenancy.key(tenancy.tenant, update.plan.id), update.status.encoded())
+            guard let old = MemoryDocument(DocumentKind.plan.name(key), tx.documents) else {
+                throw NodeError.notFound(
+                    "no plan \(update.plan.id.shown) of this tenant; POST /v1/memory/plans makes one")
+            }
+            var changes = MemoryChanges(old)
+            // It is written again if the plan's context has had another status since.
+            if tx.documents.planStatus(key) != status { try changes.set("status", status, always: true) }
+            let stamp = try memory.write(.plan, key, changes, &tx)
+            return try memory.plan(key, stamp: stamp, tx)
+        },
+        .memory(
+            .delete, "plans/{plan_id}", "Delete a plan, its context and its working memory", of: .tenant,
+            statuses: [404: "None of them exists."]
+        ) { (memory, plan: PlanPath, tenancy, tx) in
+            try memory.delete([.plan, .planContext, .working], plan.id, of: tenancy, &tx)
+        },
+        .memory(
+            .post, "sessions", "Create a session", about: "If the session exists, updates its fields.", of: .merged,
+            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+        ) { try $0.writeSession($1, of: $2, &$3) },
+        .memory(.get, "sessions", "List sessions, the most recently used first", about: listed, of: .tenant) {
+            $0.sessions($1, of: $2, $3)
+        },
+    ]
+
+    private mutating func write(
+        _ new: NewPlan, of tenancy: Tenancy, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp? {
+        let key = Tenancy.key(tenancy.tenant, new.goal.plan)
         var changes = MemoryChanges(MemoryDocument(DocumentKind.plan.name(key), tx.documents))
-        try changes.set("goalEvent", text: goal)
-        try changes.set("goalData", data.encoded())
-        try changes.setNewPlan(of: tenancy)
+        try new.goal.write(into: &changes)
+        try changes.set("parentPlanId", to: new.parent)
+        try changes.set("status", to: nil, initially: Plan.running)
+        try changes.set("userId", to: nil, initially: tenancy.user)
         return try write(.plan, key, changes, &tx)
     }
 
-    /// The plans of a tenant, and of a user if the request names one, the newest first.
-    mutating func plans(
-        status: String?, session: String?, limit: Int, of tenancy: Tenancy, _ tx: borrowing Transaction
-    ) -> [UInt8] {
+    /// Creates a plan as SDK 0.7 reports it to the tracker, or replaces its goal. Returns the head of the response.
+    package mutating func writePlan(
+        _ plan: Name, goal: String, data: JSONValue, of tenancy: Tenancy, _ tx: inout Transaction
+    ) throws(NodeError) -> Reply {
+        let new = NewPlan(goal: PlanGoal(plan: plan, event: Name(goal), data: data))
+        return Reply(status: 200, stamp: try write(new, of: tenancy, &tx))
+    }
+
+    /// The response to a write.
+    private mutating func plan(
+        _ key: Name, stamp: HybridTimestamp?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<Plan> {
         index.refresh(.plan, .planContext, in: tx.documents)
+        return try .written(Plan(key, index, tx.documents), stamp: stamp)
+    }
+
+    private func plans(_ query: PlanQuery, of tenancy: Tenancy, _ tx: borrowing Transaction) -> Response<[Plan]> {
+        let (documents, status) = (tx.documents, query.status?.encoded())
         tx.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
-        let term = session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
-        let (documents, status) = (tx.documents, status?.json)
+        let term = query.session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
         let wanted = index[.plan].keys(term).lazy.filter { key in
             documents.isShown(DocumentKind.plan.name(key), to: tenancy)
                 && (status.map { documents.planStatus(key) == $0 } ?? true)
         }
-        return [UInt8](array: wanted.prefix(limit).map { [index] in index.plan($0, documents) })
+        return .bulk(wanted.prefix(query.page.limit).map { [index] in Plan($0, index, documents) })
     }
 
     /// The plans of a session, the newest first.
     package mutating func plans(
-        ofSession session: String, _ tenancy: Tenancy, _ tx: borrowing Transaction
-    ) -> some Sequence<[UInt8]> {
+        ofSession session: Name, _ tenancy: Tenancy, _ tx: borrowing Transaction
+    ) -> some Sequence<Name> {
         index.refresh(.plan, in: tx.documents)
         return index[.plan].keys(Tenancy.key(tenancy.tenant, session))
     }
 
     // MARK: - Sessions
 
-    /// Creates a session, or writes what differs.
-    mutating func writeSession(
-        of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let body = try RequestBody(soorma: bytes)
-        let key = Tenancy.key(tenancy.tenant, try body.requiredText("sessionId"))
+    private mutating func writeSession(
+        _ new: NewSession, of tenancy: Tenancy, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<MemorySession> {
+        let key = Tenancy.key(tenancy.tenant, new.id)
         var changes = MemoryChanges(MemoryDocument(DocumentKind.session.name(key), tx.documents))
-        try changes.set("name", text: try body.shortText("name"))
-        try changes.set("metadata", object: try body.object("metadata"))
-        if changes.old == nil { try changes.set("userId", text: tenancy.user) }
-        let reply = try write(.session, key, changes, &tx)
+        try changes.set("name", to: new.name)
+        try changes.set("metadata", to: new.metadata, initially: .object([]))
+        try changes.set("userId", to: nil, initially: tenancy.user)
+        let stamp = try write(.session, key, changes, &tx)
         index.refresh(.session, .plan, .planContext, in: tx.documents)
-        return Answer(index.session(key, tx.documents), reply)
+        return try .written(MemorySession(key, index, tx.documents), stamp: stamp)
     }
 
-    /// The sessions of a tenant, and of a user if the request names one, the most recently used first.
-    mutating func sessions(limit: Int, of tenancy: Tenancy, _ tx: borrowing Transaction) -> [UInt8] {
-        index.refresh(.session, .plan, .planContext, in: tx.documents)
+    private func sessions(_ page: ListLimit, of tenancy: Tenancy, _ tx: borrowing Transaction) -> Response<
+        [MemorySession]
+    > {
         tx.meter.charge(steps: 8 * index[.session].count)
         let documents = tx.documents
-        let all = index[.session].keys(Tenancy.key(tenancy.tenant))
+        var all = index[.session].keys(Tenancy.key(tenancy.tenant))
             .filter { documents.isShown(DocumentKind.session.name($0), to: tenancy) }
             .compactMap { key in index.updated(session: key).map { (key: key, at: $0) } }
-            .sorted { $0.at == $1.at ? $0.key.lexicographicallyPrecedes($1.key) : $0.at > $1.at }
-        return [UInt8](array: all.prefix(limit).lazy.map { [index] in index.session($0.key, documents) })
-    }
-}
-
-extension MemoryIndex {
-    /// A plan as SDKs read it.
-    fileprivate func plan(_ key: [UInt8], _ documents: borrowing DocumentMap) -> [UInt8] {
-        let parts = Tenancy.parts(key)
-        guard let document = MemoryDocument(DocumentKind.plan.name(key), documents) else { return [] }
-        let status = documents.planStatus(key)
-        return [UInt8](object: [
-            ("tenantId", (parts.first ?? "").json), ("userId", document["userId"] ?? Tenancy.defaultUser.json),
-            ("planId", (parts.last ?? "").json), ("sessionId", document["sessionId"]),
-            ("goalEvent", document["goalEvent", default: "\"\""]), ("goalData", document["goalData", default: "{}"]),
-            ("status", status ?? MemoryChanges.runningPlan.json),
-            ("parentPlanId", document["parentPlanId"]), ("createdAt", document.time(document.created)),
-            ("updatedAt", document.time(updated(plan: key) ?? document.updated)),
-        ])
-    }
-
-    /// A session as SDKs read it.
-    fileprivate func session(_ key: [UInt8], _ documents: borrowing DocumentMap) -> [UInt8] {
-        let parts = Tenancy.parts(key)
-        guard let document = MemoryDocument(DocumentKind.session.name(key), documents) else { return [] }
-        return [UInt8](object: [
-            ("tenantId", (parts.first ?? "").json), ("userId", document["userId"] ?? Tenancy.defaultUser.json),
-            ("sessionId", (parts.last ?? "").json), ("name", document["name"]),
-            ("metadata", document["metadata", default: "{}"]), ("createdAt", document.time(document.created)),
-            ("lastInteraction", document.time(updated(session: key) ?? document.updated)),
-        ])
+        all.sort { $0.at == $1.at ? $0.key < $1.key : $0.at > $1.at }
+        return .bulk(all.prefix(page.limit).lazy.map { [index] in MemorySession($0.key, index, documents) })
     }
 }
 
 extension DocumentMap {
     /// The status of a plan, as JSON: the last one that the plan or its context was given.
-    package func planStatus(_ key: [UInt8]) -> [UInt8]? {
+    package func planStatus(_ key: Name) -> [UInt8]? {
         // Lists call this for every plan, so it builds no strings.
         var latest: (stamp: HybridTimestamp, value: [UInt8])?
         for kind in [DocumentKind.plan, .planContext] {
-            let name = Array(kind.prefix.utf8) + key
+            let name = Array(kind.prefix.utf8) + key.text.utf8
             readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
                 if field.isEqual(to: "status"), latest.map({ $0.stamp < stamp }) ?? true {
                     latest = (stamp, value.array)
@@ -145,25 +246,6 @@ extension DocumentMap {
 
     /// Whether a list shows a document: a request that names no user sees those of all users.
     fileprivate func isShown(_ document: String, to tenancy: Tenancy) -> Bool {
-        tenancy.user == Tenancy.defaultUser || value(of: "userId", in: document) == tenancy.user.json
-    }
-}
-
-extension MemoryChanges {
-    /// The status of a new plan.
-    fileprivate static let runningPlan = "running"
-
-    /// Sets what plans and their contexts both hold of a goal.
-    mutating func setGoal(_ body: RequestBody) throws(NodeError) {
-        try set("sessionId", text: try body.shortText("sessionId"))
-        try set("goalEvent", text: try body.requiredText("goalEvent"))
-        try set("goalData", object: try body.object("goalData"))
-    }
-
-    /// Sets the status and the owner of a plan that does not exist yet.
-    fileprivate mutating func setNewPlan(of tenancy: Tenancy) throws(NodeError) {
-        guard old == nil else { return }
-        try set("status", text: Self.runningPlan)
-        try set("userId", text: tenancy.user)
+        tenancy.user == Tenancy.defaultUser || value(of: "userId", in: document) == tenancy.user.encoded()
     }
 }

@@ -4,64 +4,150 @@ import JSON
 import Kit
 import Soorma
 
-/// What workers store about tasks while other agents work on sub-tasks. Several replicas of a worker write all of it at
-/// once: what they store about different sub-tasks, and under different keys of the state, all stays.
-extension SoormaMemory {
-    /// `POST` creates a context or merges into it; `PUT`, which names the task, merges into an existing one.
-    mutating func writeTaskContext(
-        _ named: String? = nil, of tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let body = try RequestBody(soorma: bytes)
-        let task = try body.id(named, or: "taskId")
-        let key = Tenancy.key(tenancy.tenant, task)
-        let old = TaskContextView(key, tx.documents)
-        var changes = MemoryChanges(old?.document)
-        if named == nil {
-            try changes.set("eventType", text: try body.requiredText("eventType"))
-            for name in ["planId", "responseEvent", "responseTopic"] as [StaticString] {
-                try changes.set("\(name)", text: try body.shortText(name))
-            }
-            try changes.set("data", object: try body.object("data"))
-            try changes.set("userId", text: try body.shortText("userId") ?? (old == nil ? tenancy.user : nil))
-        } else if old == nil {
-            throw .unknownContext(ofTask: task)
+private struct TaskPath: JSONRecord {
+    var id: Name = ""
+
+    static let fields: [JSONField<Self>] = [.required("task_id", \.id, .anyName, "The task.")]
+}
+
+private struct SubTaskPath: JSONRecord {
+    var id: Name = ""
+
+    static let fields: [JSONField<Self>] = [.required("sub_task_id", \.id, .anyName, "The sub-task.")]
+}
+
+/// The parts of a context that are merged.
+private struct TaskProgress: JSONRecord {
+    struct State: JSONRecord {
+        var subTasks: [(key: Name, value: JSONValue)]?
+        var others: [(key: Name, value: JSONValue)] = []
+
+        static let fields: [JSONField<Self>] = [
+            .field(
+                TaskContextView.subTasks.text, \.subTasks,
+                .optional(.entries(of: .json, keyBytes: 1...Name.maximumBytes)),
+                "The worker's data on each sub-task, by id."), .rest(\.others),
+        ]
+
+        func validate() throws(NodeError) {
+            guard others.contains(where: { $0.key.text.utf8.count > Name.maximumBytes }) else { return }
+            throw .invalid("expected keys of at most \(Name.maximumBytes) bytes")
         }
-        var subTasks = SubTaskMerge(old?.subTasks ?? [])
-        for id in try body.texts("subTasks", most: index.maximumParts) ?? [] { try subTasks.add(id, into: &changes) }
-        let state = try body["state"]?.members(of: "state") ?? []
-        for (key, value) in state where key.isSame(as: TaskContextView.subTasks) && value != .null {
-            try changes.set("\(TaskContextView.state)\(key)", Array("{}".utf8))
-            for (id, info) in try value.members(of: "state._sub_tasks") {
-                guard (1...Name.maximumBytes).contains(id.utf8.count) else {
-                    throw .invalid(
-                        field: "state._sub_tasks", "ids of sub-tasks have 1 to \(Name.maximumBytes) bytes")
-                }
-                try subTasks.add(id, info, into: &changes)
-            }
-        }
-        // Two sides of a partition may together have stored more, and all of that can still end.
-        guard subTasks.count <= max(index.maximumParts, old?.subTasks.count ?? 0) else {
-            throw .noRoom(
-                &index.refused,
-                "a task may have \(index.maximumParts) sub-tasks, and this one would have \(subTasks.count); delegate "
-                    + "to one that delegates further")
-        }
-        try mergeState(state, removesNull: named != nil, into: &changes)
-        let reply = try write(.taskContext, key, changes, &tx)
-        return Answer(try taskContext(task, of: tenancy, tx), reply)
     }
 
-    /// Writes the members of the state, except those that describe sub-tasks.
-    private mutating func mergeState(
-        _ state: [(key: String, value: JSONValue)], removesNull: Bool, into changes: inout MemoryChanges
-    ) throws(NodeError) {
-        let before =
-            changes.old?.members(TaskContextView.state).count { !$0.key.isSame(as: TaskContextView.subTasks) } ?? 0
-        var count = before
-        for (key, value) in state where !key.isSame(as: TaskContextView.subTasks) {
-            guard key.utf8.count <= Name.maximumBytes else {
-                throw .invalid(field: "state", "names of members have at most \(Name.maximumBytes) bytes")
+    var subTasks: [Name] = [], state = State()
+
+    static let fields: [JSONField<Self>] = [
+        .field("subTasks", \.subTasks, .list(of: .name, count: 0...MemoryIndex.maximumParts)),
+        .field("state", \.state, .record),
+    ]
+}
+
+private struct TaskContextUpdate: JSONRecord {
+    var task = TaskPath(), progress = TaskProgress()
+
+    static let requestSchemaName: String? = "TaskContextUpdate"
+    static let fields: [JSONField<Self>] = [.inline(\.task), .inline(\.progress)]
+}
+
+private struct NewTaskContext: JSONRecord {
+    var id: Name = "", eventType: Name = "", progress = TaskProgress()
+    var plan: Name?, responseEvent: Name?, responseTopic: Name?, user: Name?, data: JSONValue?
+
+    static let requestSchemaName: String? = "NewTaskContext"
+    static let fields: [JSONField<Self>] = [
+        .required("taskId", \.id, .name, "All field names may be written in snake_case, too."),
+        .required("eventType", \.eventType, .name), .field("planId", \.plan, .short),
+        .field("responseEvent", \.responseEvent, .short),
+        .field("responseTopic", \.responseTopic, .short, "`action-results` by default."),
+        .field("data", \.data, .optional(.object)), .inline(\.progress),
+        .field("userId", \.user, .short, "The user of the request by default."),
+    ]
+}
+
+/// The data that workers store about tasks while other agents work on sub-tasks. Several replicas of a worker write all
+/// of it at once, so their writes about different sub-tasks, and to different keys of the state, are all kept.
+extension SoormaMemory {
+    static let taskContextRoutes: [Route<Self>] = [
+        .memory(
+            .post, "task-context", "Store the context of a task",
+            about: """
+                Creates a context or merges into it. Sub-tasks and keys of the state that the request omits are kept, \
+                and a finished sub-task stays finished.
+                """, of: .merged, statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+        ) { try $0.store($1, of: $2, &$3) },
+        .memory(
+            .get, "task-context/{task_id}", "Read the context of a task", of: .tenant,
+            statuses: [404: MemoryStatus.noContext]
+        ) { (_, task: TaskPath, tenancy, tx) in .ok(try taskContext(task.id, of: tenancy, tx)) },
+        .memory(
+            .get, "task-context/by-subtask/{sub_task_id}", "Find the task that a sub-task belongs to",
+            about: "If several contexts name the sub-task, returns the newest.", of: .tenant,
+            statuses: [404: "No context names it."]
+        ) { (memory, subTask: SubTaskPath, tenancy, tx) -> Response<TaskContextView> in
+            try noteLookup(subTask.id, &tx)
+            guard let task = memory.index.newest(.taskContext, subTask.id, of: tenancy) else {
+                throw NodeError.notFound(
+                    "no task of this tenant has a sub-task \(subTask.id.shown); a task's context names them, and is gone "
+                        + "once the task is complete")
             }
+            return .ok(try taskContext(task, of: tenancy, tx))
+        },
+        .memory(
+            .put, "task-context/{task_id}", "Change the context of a task",
+            about: "Merges like `POST`. A key of the state that is null is removed.", of: .merged,
+            statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+        ) { (memory, update: TaskContextUpdate, tenancy, tx) -> Response<TaskContextView> in
+            let old = try taskContext(update.task.id, of: tenancy, tx)
+            var changes = MemoryChanges(old.document)
+            try memory.merge(update.progress, with: old.subTasks, removesNull: true, into: &changes)
+            let stamp = try memory.write(.taskContext, old.key, changes, &tx)
+            return .ok(try taskContext(update.task.id, of: tenancy, tx), stamp: stamp)
+        },
+        .memory(
+            .delete, "task-context/{task_id}", "Delete the context of a task", of: .tenant,
+            statuses: [404: MemoryStatus.noContext]
+        ) { (memory, task: TaskPath, tenancy, tx) in try memory.delete([.taskContext], task.id, of: tenancy, &tx) },
+    ]
+
+    private mutating func store(
+        _ new: NewTaskContext, of tenancy: Tenancy, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<TaskContextView> {
+        let key = Tenancy.key(tenancy.tenant, new.id)
+        let old = TaskContextView(key, tx.documents)
+        var changes = MemoryChanges(old?.document)
+        try changes.set("eventType", to: new.eventType)
+        try changes.set("planId", to: new.plan)
+        try changes.set("responseEvent", to: new.responseEvent)
+        try changes.set("responseTopic", to: new.responseTopic)
+        try changes.set("data", to: new.data, initially: .object([]))
+        try changes.set("userId", to: new.user, initially: tenancy.user)
+        try merge(new.progress, with: old?.subTasks ?? [], removesNull: false, into: &changes)
+        let stamp = try write(.taskContext, key, changes, &tx)
+        return .ok(try Self.taskContext(new.id, of: tenancy, tx), stamp: stamp)
+    }
+
+    private mutating func merge(
+        _ progress: TaskProgress, with known: [TaskContextView.SubTask], removesNull: Bool,
+        into changes: inout MemoryChanges
+    ) throws(NodeError) {
+        let most = MemoryIndex.maximumParts
+        var subTasks = SubTaskMerge(known)
+        for id in progress.subTasks { try subTasks.add(id, into: &changes) }
+        if let described = progress.state.subTasks {
+            try changes.set("\(TaskContextView.state)\(TaskContextView.subTasks)", Array("{}".utf8))
+            for (id, info) in described { try subTasks.add(id, info, into: &changes) }
+        }
+        // Two sides of a partition may together have stored more, and all of that can still end.
+        guard subTasks.count <= max(most, known.count) else {
+            throw .noRoom(
+                &index.refused,
+                "a task may have \(most) sub-tasks, and this one would have \(subTasks.count); delegate to one that "
+                    + "delegates further")
+        }
+        let before = changes.old?.entries(TaskContextView.state).count { $0.key != TaskContextView.subTasks } ?? 0
+        var count = before
+        for (key, value) in progress.state.others {
             let field = "\(TaskContextView.state)\(key)"
             let isNew = changes.old?[field] == nil
             if removesNull, value == .null {
@@ -72,40 +158,20 @@ extension SoormaMemory {
                 try changes.set(field, value.encoded())
             }
         }
-        guard count <= max(index.maximumParts, before) else {
+        guard count <= max(most, before) else {
             throw .noRoom(
                 &index.refused,
-                "a task's state may have \(index.maximumParts) keys, and this one would have \(count); put more inside "
-                    + "one of them, or into working memory")
+                "a task's state may have \(most) keys, and this one would have \(count); put more inside one of them, "
+                    + "or into working memory")
         }
     }
 
-    // MARK: - Reading
-
-    func taskContext(_ task: String, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) -> [UInt8] {
-        guard let view = TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) else {
-            throw .unknownContext(ofTask: task)
-        }
-        return view.json(tenant: tenancy.tenant, task: task)
-    }
-
-    mutating func taskContext(
-        ofSubTask id: String, of tenancy: Tenancy, _ tx: borrowing Transaction
-    ) throws(NodeError) -> [UInt8] {
-        index.refresh(.taskContext, in: tx.documents)
-        guard let task = index.newest(.taskContext, id, of: tenancy) else {
-            throw .notFound(
-                "no task of this tenant has a sub-task \(id.prefix(64)); a task's context names them, and is gone once "
-                    + "the task is complete")
-        }
-        return try taskContext(task, of: tenancy, tx)
-    }
-}
-
-extension NodeError {
-    fileprivate static func unknownContext(ofTask task: String) -> NodeError {
-        .notFound(
-            "no context of task \(task.prefix(64)) for this tenant: POST /v1/memory/task-context keeps one; it is gone "
-                + "once the task is complete")
+    private static func taskContext(
+        _ task: Name, of tenancy: Tenancy, _ tx: borrowing Transaction
+    ) throws(NodeError) -> TaskContextView {
+        if let view = TaskContextView(Tenancy.key(tenancy.tenant, task), tx.documents) { return view }
+        throw .notFound(
+            "no context of task \(task.shown) for this tenant: POST /v1/memory/task-context keeps one; it is gone once "
+                + "the task is complete")
     }
 }

@@ -4,91 +4,121 @@ import JSON
 import Kit
 import Soorma
 
-/// What the agents of a plan share: the document `working/<tenant>/<plan>` has a field `key/<key>` for each key.
+private struct WorkingKey: JSONRecord {
+    var plan = PlanPath(), key: Name = ""
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.plan), .required("key", \.key, .name, "1 to 1,024 bytes; slashes need not be escaped."),
+    ]
+
+    var field: String { "key/\(key)" }
+}
+
+private struct WorkingValue: JSONRecord {
+    var path = WorkingKey(), value = JSONValue.null
+
+    static let requestSchemaName: String? = "WorkingValue"
+    static let fields: [JSONField<Self>] = [.inline(\.path), .required("value", \.value, .json)]
+}
+
+private struct WorkingEntry: JSONView {
+    let tenant: Name, path: WorkingKey, field: DocumentMap.Field
+
+    static let schemaName: String? = "WorkingMemory"
+    static let fields: [JSONField<Self>] = [
+        .computed("id", { "\($0.path.plan.id)/\($0.path.key)" }, .text), .computed("tenantId", \.tenant, .anyName),
+        .computed("planId", \.path.plan.id, .anyName), .computed("key", \.path.key, .anyName),
+        .computed("value", \.field.value, JSONType<JSONValue>.json.copied),
+        .computed("updatedAt", \.field.wallMs, .time),
+    ]
+
+    init(_ path: WorkingKey, of tenancy: Tenancy, _ tx: borrowing Transaction) throws(NodeError) {
+        guard let field = tx.documents.field(path.field, of: path.plan.workingMemory(of: tenancy)) else {
+            throw .notFound("no \(path.key.shown) in the working memory of plan \(path.plan.id.shown); PUT sets one")
+        }
+        (tenant, self.path, self.field) = (tenancy.tenant, path, field)
+    }
+}
+
+private struct KeyDeletion: JSONView {
+    let existed: Bool, message: String
+
+    static let fields: [JSONField<Self>] = [
+        .computed("success", { _ in true }, .bool), .computed("deleted", \.existed, .bool, "Whether the key existed."),
+        .computed("message", \.message, .text),
+    ]
+}
+
+private struct WorkingDeletion: JSONView {
+    let count: Int, message: String
+
+    static let fields: [JSONField<Self>] = [
+        .computed("success", { _ in true }, .bool), .computed("countDeleted", \.count, .count, "The number of keys."),
+        .computed("message", \.message, .text),
+    ]
+}
+
+/// The data that the agents of a plan share: the document `working/<tenant>/<plan>` has a field `key/<key>` for each key.
 extension SoormaMemory {
-    private static let prefix = "key/"
+    static let workingRoutes: [Route<Self>] = [
+        .memory(
+            .put, "working/{plan_id}/{key...}", "Set a key of a plan's working memory", of: .tenant,
+            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+        ) { try $0.setWorking($1, of: $2, &$3) },
+        .memory(
+            .get, "working/{plan_id}/{key...}", "Read a key of a plan's working memory", of: .tenant,
+            statuses: [404: "The key has no value."]
+        ) { .ok(try WorkingEntry($1, of: $2, $3)) },
+        .memory(
+            .delete, "working/{plan_id}/{key...}", "Delete a key of a plan's working memory",
+            about: "Succeeds even if the key does not exist.", of: .tenant
+        ) { (_, path: WorkingKey, tenancy, tx) -> Response<KeyDeletion> in
+            let document = path.plan.workingMemory(of: tenancy)
+            let exists = tx.documents.value(of: path.field, in: document) != nil
+            let stamp = exists ? try tx.put(document, [.unset(field: path.field)]) : nil
+            let message = exists ? "deleted \(path.key)" : "there was no \(path.key) in plan \(path.plan.id)"
+            return .ok(KeyDeletion(existed: exists, message: message), stamp: stamp)
+        },
+        .memory(.delete, "working/{plan_id}", "Delete a plan's working memory", of: .tenant) {
+            (_, plan: PlanPath, tenancy, tx) -> Response<WorkingDeletion> in
+            let document = plan.workingMemory(of: tenancy)
+            let count = tx.documents.keyCount(document)
+            let stamp = tx.documents.exists(document) ? try tx.put(document, [.remove]) : nil
+            return .ok(WorkingDeletion(count: count, message: "deleted \(count) keys of plan \(plan.id)"), stamp: stamp)
+        },
+    ]
 
-    private static func field(_ key: String) throws(NodeError) -> String {
-        guard (1...Name.maximumBytes).contains(key.utf8.count) else {
-            throw .invalid("key: must have 1 to \(Name.maximumBytes) bytes")
-        }
-        return prefix + key
-    }
-
-    private static func document(_ plan: String, _ tenancy: Tenancy) -> String {
-        DocumentKind.working.name(Tenancy.key(tenancy.tenant, plan))
-    }
-
-    mutating func setWorking(
-        _ key: String, of plan: String, _ tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let field = try Self.field(key)
-        let body = try RequestBody(soorma: bytes)
-        guard let value = (body["value"] ?? (body.isNull("value") ? .null : nil))?.encoded() else {
-            throw .invalid(field: "value", "required, any JSON value")
-        }
-        try MemoryChanges.check(value, key)
-        let document = Self.document(plan, tenancy)
-        let old = tx.documents.value(of: field, in: document)
-        var reply = Reply(status: 200)
+    private mutating func setWorking(
+        _ request: WorkingValue, of tenancy: Tenancy, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<WorkingEntry> {
+        let (path, value) = (request.path, request.value.encoded())
+        try MemoryChanges.check(value, path.key.text)
+        let document = path.plan.workingMemory(of: tenancy)
+        let old = tx.documents.value(of: path.field, in: document)
+        var stamp: HybridTimestamp?
         if !tx.documents.exists(document) {
             var changes = MemoryChanges(nil)
-            try changes.set(field, value)
-            reply = try write(.working, Tenancy.key(tenancy.tenant, plan), changes, &tx)
+            try changes.set(path.field, value)
+            stamp = try write(.working, Tenancy.key(tenancy.tenant, path.plan.id), changes, &tx)
         } else if old != value {
             // Without `MemoryChanges`: working memory is never shown as a whole, and may be of any length.
             let count = old == nil ? tx.documents.keyCount(document) : 0
             guard count < index.maximumKeys else {
                 throw .noRoom(
                     &index.refused,
-                    "the working memory of plan \(plan.prefix(64)) has \(count) keys, which is the most; delete some, "
+                    "the working memory of plan \(path.plan.id.shown) has \(count) keys, which is the most; delete some, "
                         + "or put more into one of them")
             }
-            reply.stamp = try tx.put(document, [.set(field: field, value: value)])
+            stamp = try tx.put(document, [.set(field: path.field, value: value)])
         }
-        return Answer(try working(key, of: plan, tenancy, tx), reply)
+        return .ok(try WorkingEntry(path, of: tenancy, tx), stamp: stamp)
     }
+}
 
-    func working(
-        _ key: String, of plan: String, _ tenancy: Tenancy, _ tx: borrowing Transaction
-    ) throws(NodeError) -> [UInt8] {
-        guard let field = tx.documents.field(try Self.field(key), of: Self.document(plan, tenancy)) else {
-            throw .notFound("no \(key.prefix(64)) in the working memory of plan \(plan.prefix(64)); PUT sets one")
-        }
-        return [UInt8](object: [
-            ("id", "\(plan)/\(key)".json), ("tenantId", tenancy.tenant.json), ("planId", plan.json), ("key", key.json),
-            ("value", field.value), ("updatedAt", JSONValue.time(field.wallMs).encoded()),
-        ])
-    }
-
-    /// Removes a key. That it does not exist is no mistake.
-    func deleteWorking(
-        _ key: String, of plan: String, _ tenancy: Tenancy, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let (field, document) = (try Self.field(key), Self.document(plan, tenancy))
-        var reply = Reply(status: 200)
-        let exists = tx.documents.value(of: field, in: document) != nil
-        if exists { reply.stamp = try tx.put(document, [.unset(field: field)]) }
-        let body = JSONValue.object([
-            ("success", .bool(true)), ("deleted", .bool(exists)),
-            ("message", .string(exists ? "deleted \(key)" : "there was no \(key) in plan \(plan)")),
-        ])
-        return Answer(body.encoded(), reply)
-    }
-
-    /// Removes all keys of a plan.
-    func deleteWorking(
-        of plan: String, _ tenancy: Tenancy, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let document = Self.document(plan, tenancy)
-        var reply = Reply(status: 200)
-        let count = tx.documents.keyCount(document)
-        if tx.documents.exists(document) { reply.stamp = try tx.put(document, [.remove]) }
-        let body = JSONValue.object([
-            ("success", .bool(true)), ("countDeleted", .number(count)),
-            ("message", .string("deleted \(count) keys of plan \(plan)")),
-        ])
-        return Answer(body.encoded(), reply)
+extension PlanPath {
+    /// The name of the document.
+    fileprivate func workingMemory(of tenancy: Tenancy) -> String {
+        DocumentKind.working.name(Tenancy.key(tenancy.tenant, id))
     }
 }
 

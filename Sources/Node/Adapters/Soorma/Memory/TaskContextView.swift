@@ -10,17 +10,17 @@ import Soorma
 /// |---|---|
 /// | `planId`, `eventType`, `responseEvent`, `responseTopic`, `userId` | texts |
 /// | `data` | an object |
-/// | `state/<key>` | a member of the worker's state; for `_sub_tasks` it is `{}`, as the fields below hold the rest |
+/// | `state/<key>` | a field of the worker's state; for `_sub_tasks` it is `{}`, as the fields below hold the rest |
 /// | `sub/<id>` | a sub-task: `[its position, what the worker stored about it while it was pending, or null]` |
 /// | `done/<id>` | what the worker stored about a sub-task whose status is no longer `pending`; replaces `sub/<id>` |
-package struct TaskContextView: Sendable {
+package struct TaskContextView: DocumentView {
     static let state: StaticString = "state/"
-    /// The member of a state that describes the sub-tasks.
-    static let subTasks = "_sub_tasks"
+    /// The field of a state that describes the sub-tasks.
+    static let subTasks: Name = "_sub_tasks"
     static let pending = "pending"
 
     package struct SubTask: Sendable {
-        package let id: String
+        package let id: Name
         /// Orders the sub-tasks. Those that were added at different nodes at once may share a position.
         var position: Int
         /// What the worker stored while it was pending, and since, as JSON.
@@ -29,7 +29,7 @@ package struct TaskContextView: Sendable {
 
         var info: [UInt8]? { done ?? pending }
 
-        init(id: String, position: Int) { (self.id, self.position) = (id, position) }
+        init(id: Name, position: Int) { (self.id, self.position) = (id, position) }
 
         /// The value of the field `sub/<id>`.
         fileprivate var encoded: [UInt8] {
@@ -37,7 +37,7 @@ package struct TaskContextView: Sendable {
         }
 
         /// Reads the value of a field `sub/<id>`.
-        fileprivate init(id: String, _ value: [UInt8]) {
+        fileprivate init(id: Name, _ value: [UInt8]) {
             self.init(id: id, position: .max)
             guard let comma = value.firstIndex(of: UInt8(ascii: ",")), value.first == UInt8(ascii: "["),
                 let position = Int(String(decoding: value[1..<comma], as: UTF8.self))
@@ -48,68 +48,64 @@ package struct TaskContextView: Sendable {
         }
     }
 
+    let key: Name
     package let document: MemoryDocument
     /// In order.
     package let subTasks: [SubTask]
 
     /// Reads the context of a key; nil if it does not exist.
-    package init?(_ key: [UInt8], _ documents: borrowing DocumentMap) {
+    package init?(_ key: Name, _ documents: borrowing DocumentMap) {
         guard let document = MemoryDocument(DocumentKind.taskContext.name(key), documents) else { return nil }
-        self.document = document
-        var found: [[UInt8]: SubTask] = [:]
-        for (id, value) in document.members(DocumentIndex.subTaskPrefixes.pending) {
-            found[Array(id.utf8)] = SubTask(id: id, value)
+        (self.key, self.document) = (key, document)
+        var found: [Name: SubTask] = [:]
+        for (id, value) in document.entries(DocumentIndex.subTaskPrefixes.pending) {
+            found[id] = SubTask(id: id, value)
         }
-        for (id, value) in document.members(DocumentIndex.subTaskPrefixes.done) {
-            found[Array(id.utf8), default: SubTask(id: id, position: .max)].done = value
+        for (id, value) in document.entries(DocumentIndex.subTaskPrefixes.done) {
+            found[id, default: SubTask(id: id, position: .max)].done = value
         }
         subTasks = found.values.sorted {
-            $0.position == $1.position ? $0.id.utf8.lexicographicallyPrecedes($1.id.utf8) : $0.position < $1.position
+            $0.position == $1.position ? $0.id < $1.id : $0.position < $1.position
         }
-    }
-
-    /// The context as SDKs read it.
-    func json(tenant: String, task: String) -> [UInt8] {
-        [UInt8](object: [
-            ("tenantId", tenant.json), ("userId", document["userId"]), ("taskId", task.json),
-            ("planId", document["planId"]), ("eventType", document["eventType", default: "\"\""]),
-            ("responseEvent", document["responseEvent"]),
-            ("responseTopic", document["responseTopic", default: "\"action-results\""]),
-            ("data", document["data", default: "{}"]),
-            ("subTasks", JSONValue.texts(subTasks.map(\.id)).encoded()), ("state", state),
-            ("createdAt", document.time(document.created)), ("updatedAt", document.time(document.updated)),
-        ])
     }
 
     private var state: [UInt8] {
-        let members = document.members(Self.state)
-        var shown: [(key: String, value: [UInt8]?)] = []
-        for (key, value) in members where !key.isSame(as: Self.subTasks) { shown.append((key, value)) }
-        let known = subTasks.filter { $0.info != nil }.map { (key: $0.id, value: $0.info) }
-        if shown.count < members.count || !known.isEmpty { shown.append((Self.subTasks, [UInt8](object: known))) }
-        return [UInt8](object: shown)
+        let entries = document.entries(Self.state)
+        var shown = entries.filter { $0.key != Self.subTasks }
+        let known = subTasks.compactMap { subTask in subTask.info.map { (key: subTask.id, value: $0) } }
+        let object = JSONType.entries(of: JSONType<JSONValue>.json.copied)
+        if shown.count < entries.count || !known.isEmpty { shown.append((Self.subTasks, object.encoded(known))) }
+        return object.encoded(shown)
     }
+
+    package static let schemaName: String? = "TaskContext"
+    package static let fields: [JSONField<Self>] = [
+        .tenant, .storedOrNull("userId", .text), .id("taskId", .text), .storedOrNull("planId", .text),
+        .stored("eventType", .text, default: "\"\""), .storedOrNull("responseEvent", .text),
+        .stored("responseTopic", .text, default: #""action-results""#), .stored("data", .object, default: "{}"),
+        .computed("subTasks", { $0.subTasks.map(\.id) }, .list(of: .anyName)),
+        .computed("state", \.state, JSONType<JSONValue>.object.copied), .createdAt, .updatedAt,
+    ]
 }
 
 /// The sub-tasks of a task together with those that a request describes: none is lost, and none that is over begins
 /// again.
 struct SubTaskMerge {
-    private var known: [[UInt8]: TaskContextView.SubTask] = [:]
+    private var known: [Name: TaskContextView.SubTask] = [:]
     private var next = 0
     var count: Int { known.count }
 
     init(_ subTasks: [TaskContextView.SubTask]) {
         for subTask in subTasks {
-            known[Array(subTask.id.utf8)] = subTask
+            known[subTask.id] = subTask
             if subTask.position < Int.max { next = max(next, subTask.position + 1) }
         }
     }
 
     /// Adds a sub-task. `info` is what the request says about it, if anything.
-    mutating func add(_ id: String, _ info: JSONValue = .null, into changes: inout MemoryChanges) throws(NodeError) {
-        let key = Array(id.utf8)
-        var subTask = known[key] ?? TaskContextView.SubTask(id: id, position: next)
-        var isChanged = known[key] == nil
+    mutating func add(_ id: Name, _ info: JSONValue = .null, into changes: inout MemoryChanges) throws(NodeError) {
+        var subTask = known[id] ?? TaskContextView.SubTask(id: id, position: next)
+        var isChanged = known[id] == nil
         if isChanged { next += 1 }
         if info != .null {
             let encoded = info.encoded()
@@ -123,6 +119,6 @@ struct SubTaskMerge {
             }
         }
         if isChanged { try changes.set("\(DocumentIndex.subTaskPrefixes.pending)\(id)", subTask.encoded) }
-        known[key] = subTask
+        known[id] = subTask
     }
 }

@@ -10,21 +10,21 @@ package struct DocumentIndex: Sendable {
     /// Adds the terms that one field of a document gives. `key` names the document among its kind.
     package typealias Reader =
         @Sendable (
-            _ key: [UInt8], _ field: RawSpan, _ value: RawSpan, _ terms: inout Set<[UInt8]>
+            _ key: Name, _ field: RawSpan, _ value: RawSpan, _ terms: inout Set<Name>
         ) -> Void
 
     private struct Entry: Sendable {
         let created: HybridTimestamp
         let updated: HybridTimestamp
-        let terms: Set<[UInt8]>
+        let terms: Set<Name>
     }
 
     private struct Position: Sendable {
         let created: HybridTimestamp
-        let key: [UInt8]
+        let key: Name
 
         func isBefore(_ other: Position) -> Bool {
-            created == other.created ? key.lexicographicallyPrecedes(other.key) : created < other.created
+            created == other.created ? key < other.key : created < other.created
         }
     }
 
@@ -33,9 +33,9 @@ package struct DocumentIndex: Sendable {
     /// Documents that have changed since they were last read.
     private var stale = StaleDocuments()
     /// The keys that `refresh` has still to read, the next one last.
-    private var waiting: [[UInt8]] = []
-    private var entries: [[UInt8]: Entry] = [:]
-    private var positions: [[UInt8]: [Position]] = [:]
+    private var waiting: [Name] = []
+    private var entries: [Name: Entry] = [:]
+    private var positions: [Name: [Position]] = [:]
 
     /// Without a reader it only counts the documents.
     package init(_ kind: DocumentKind, _ read: Reader? = nil) { (self.kind, self.read) = (kind, read) }
@@ -61,7 +61,7 @@ package struct DocumentIndex: Sendable {
                 (entries, positions) = ([:], [:])
                 // The oldest are read first, so that each position is appended to the lists of its terms.
                 var all: [Position] = []
-                for key in documents.names(prefix: kind.prefix) {
+                for key in documents.names(prefix: kind.prefix).map({ Name(bytes: $0) }) {
                     if let created = documents.created(kind.name(key)) {
                         all.append(Position(created: created, key: key))
                     }
@@ -77,8 +77,8 @@ package struct DocumentIndex: Sendable {
                 replace(key, documents.created(kind.name(key)).map { Entry(created: $0, updated: $0, terms: []) })
                 continue
             }
-            let name = Array(kind.prefix.utf8) + key
-            var terms: Set<[UInt8]> = []
+            let name = Array(kind.name(key).utf8)
+            var terms: Set<Name> = []
             var latest: HybridTimestamp?
             var byteCount = 0
             let created = documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
@@ -103,7 +103,7 @@ package struct DocumentIndex: Sendable {
             message: "this node has yet to index \(waiting.count) documents; retry in a moment, or at another node")
     }
 
-    private mutating func replace(_ key: [UInt8], _ new: Entry?) {
+    private mutating func replace(_ key: Name, _ new: Entry?) {
         let old = entries[key]
         entries[key] = new
         // A document that was removed and created again has another position.
@@ -126,7 +126,7 @@ package struct DocumentIndex: Sendable {
     }
 
     /// Where a position stands among those of a term, or would.
-    private func index(of position: Position, _ term: [UInt8]) -> Int {
+    private func index(of position: Position, _ term: Name) -> Int {
         guard let all = positions[term] else { return 0 }
         var (low, high) = (0, all.count)
         while low < high {
@@ -139,17 +139,17 @@ package struct DocumentIndex: Sendable {
     // MARK: - Finding
 
     /// When a document was last written; nil if it does not exist.
-    package func updated(_ key: [UInt8]) -> HybridTimestamp? { entries[key]?.updated }
+    package func updated(_ key: Name) -> HybridTimestamp? { entries[key]?.updated }
 
     /// The documents that have a term, the newest first.
-    package func keys(_ term: some Sequence<UInt8>) -> some Sequence<[UInt8]> {
-        (positions[Array(term)] ?? []).reversed().lazy.map(\.key)
+    package func keys(_ term: Name) -> some Sequence<Name> {
+        (positions[term] ?? []).reversed().lazy.map(\.key)
     }
 
     /// The newest document that has a term, of one tenant or of any.
-    package func newest(_ term: some Sequence<UInt8>, of tenancy: Tenancy? = nil) -> [UInt8]? {
-        let prefix = tenancy.map { Tenancy.key($0.tenant, "") } ?? []
-        return keys(term).first { $0.starts(with: prefix) }
+    package func newest(_ term: Name, of tenancy: Tenancy? = nil) -> Name? {
+        let prefix = tenancy.map { Tenancy.key($0.tenant, "") } ?? ""
+        return keys(term).first { $0.text.utf8.starts(with: prefix.text.utf8) }
     }
 }
 

@@ -17,7 +17,7 @@ extension DocumentIndex {
     package static func taskContexts() -> DocumentIndex {
         DocumentIndex(.taskContext) { _, field, _, terms in
             for prefix in [subTaskPrefixes.pending, subTaskPrefixes.done] where field.starts(with: prefix) {
-                terms.insert(field.extracting(prefix.utf8CodeUnitCount..<field.byteCount).array)
+                terms.insert(Name(bytes: field.extracting(prefix.utf8CodeUnitCount..<field.byteCount).array))
             }
         }
     }

@@ -1,51 +1,58 @@
 import Engine
-import Kit
+import JSON
 
-/// The tenant and user that a request is for: the headers `X-Tenant-ID` and `X-User-ID` of Soorma's SDKs. The
-/// caller needs a grant for them (`need`).
-package struct Tenancy: Hashable, Sendable {
-    package let tenant: String
-    package let user: String
+/// The tenant and user that a request is for. Inline it in the input of a route. The caller needs a grant for them, which
+/// the handler checks with `need`.
+package struct Tenancy: JSONRecord, Hashable {
+    private var tenantHeader: Name = "", userHeader: Name = "", userParameter: Name = ""
 
     /// The tenant of requests that name none.
-    package static let defaultTenant = "00000000-0000-0000-0000-000000000000"
+    package static let defaultTenant: Name = "00000000-0000-0000-0000-000000000000"
     /// The user of requests that name none.
-    package static let defaultUser = "00000000-0000-0000-0000-000000000001"
+    package static let defaultUser: Name = "00000000-0000-0000-0000-000000000001"
 
-    package init(tenant: String? = nil, user: String? = nil) {
-        self.tenant = tenant ?? Self.defaultTenant
-        self.user = user ?? Self.defaultUser
-    }
+    package static let fields: [JSONField<Self>] = [
+        .field("X-Tenant-ID", \.tenantHeader, id, "The tenant; `\(defaultTenant)` by default.").inHeader.inputOnly,
+        .field("X-User-ID", \.userHeader, id, "The user; `\(defaultUser)` by default.").inHeader.inputOnly,
+        .field("user_id", \.userParameter, id, "The user, if there is no `X-User-ID`.").inQuery.inputOnly,
+    ]
 
-    package init(_ head: RequestHead) { self.init(tenant: head.tenant, user: head.user) }
+    private static let id = JSONType<Name>.name(bytes: 0...256)
 
-    /// What it takes to read or write what is kept for the user, `memory TENANT.USER`; or for the whole tenant, whose users share
-    /// the names of plans and sessions. Dots in the names are written `%2E`.
+    package init() {}
+
+    package init(tenant: Name? = nil, user: Name? = nil) { (tenantHeader, userHeader) = (tenant ?? "", user ?? "") }
+
+    package var tenant: Name { tenantHeader.isEmpty ? Self.defaultTenant : tenantHeader }
+    package var user: Name { [userHeader, userParameter].first { !$0.isEmpty } ?? Self.defaultUser }
+
+    /// The grant for the user's data, `memory TENANT.USER`, or for that of the whole tenant, whose users share the names
+    /// of plans and sessions. Dots in the names are written `%2E`.
     package func need(writes: Bool, wholeTenant: Bool) -> Need {
-        let tenant = Grant.segment(tenant)
+        let tenant = Grant.segment(tenant.text)
         if wholeTenant { return .all(writes ? .write : .read, .memory, "\(tenant).>") }
-        let name = "\(tenant).\(Grant.segment(user))"
+        let name: Name = "\(tenant).\(Grant.segment(user.text))"
         return writes ? .write(.memory, name) : .read(.memory, name)
     }
 
     /// The agent to which an id belongs: SDKs call each of their processes `NAME-` and 8 digits.
-    package static func agent(of id: String) -> String {
-        let end = id.utf8.suffix(9)
+    package static func agent(of id: Name) -> Name {
+        let end = id.text.utf8.suffix(9)
         let isProcess =
             end.count == 9 && end.first == UInt8(ascii: "-")
             && end.dropFirst().allSatisfy { (0x30...0x39).contains($0) || (0x61...0x66).contains($0) }
-        return isProcess ? String(id.dropLast(9)) : id
+        return isProcess ? Name(bytes: id.text.utf8.dropLast(9)) : id
     }
 
     // MARK: - Keys of documents
 
     /// Joins parts to the key of a document. Slashes in them are escaped, so that different parts never give the same
     /// key.
-    package static func key(_ parts: String...) -> [UInt8] {
+    package static func key(_ parts: Name...) -> Name {
         var key: [UInt8] = []
         for (i, part) in parts.enumerated() {
             if i > 0 { key.append(UInt8(ascii: "/")) }
-            for byte in part.utf8 {
+            for byte in part.text.utf8 {
                 switch byte {
                 case UInt8(ascii: "/"): key += "%2F".utf8
                 case UInt8(ascii: "%"): key += "%25".utf8
@@ -53,17 +60,20 @@ package struct Tenancy: Hashable, Sendable {
                 }
             }
         }
-        return key
+        return Name(bytes: key)
     }
 
     /// The key of another document, of the same tenant as `other`.
-    package static func key(_ id: String, besides other: [UInt8]) -> [UInt8] {
-        other.prefix { $0 != UInt8(ascii: "/") } + [UInt8(ascii: "/")] + key(id)
+    package static func key(_ id: Name, besides other: Name) -> Name { "\(tenantKey(of: other))/\(key(id))" }
+
+    /// The first part of a key, still escaped.
+    package static func tenantKey(of key: Name) -> Name {
+        Name(bytes: key.text.utf8.prefix { $0 != UInt8(ascii: "/") })
     }
 
     /// Takes the key of a document apart.
-    package static func parts(_ key: [UInt8]) -> [String] {
-        key.split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { part in
+    package static func parts(_ key: Name) -> [Name] {
+        key.bytes.split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { part in
             var plain: [UInt8] = []
             var at = part.startIndex
             while at < part.endIndex {
@@ -75,7 +85,7 @@ package struct Tenancy: Hashable, Sendable {
                     at += 1
                 }
             }
-            return String(decoding: plain, as: UTF8.self)
+            return Name(bytes: plain)
         }
     }
 }

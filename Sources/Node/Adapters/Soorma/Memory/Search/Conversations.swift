@@ -79,7 +79,7 @@ struct Conversations: Sendable {
 
     /// Counts the conversations.
     private var known = DocumentIndex(.episodes)
-    private var open: [[UInt8]: Conversation] = [:]
+    private var open: [Name: Conversation] = [:]
     private var uses = 0
     private var openInteractions = 0
     /// About the memory that the indexes take, in bytes.
@@ -107,7 +107,7 @@ struct Conversations: Sendable {
     // MARK: - Writing
 
     /// The oldest interactions that have to go for a new one of so many bytes.
-    mutating func surplus(_ key: [UInt8], adding bytes: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
+    mutating func surplus(_ key: Name, adding bytes: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
         refresh(key, tx)
         guard let conversation = open[key] else { return [] }
         var (count, total) = (conversation.entries.count + 1, conversation.bytes + bytes)
@@ -121,7 +121,7 @@ struct Conversations: Sendable {
     }
 
     /// Notes what this node has just written, so that the conversation need not be read again for it.
-    mutating func note(_ key: [UInt8], added stamp: HybridTimestamp, bytes: Int, dropped: [HybridTimestamp]) {
+    mutating func note(_ key: Name, added stamp: HybridTimestamp, bytes: Int, dropped: [HybridTimestamp]) {
         guard open[key] != nil else { return }
         change(key) { conversation in
             for stamp in dropped { conversation.remove(stamp) }
@@ -130,7 +130,7 @@ struct Conversations: Sendable {
         }
     }
 
-    private mutating func change(_ key: [UInt8], _ body: (inout Conversation) -> Void) {
+    private mutating func change(_ key: Name, _ body: (inout Conversation) -> Void) {
         // Taken out of the dictionary, so that nothing is copied.
         var conversation = open.removeValue(forKey: key) ?? Conversation()
         openInteractions -= conversation.entries.count
@@ -145,13 +145,13 @@ struct Conversations: Sendable {
     // MARK: - Reading
 
     /// The stamps of the newest interactions, the newest first.
-    mutating func newest(_ key: [UInt8], most: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
+    mutating func newest(_ key: Name, most: Int, _ tx: borrowing Transaction) -> [HybridTimestamp] {
         refresh(key, tx)
         return open[key]?.entries.suffix(most).reversed().map(\.stamp) ?? []
     }
 
     /// Indexes a conversation until the meter is exhausted. Returns how many interactions remain for the next call.
-    mutating func index(_ key: [UInt8], _ tx: borrowing Transaction) -> Int {
+    mutating func index(_ key: Name, _ tx: borrowing Transaction) -> Int {
         refresh(key, tx)
         let (name, documents, meter) = (DocumentKind.episodes.name(key), tx.documents, tx.meter)
         var remaining = 0
@@ -174,7 +174,7 @@ struct Conversations: Sendable {
 
     /// The best interactions of an indexed conversation, at most so many; of equal ones the newest first.
     mutating func search(
-        _ key: [UInt8], _ query: String, most: Int
+        _ key: Name, _ query: String, most: Int
     ) -> [(stamp: HybridTimestamp, score: Double)] {
         let stamps = open[key]?.stamps ?? []
         let hits = open[key]?.index.search(
@@ -184,7 +184,7 @@ struct Conversations: Sendable {
     }
 
     /// Opens a conversation, or indexes its changes.
-    private mutating func refresh(_ key: [UInt8], _ tx: borrowing Transaction) {
+    private mutating func refresh(_ key: Name, _ tx: borrowing Transaction) {
         uses += 1
         let (name, use) = (DocumentKind.episodes.name(key), uses)
         change(key) { conversation in
@@ -215,7 +215,7 @@ struct Conversations: Sendable {
     }
 
     /// Closes the conversations that were asked about least lately, except one, until half of what may be open is left.
-    private mutating func closeOthers(than key: [UInt8]) {
+    private mutating func closeOthers(than key: Name) {
         guard openInteractions > maximumOpen || indexBytes > maximumIndexBytes else { return }
         let others = open.filter { $0.key != key }.map { (key: $0.key, usedAt: $0.value.usedAt) }
         for other in others.sorted(by: { $0.usedAt < $1.usedAt }) {

@@ -1,9 +1,11 @@
 import CRDT
 import Engine
 import JSON
+import Kit
+import Search
 import Soorma
 
-/// Pieces of knowledge: the documents `knowledge/<tenant>/<id>`.
+/// A piece of knowledge: the document `knowledge/<tenant>/<id>`.
 ///
 /// | field | value |
 /// |---|---|
@@ -13,57 +15,131 @@ import Soorma
 /// | `metadata` | JSON object |
 /// | `tags` | JSON array of texts, where the client named some |
 /// | `embedding` | see `Embedding` |
-enum Knowledge {
-    /// Reads what a client wants stored. The id is made from the owner and the external id, or else the content, so two
-    /// nodes that store the same create one document.
-    static func read(_ body: RequestBody, of tenancy: Tenancy) throws(NodeError) -> SearchableDraft {
-        let content = try body.searchableText("content")
-        let external = try body.text("externalId")
-        let vector = try Embedding.read(body)
-        let id = UUID(named: [tenancy.tenant, tenancy.user] + (external.map { ["id", $0] } ?? ["content", content]))
-            .text
-        return SearchableDraft(
-            kind: .knowledge, key: Tenancy.key(tenancy.tenant, id),
-            fields: [
-                ("content", content.json), ("userId", tenancy.user.json),
-                ("isPublic", JSONValue.bool(try body.bool("isPublic") ?? false).encoded()),
-                ("metadata", try body.metadata()), ("externalId", external?.json),
-                ("source", try body.text("source")?.json),
-                ("tags", try body.texts("tags", most: 100).map { JSONValue.texts($0).encoded() }),
-                (Embedding.field, vector.map { Embedding.encoded($0, of: content) }),
-            ], vector: vector)
+struct Knowledge: DocumentView {
+    let key: Name, document: MemoryDocument, score: Double?, searchedBy: String?
+
+    static let schemaName: String? = "SoormaKnowledge"
+    static let fields: [JSONField<Self>] = [
+        .id("id", .uuid), .tenant, .stored("userId", .text, default: "null"),
+        .stored("content", .text, default: "null"),
+        .storedOrNull("externalId", .text), .stored("isPublic", .bool, default: "false"),
+        .stored("metadata", .object, default: "{}"), .storedOrNull("tags", .list(of: .text)),
+        .storedOrNull("source", .text), .createdAt, .updatedAt, .score(\.score),
+        .computed("searchedBy", \.searchedBy, .nullable(.oneOf(["words", "meaning"])), "Whether a vector was used."),
+    ]
+
+    init?(_ key: Name, score: Double? = nil, searchedBy: String? = nil, _ documents: borrowing DocumentMap) {
+        guard Tenancy.parts(key).count == 2, let document = MemoryDocument(DocumentKind.knowledge.name(key), documents)
+        else { return nil }
+        (self.key, self.document, self.score, self.searchedBy) = (key, document, score, searchedBy)
     }
 
-    /// What is searched of a document; nil if it does not exist.
-    static func entry(_ key: [UInt8], _ documents: borrowing DocumentMap) -> SearchableCollection.Entry? {
+    /// The searched parts of a document; nil if it does not exist. All knowledge of a tenant is searched together.
+    static func entry(_ key: Name, _ documents: borrowing DocumentMap) -> SearchableCollection.Entry? {
         guard let document = MemoryDocument(DocumentKind.knowledge.name(key), documents),
             let tenant = Tenancy.parts(key).first, let content = document.text("content")
         else { return nil }
         return SearchableCollection.Entry(
-            partition: partition(tenant), user: document.text("userId"),
+            partition: tenant, user: document.text("userId").map { Name($0) },
             isPublic: document.value("isPublic") == .bool(true), created: document.created,
             parts: [content] + (document.value("tags")?.elements?.compactMap(\.string) ?? []),
             vector: document.embedding(of: content))
     }
+}
 
-    /// All knowledge of a tenant is searched together.
-    static func partition(_ tenant: String) -> [UInt8] { Array(tenant.utf8) }
+private struct NewKnowledge: JSONRecord {
+    var content = "", isPublic = false, metadata = JSONValue.object([])
+    var externalID: Name?, source: Name?, tags: [Name]?, vector: [Float]?
 
-    /// A piece of knowledge as SDKs read it; nothing if it does not exist.
-    static func json(
-        _ key: [UInt8], score: Double?, by: String? = nil, _ documents: borrowing DocumentMap
-    ) -> [UInt8] {
-        let parts = Tenancy.parts(key)
-        guard parts.count == 2, let document = MemoryDocument(DocumentKind.knowledge.name(key), documents) else {
-            return []
+    static let requestSchemaName: String? = "SoormaKnowledgeWrite"
+    static let fields: [JSONField<Self>] = [
+        .content(\.content), .field("externalId", \.externalID, .optional(.name)),
+        .field("isPublic", \.isPublic, .bool),
+        .metadata(\.metadata), .field("tags", \.tags, .optional(.distinct(.name, count: 0...100))),
+        .field("source", \.source, .optional(.name)), .embedding(\.vector),
+    ]
+
+    /// The id is made from the owner and the external id, or else the content, so two nodes that store the same create
+    /// one document.
+    func draft(of tenancy: Tenancy) -> SearchableDraft {
+        let identity = externalID.map { ["id", $0.text] } ?? ["content", content]
+        let id = UUID(named: [tenancy.tenant.text, tenancy.user.text] + identity)
+        return SearchableDraft(
+            kind: .knowledge, key: Tenancy.key(tenancy.tenant, Name(id.text)),
+            fields: [
+                ("content", JSONValue.string(content).encoded()), ("userId", tenancy.user.encoded()),
+                ("isPublic", JSONValue.bool(isPublic).encoded()), ("metadata", metadata.encoded()),
+                ("externalId", externalID?.encoded()), ("source", source?.encoded()), ("tags", tags?.encoded()),
+                (Embedding.field, vector.map { Embedding.encoded($0, of: content) }),
+            ], vector: vector)
+    }
+}
+
+private struct KnowledgeQuery: JSONRecord {
+    var words = "", limit = 10, includesPublic = true, vector: [Float]?
+
+    static let requestSchemaName: String? = "SoormaVectorQuery"
+    static let fields: [JSONField<Self>] = [
+        .field("query", \.words, .text, "The words to look for; required without a vector.").inQuery,
+        .resultLimit(\.limit),
+        .field("include_public", \.includesPublic, .bool, "`false` searches only the user's own.").inQuery,
+        .embedding(\.vector),
+    ]
+
+    func validate() throws(NodeError) {
+        guard vector == nil, words.isEmpty else { return }
+        throw .badQuery("query", "required, the words to look for; or send {\"embedding\": […]} as the body")
+    }
+}
+
+extension SoormaMemory {
+    static let knowledgeRoutes: [Route<Self>] = [
+        .memory(
+            .post, "semantic", "Store knowledge",
+            about: "Replaces the user's knowledge that has the same `externalId`, or else the same content.", of: .user,
+            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
+        ) { (memory, new: NewKnowledge, tenancy, tx) -> Response<Knowledge> in
+            let draft = new.draft(of: tenancy)
+            let stamp = try memory.searchable.store(draft, &tx)
+            return try .written(Knowledge(draft.key, tx.documents), stamp: stamp)
+        },
+        .memory(
+            .post, "semantic/query", "Search knowledge",
+            about: """
+                Searches the user's own knowledge and the public knowledge of the tenant, and returns the best first. \
+                With a vector in the body, the score is the cosine; with both words and a vector, the mean of both scores.
+                """, of: .user, traits: .list
+        ) { (memory, query: KnowledgeQuery, tenancy, tx) -> Response<[Knowledge]> in
+            let number = query.vector == nil ? memory.embeddings.request(query.words, &tx) : nil
+            return try memory.search(query, awaiting: number, of: tenancy, tx)
+        },
+        .memory(
+            .delete, "semantic/{id}", "Delete own knowledge", of: .user,
+            statuses: [404: "The user has no knowledge with this id."]
+        ) { (memory, path: SearchablePath, tenancy, tx) in
+            try memory.searchable.delete(.knowledge, path.id, of: tenancy, "a query says ids, and whose they are", &tx)
+        },
+    ]
+
+    /// Searches the knowledge of a tenant. `number` is that of the request to a gateway for the vector of the words.
+    private mutating func search(
+        _ request: KnowledgeQuery, awaiting number: Int?, of tenancy: Tenancy, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[Knowledge]> {
+        var query = SearchIndex.Query(words: request.words, vector: request.vector)
+        if let number {
+            guard let result = embeddings.result(of: number, words: request.words, now: tx.now) else {
+                return .wait(
+                    for: Embeddings.waitKey(number), ms: Embeddings.queryMs,
+                    else: try .refused(.unavailable("the gateway has not responded; try again"))
+                ) { (memory: inout Self, tx) in try memory.search(request, awaiting: number, of: tenancy, tx) }
+            }
+            query = result
         }
-        return [UInt8](object: [
-            ("id", parts[1].json), ("tenantId", parts[0].json), ("userId", document["userId"]),
-            ("content", document["content"]), ("externalId", document["externalId"]),
-            ("isPublic", document["isPublic", default: "false"]), ("metadata", document["metadata", default: "{}"]),
-            ("tags", document["tags"]), ("source", document["source"]),
-            ("createdAt", document.time(document.created)), ("updatedAt", document.time(document.updated)),
-            ("score", score.map { Array("\($0)".utf8) }), ("searchedBy", by?.json),
-        ])
+        searchable.knowledge.refresh(tx.documents, bytes: searchable.queryBytes)
+        try searchable.checkReady(behind: searchable.knowledge.behind)
+        let found = searchable.knowledge.search(
+            tenancy.tenant, query, most: request.limit, for: tenancy.user, includePublic: request.includesPublic)
+        let method = query.vector == nil ? "words" : "meaning"
+        return .bulk(found.map { Knowledge($0.key, score: $0.score, searchedBy: method, tx.documents) })
     }
 }

@@ -1,6 +1,8 @@
 import CRDT
 import Engine
 import JSON
+import Kit
+import Search
 import Soorma
 
 /// How agents do things: the documents `procedure/<tenant>/<id>`. Only the vector of one ever changes, as the id is
@@ -12,63 +14,109 @@ import Soorma
 /// | `userId` | JSON text, where it is for one user only |
 /// | `triggerCondition` | JSON text, where it has one |
 /// | `embedding` | see `Embedding` |
-enum Procedure {
-    private static let types = ["system_prompt", "few_shot_example"]
+struct Procedure: DocumentView {
+    let key: Name, document: MemoryDocument, caller: Name, score: Double?
 
-    /// Reads what a client wants stored.
-    static func read(_ body: RequestBody, of tenancy: Tenancy) throws(NodeError) -> SearchableDraft {
-        let agent = try body.requiredText("agentId")
-        let user = try body.text("userId")
-        let trigger = try body.text("triggerCondition", limit: 8 << 10)
-        let type = try body.requiredText("procedureType")
-        guard types.contains(where: { $0.isSame(as: type) }) else {
-            throw .invalid(
-                field: "procedureType", "expected \(types.joined(separator: " or ")), found \"\(type.shown)\"")
-        }
-        let content = try body.searchableText("content")
-        let vector = try Embedding.read(body)
-        let optional = [user, trigger].flatMap { $0.map { ["1", $0] } ?? ["0"] }
-        let id = UUID(named: [tenancy.tenant, agent, type, content] + optional).text
-        return SearchableDraft(
-            kind: .procedure, key: Tenancy.key(tenancy.tenant, id),
-            fields: [
-                ("agentId", agent.json), ("procedureType", type.json), ("content", content.json),
-                ("userId", user?.json),
-                ("triggerCondition", trigger?.json),
-                (Embedding.field, vector.map { Embedding.encoded($0, of: content) }),
-            ], vector: vector)
+    static let schemaName: String? = "SoormaProcedure"
+    static let fields: [JSONField<Self>] = [
+        .id("id", .uuid), .tenant,
+        // SDKs know no procedure that is for all users, so such a one is shown as the caller's own.
+        .computed("userId", { $0.document["userId"] ?? $0.caller.encoded() }, JSONType<String>.text.copied),
+        .stored("agentId", .text, default: "null"), .storedOrNull("triggerCondition", .text),
+        .stored("procedureType", .text, default: "null"), .stored("content", .text, default: "null"), .createdAt,
+        .score(\.score),
+    ]
+
+    init?(_ key: Name, for caller: Name, score: Double? = nil, _ documents: borrowing DocumentMap) {
+        guard Tenancy.parts(key).count == 2, let document = MemoryDocument(DocumentKind.procedure.name(key), documents)
+        else { return nil }
+        (self.key, self.document, self.caller, self.score) = (key, document, caller, score)
     }
 
-    /// What is searched of a document; nil if it does not exist.
-    static func entry(_ key: [UInt8], _ documents: borrowing DocumentMap) -> SearchableCollection.Entry? {
+    /// The searched parts of a document; nil if it does not exist. A tenant's procedures for an agent are searched together.
+    static func entry(_ key: Name, _ documents: borrowing DocumentMap) -> SearchableCollection.Entry? {
         guard let document = MemoryDocument(DocumentKind.procedure.name(key), documents),
             let tenant = Tenancy.parts(key).first, let agent = document.text("agentId"),
             let content = document.text("content")
         else { return nil }
         return SearchableCollection.Entry(
-            partition: partition(tenant, agent), user: document.text("userId"), isPublic: false,
+            partition: Tenancy.key(tenant, Name(agent)), user: document.text("userId").map { Name($0) },
+            isPublic: false,
             created: document.created, parts: [document.text("triggerCondition"), content].compactMap { $0 },
             vector: document.embedding(of: content))
     }
+}
 
-    /// All procedures that a tenant has for an agent are searched together.
-    static func partition(_ tenant: String, _ agent: String) -> [UInt8] { Tenancy.key(tenant, agent) }
+private struct NewProcedure: JSONRecord {
+    var agent: Name = "", type = "", content = "", user: Name?, trigger: String?, vector: [Float]?
 
-    /// A procedure as SDKs read it; nothing if it does not exist. They know none that is for all users: such a one is
-    /// shown as the caller's own.
-    static func json(
-        _ key: [UInt8], for caller: String, score: Double?, _ documents: borrowing DocumentMap
-    ) -> [UInt8] {
-        let parts = Tenancy.parts(key)
-        guard parts.count == 2, let document = MemoryDocument(DocumentKind.procedure.name(key), documents) else {
-            return []
-        }
-        return [UInt8](object: [
-            ("id", parts[1].json), ("tenantId", parts[0].json), ("userId", document["userId"] ?? caller.json),
-            ("agentId", document["agentId"]),
-            ("triggerCondition", document["triggerCondition"]),
-            ("procedureType", document["procedureType"]), ("content", document["content"]),
-            ("createdAt", document.time(document.created)), ("score", score.map { Array("\($0)".utf8) }),
-        ])
+    static let requestSchemaName: String? = "SoormaProcedureWrite"
+    static let fields: [JSONField<Self>] = [
+        .required("agentId", \.agent, .name),
+        .field("userId", \.user, .optional(.name), "The only user that it is for. By default it is for all users."),
+        .field("triggerCondition", \.trigger, .optional(.text(bytes: 1...8_192)), "When to use it."),
+        .required("procedureType", \.type, .oneOf(["system_prompt", "few_shot_example"])), .content(\.content),
+        .embedding(\.vector),
+    ]
+
+    func draft(of tenancy: Tenancy) -> SearchableDraft {
+        func json(_ text: String?) -> [UInt8]? { text.map { JSONValue.string($0).encoded() } }
+        let optional = [user?.text, trigger].flatMap { $0.map { ["1", $0] } ?? ["0"] }
+        let id = UUID(named: [tenancy.tenant.text, agent.text, type, content] + optional)
+        return SearchableDraft(
+            kind: .procedure, key: Tenancy.key(tenancy.tenant, Name(id.text)),
+            fields: [
+                ("agentId", agent.encoded()), ("procedureType", json(type)), ("content", json(content)),
+                ("userId", user?.encoded()), ("triggerCondition", json(trigger)),
+                (Embedding.field, vector.map { Embedding.encoded($0, of: content) }),
+            ], vector: vector)
+    }
+}
+
+private struct ProcedureQuery: JSONRecord {
+    var search = AgentSearch(), limit = 3
+
+    static let fields: [JSONField<Self>] = [.inline(\.search), .resultLimit(\.limit)]
+}
+
+extension SoormaMemory {
+    static let procedureRoutes: [Route<Self>] = [
+        .memory(
+            .post, "procedural", "Store how an agent does something",
+            about: "SDKs only read these. Storing the same again changes nothing.", of: .user,
+            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
+        ) { (memory, new: NewProcedure, tenancy, tx) -> Response<Procedure> in
+            let owner = Tenancy(tenant: tenancy.tenant, user: new.user)
+            try tx.check([owner.need(writes: true, wholeTenant: new.user == nil)])
+            let draft = new.draft(of: tenancy)
+            let stamp = try memory.searchable.store(draft, &tx)
+            return try .written(Procedure(draft.key, for: tenancy.user, tx.documents), stamp: stamp)
+        },
+        .memory(
+            .get, "procedural/context", "Find how an agent does something",
+            about: "Returns the best first. If nothing matches, returns the agent's newest procedures with score 0.",
+            of: .user
+        ) { try $0.searchable.find($1, of: $2, $3) },
+        .memory(
+            .delete, "procedural/{id}", "Delete a procedure", of: .user,
+            statuses: [404: "The user has no procedure with this id."]
+        ) { (memory, path: SearchablePath, tenancy, tx) in
+            try memory.searchable.delete(.procedure, path.id, of: tenancy, "GET …/procedural/context says ids", &tx)
+        },
+    ]
+}
+
+extension SearchableMemory {
+    fileprivate mutating func find(
+        _ query: ProcedureQuery, of tenancy: Tenancy, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[Procedure]> {
+        procedures.refresh(tx.documents, bytes: queryBytes)
+        try checkReady(behind: procedures.behind)
+        let (partition, user) = (Tenancy.key(tenancy.tenant, query.search.agent), tenancy.user)
+        var found = procedures.search(
+            partition, SearchIndex.Query(words: query.search.words), most: query.limit, for: user)
+        // General instructions help an agent more than none.
+        if found.isEmpty { found = procedures.newest(partition, most: query.limit, for: user).map { ($0, 0) } }
+        return .bulk(found.map { Procedure($0.key, for: user, score: $0.score, tx.documents) })
     }
 }

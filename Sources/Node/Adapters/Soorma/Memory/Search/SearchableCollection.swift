@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Search
 import Soorma
 
 /// Documents of one kind that are searched, in partitions that are searched apart. Made from documents alone, so nodes
@@ -11,9 +12,9 @@ struct SearchableCollection: Sendable {
 
     /// What is searched of one document.
     struct Entry: Sendable {
-        let partition: [UInt8]
+        let partition: Name
         /// Nil if it is for all users.
-        let user: String?
+        let user: Name?
         let isPublic: Bool
         let created: HybridTimestamp
         let parts: [String]
@@ -30,16 +31,16 @@ struct SearchableCollection: Sendable {
     private struct Partition: Sendable {
         var index = SearchIndex()
         /// By number.
-        var entries: [(key: [UInt8], created: HybridTimestamp)?] = []
+        var entries: [(key: Name, created: HybridTimestamp)?] = []
         var audiences: [Audience] = []
         /// The users who have entries, and some who had.
         private var users = ByteMap<()>()
         var free: [UInt32] = []
 
-        mutating func set(_ number: UInt32, _ key: [UInt8], _ entry: Entry) {
+        mutating func set(_ number: UInt32, _ key: Name, _ entry: Entry) {
             entries[Int(number)] = (key, entry.created)
             let user = entry.user.map { user in
-                let name = Array(user.utf8)
+                let name = user.bytes
                 return Int32(users.index(of: name.span.bytes, default: ()))
             }
             audiences[Int(number)] = Audience(user: user, isPublic: entry.isPublic)
@@ -59,8 +60,8 @@ struct SearchableCollection: Sendable {
         }
 
         /// Tells which entries a user may find.
-        func audience(of user: String, includePublic: Bool) -> (UInt32) -> Bool {
-            let name = Array(user.utf8)
+        func audience(of user: Name, includePublic: Bool) -> (UInt32) -> Bool {
+            let name = user.bytes
             let user = users.index(of: name.span.bytes).map(Int32.init)
             return { [audiences] number in
                 let audience = audiences[Int(number)]
@@ -68,7 +69,7 @@ struct SearchableCollection: Sendable {
             }
         }
 
-        mutating func add(_ key: [UInt8], _ entry: Entry) -> UInt32 {
+        mutating func add(_ key: Name, _ entry: Entry) -> UInt32 {
             let number = free.popLast() ?? UInt32(entries.count)
             if number == entries.count {
                 entries.append(nil)
@@ -87,18 +88,18 @@ struct SearchableCollection: Sendable {
 
     private let kind: DocumentKind
     /// Reads what is searched of a document; nil if it does not exist.
-    private let read: @Sendable (_ key: [UInt8], borrowing DocumentMap) -> Entry?
+    private let read: @Sendable (_ key: Name, borrowing DocumentMap) -> Entry?
     private var stale = StaleDocuments()
     /// Keys of documents that are still to be read, the next one last.
-    private var waiting: [[UInt8]] = []
-    private var partitions: [[UInt8]: Partition] = [:]
+    private var waiting: [Name] = []
+    private var partitions: [Name: Partition] = [:]
     /// The partition of each document, and its number there.
-    private var positions = ByteMap<(partition: [UInt8], number: UInt32)>()
+    private var positions = [Name: (partition: Name, number: UInt32)]()
     /// About the memory that the indexes take, and that of the vectors among it, in bytes.
     private(set) var indexBytes = 0
     private(set) var vectorBytes = 0
 
-    init(_ kind: DocumentKind, _ read: @escaping @Sendable (_ key: [UInt8], borrowing DocumentMap) -> Entry?) {
+    init(_ kind: DocumentKind, _ read: @escaping @Sendable (_ key: Name, borrowing DocumentMap) -> Entry?) {
         (self.kind, self.read) = (kind, read)
     }
 
@@ -118,8 +119,8 @@ struct SearchableCollection: Sendable {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
             if isEverything {
-                (partitions, positions, indexBytes, vectorBytes) = ([:], ByteMap(), 0, 0)
-                waiting = documents.names(prefix: kind.prefix).reversed()
+                (partitions, positions, indexBytes, vectorBytes) = ([:], [:], 0, 0)
+                waiting = documents.names(prefix: kind.prefix).reversed().map { Name(bytes: $0) }
             } else {
                 waiting += keys.reversed()
             }
@@ -133,22 +134,21 @@ struct SearchableCollection: Sendable {
         }
     }
 
-    private mutating func replace(_ key: [UInt8], _ entry: Entry?) {
-        if let position = positions.index(of: key.span.bytes) {
-            let (partition, number) = positions.values[position]
+    private mutating func replace(_ key: Name, _ entry: Entry?) {
+        if let (partition, number) = positions[key] {
             if let entry, entry.partition == partition {
                 return change(partition) { $0.set(number, key, entry) }
             }
             change(partition) { $0.remove(number) }
-            positions.remove(at: position)
+            positions[key] = nil
         }
         guard let entry else { return }
         var number: UInt32 = 0
         change(entry.partition) { number = $0.add(key, entry) }
-        _ = positions.index(of: key.span.bytes, default: (entry.partition, number))
+        positions[key] = (entry.partition, number)
     }
 
-    private mutating func change(_ key: [UInt8], _ body: (inout Partition) -> Void) {
+    private mutating func change(_ key: Name, _ body: (inout Partition) -> Void) {
         // Taken out of the dictionary, so that nothing is copied.
         var partition = partitions.removeValue(forKey: key) ?? Partition()
         indexBytes -= partition.index.byteCount
@@ -164,23 +164,23 @@ struct SearchableCollection: Sendable {
 
     /// The best documents of a partition for a query, at most so many; of equal ones that whose key comes first.
     mutating func search(
-        _ partition: [UInt8], _ query: SearchIndex.Query, most: Int, for user: String, includePublic: Bool = false
-    ) -> [(key: [UInt8], score: Double)] {
+        _ partition: Name, _ query: SearchIndex.Query, most: Int, for user: Name, includePublic: Bool = false
+    ) -> [(key: Name, score: Double)] {
         guard let entries = partitions[partition]?.entries,
             let isWanted = partitions[partition]?.audience(of: user, includePublic: includePublic)
         else { return [] }
-        func key(_ number: UInt32) -> [UInt8] { entries[Int(number)]?.key ?? [] }
+        func key(_ number: UInt32) -> Name { entries[Int(number)]?.key ?? "" }
         let hits = partitions[partition]?.index.search(
             query, most: most, where: isWanted,
-            isBefore: { key($0).lexicographicallyPrecedes(key($1)) })
+            isBefore: { key($0) < key($1) })
         return (hits ?? []).map { (key($0.number), $0.score) }
     }
 
     /// The newest documents of a partition, at most so many.
-    func newest(_ partition: [UInt8], most: Int, for user: String) -> [[UInt8]] {
+    func newest(_ partition: Name, most: Int, for user: Name) -> [Name] {
         guard let partition = partitions[partition] else { return [] }
         let isWanted = partition.audience(of: user, includePublic: false)
-        var best: [(key: [UInt8], created: HybridTimestamp)] = []
+        var best: [(key: Name, created: HybridTimestamp)] = []
         for (number, entry) in partition.entries.enumerated() {
             guard let found = entry, isWanted(UInt32(number)) else { continue }
             if best.count == most, let last = best.last, last.created > found.created { continue }

@@ -3,13 +3,12 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Search
 import Soorma
 
 /// The part of the memory service that is searched: knowledge, procedures, and what agents and users have said to each
 /// other.
 struct SearchableMemory: Sendable {
-    typealias Answer = SoormaMemory.Answer
-
     /// The most bytes of a content, and of metadata.
     static let maximumContentBytes = 64 << 10
     /// The pause between two turns of indexing, in milliseconds. With `turnBytes` it leaves about four fifths of the
@@ -51,9 +50,9 @@ struct SearchableMemory: Sendable {
     var wake: Instant? { isRefreshDue ? nextTurn : nil }
 
     /// Indexes documents, a little at a time.
-    mutating func advance(_ tx: borrowing Transaction, now: Instant) {
-        guard isRefreshDue, nextTurn <= now else { return }
-        nextTurn = now.advanced(milliseconds: Self.pauseMs)
+    mutating func advance(_ tx: borrowing Transaction) {
+        guard isRefreshDue, nextTurn <= tx.now else { return }
+        nextTurn = tx.now.advanced(milliseconds: Self.pauseMs)
         guard !tx.cluster.isCatchingUp else { return }
         knowledge.refresh(tx.documents, bytes: turnBytes)
         procedures.refresh(tx.documents, bytes: turnBytes)
@@ -78,66 +77,6 @@ struct SearchableMemory: Sendable {
 
     // MARK: - Requests
 
-    mutating func answer(
-        _ request: SearchRequest, of tenancy: Tenancy, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        switch request {
-        case .storeKnowledge:
-            let draft = try Knowledge.read(try RequestBody(soorma: body), of: tenancy)
-            let reply = try store(draft, &tx)
-            return Answer(Knowledge.json(draft.key, score: nil, tx.documents), reply)
-        case .storeProcedure:
-            let fields = try RequestBody(soorma: body)
-            let user = try fields.text("userId")
-            // The body names the user that the procedure is for. Without one, it is for every user of the tenant.
-            try tx.check([Tenancy(tenant: tenancy.tenant, user: user).need(writes: true, wholeTenant: user == nil)])
-            let draft = try Procedure.read(fields, of: tenancy)
-            let reply = try store(draft, &tx)
-            return Answer(Procedure.json(draft.key, for: tenancy.user, score: nil, tx.documents), reply)
-        case .queryKnowledge(let query, let limit, let includePublic):
-            let vector = try Embedding.read(try RequestBody(soorma: body, mayBeEmpty: true))
-            guard vector != nil || !query.isEmpty else {
-                throw .badQuery("query", "required, the words to look for; or send {\"embedding\": […]} as the body")
-            }
-            return try search(
-                SearchIndex.Query(words: query, vector: vector), most: limit, includePublic: includePublic, of: tenancy,
-                tx)
-        case .procedures(let agent, let query, let limit):
-            procedures.refresh(tx.documents, bytes: queryBytes)
-            try checkReady(behind: procedures.behind)
-            let partition = Procedure.partition(tenancy.tenant, agent)
-            var found = procedures.search(partition, SearchIndex.Query(words: query), most: limit, for: tenancy.user)
-            if found.isEmpty {
-                // General instructions help an agent more than none.
-                found = procedures.newest(partition, most: limit, for: tenancy.user).map { ($0, 0) }
-            }
-            return Answer(
-                [UInt8](
-                    array: found.map { Procedure.json($0.key, for: tenancy.user, score: $0.score, tx.documents) }))
-        case .deleteKnowledge(let id):
-            return try delete(.knowledge, id, of: tenancy, "a query says ids, and whose they are", &tx)
-        case .deleteProcedure(let id):
-            return try delete(.procedure, id, of: tenancy, "GET …/procedural/context says ids", &tx)
-        case .logInteraction: return try logInteraction(of: tenancy, body, &tx)
-        case .recentInteractions(let agent, let limit):
-            return Answer(recentInteractions(with: agent, limit: limit, of: tenancy, tx))
-        case .searchInteractions(let agent, let query, let limit):
-            return Answer(try searchInteractions(with: agent, query, limit: limit, of: tenancy, tx))
-        }
-    }
-
-    /// Searches the knowledge of a tenant.
-    mutating func search(
-        _ query: SearchIndex.Query, most: Int, includePublic: Bool, of tenancy: Tenancy, _ tx: borrowing Transaction
-    ) throws(NodeError) -> Answer {
-        knowledge.refresh(tx.documents, bytes: queryBytes)
-        try checkReady(behind: knowledge.behind)
-        let found = knowledge.search(
-            Knowledge.partition(tenancy.tenant), query, most: most, for: tenancy.user, includePublic: includePublic)
-        let by = query.vector == nil ? "words" : "meaning"
-        return Answer([UInt8](array: found.map { Knowledge.json($0.key, score: $0.score, by: by, tx.documents) }))
-    }
-
     /// Refuses a search if indexing the documents that wait would take longer than one request may.
     mutating func checkReady(behind: Int) throws(NodeError) {
         guard behind == 0 else {
@@ -150,11 +89,11 @@ struct SearchableMemory: Sendable {
         counters.queries += 1
     }
 
-    /// Writes what a request changes of a document, which is created if it does not exist. Returns the head of the
-    /// answer.
-    private mutating func store(
+    /// Writes what a request changes of a document, which is created if it does not exist. Returns the stamp of the
+    /// write, if any.
+    mutating func store(
         _ draft: SearchableDraft, _ tx: inout Transaction
-    ) throws(NodeError) -> Reply {
+    ) throws(NodeError) -> HybridTimestamp? {
         let name = draft.kind.name(draft.key)
         let isNew = !tx.documents.exists(name)
         // Ids are not cryptographic hashes, so a client could construct the id of another user's document.
@@ -192,28 +131,28 @@ struct SearchableMemory: Sendable {
             fields.set(field, value)
         }
         let changes = fields.changes(of: name, in: tx.documents)
-        if isNew { return Reply(status: 200, stamp: try tx.create(name, changes)) }
-        return Reply(status: 200, stamp: changes.isEmpty ? nil : try tx.put(name, changes))
+        if isNew { return try tx.create(name, changes) }
+        return changes.isEmpty ? nil : try tx.put(name, changes)
     }
 
     /// Removes a document that belongs to the user, or to all users.
-    private func delete(
-        _ kind: DocumentKind, _ id: String, of tenancy: Tenancy, _ advice: String, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
+    func delete(
+        _ kind: DocumentKind, _ id: Name, of tenancy: Tenancy, _ advice: String, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<NoContent> {
         let name = kind.name(Tenancy.key(tenancy.tenant, id))
         let owner = tx.documents.value(of: "userId", in: name)
-        guard tx.documents.exists(name), owner == nil || owner == tenancy.user.json else {
+        guard tx.documents.exists(name), owner == nil || owner == tenancy.user.encoded() else {
             throw .notFound("\(tenancy.user.shown) has no \(kind.rawValue) \(id.shown); \(advice)")
         }
         if owner == nil { try tx.check([tenancy.need(writes: true, wholeTenant: true)]) }
-        return Answer([], Reply(status: 204, stamp: try tx.put(name, [.remove])))
+        return .noContent(stamp: try tx.put(name, [.remove]))
     }
 }
 
 /// What a request wants stored in a document that is searched.
 struct SearchableDraft {
     let kind: DocumentKind
-    let key: [UInt8]
+    let key: Name
     /// All fields that the document is to have, and with nil those that it is not to have.
     let fields: [(name: String, value: [UInt8]?)]
     let vector: [Float]?
@@ -228,30 +167,62 @@ extension UUID {
     }
 }
 
-extension RequestBody {
-    /// A string that is searched. It has to be there.
-    func searchableText(_ name: StaticString) throws(NodeError) -> String {
-        guard let value = self[name] else { throw .invalid(field: name, "required, a non-empty string") }
-        guard let text = value.string, !text.isEmpty else {
-            throw .invalid(field: name, "expected a non-empty string, found \(value.phrase)")
-        }
-        try Self.check(text.utf8.count, name)
-        return text
+/// The id in the path of a piece of knowledge or a procedure.
+struct SearchablePath: JSONRecord {
+    var id: Name = ""
+
+    static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The id from the response that stored it.")]
+}
+
+/// A search among the data of one agent.
+struct AgentSearch: JSONRecord {
+    var agent: Name = "", words = ""
+
+    static let fields: [JSONField<Self>] = [
+        .required("agent_id", \.agent, .name, "The agent's id."),
+        .required("q", \.words, .text(bytes: 1...Int.max), "The words to look for."),
+    ]
+}
+
+extension JSONField {
+    /// The text that is searched.
+    static func content(_ path: Path<String>) -> Self {
+        let type = JSONType<String>.text(bytes: 1...Int.max)
+        return required("content", path, type.limited { $0.utf8.count }, "At most 64 KiB of UTF-8.")
     }
 
-    /// An object of the client's own, as JSON; empty if it is not given.
-    func metadata() throws(NodeError) -> [UInt8] {
-        let metadata = JSONValue.object(try object("metadata") ?? []).encoded()
-        try Self.check(metadata.count, "metadata")
-        return metadata
+    static func metadata(_ path: Path<JSONValue>) -> Self {
+        field("metadata", path, JSONType<JSONValue>.object.limited { $0.encoded().count }, "At most 64 KiB.")
     }
 
-    private static func check(_ bytes: Int, _ name: StaticString) throws(NodeError) {
-        guard bytes > SearchableMemory.maximumContentBytes else { return }
-        throw NodeError(
-            status: 413,
-            message:
-                "\(name): may have \(SearchableMemory.maximumContentBytes) bytes, and this one has \(bytes); store it "
-                + "in parts")
+    static func embedding(_ path: Path<[Float]?>) -> Self {
+        field("embedding", path, .optional(Embedding.type), "A vector of the text. Not all numbers may be zero.")
     }
+
+    static func resultLimit(_ path: Path<Int>) -> Self {
+        field("limit", path, .integer(1...100), "The most results.").inQuery
+    }
+
+    static func score(_ value: @escaping @Sendable (Record) -> Double?) -> Self {
+        let about =
+            "How well it matches, comparable only within one response; null unless it is the result of a search."
+        return computed("score", value, .nullable(.number(0...1)), about)
+    }
+}
+
+extension JSONType {
+    fileprivate func limited(_ byteCount: @escaping @Sendable (Value) -> Int) -> Self {
+        converting(
+            read: { value in
+                let (bytes, most) = (byteCount(value), SearchableMemory.maximumContentBytes)
+                guard bytes > most else { return value }
+                throw NodeError(
+                    status: 413, message: "may have \(most) bytes, and this one has \(bytes); store it in parts")
+            }, write: { $0 })
+    }
+}
+
+extension MemoryDocument {
+    /// The vector of a document, if it belongs to this text.
+    func embedding(of text: String) -> [Float]? { self[Embedding.field].flatMap { Embedding.decoded($0, of: text) } }
 }

@@ -1,12 +1,11 @@
 /// Compares vectors with that of a query by the angle between them. The caller numbers the vectors.
 ///
 /// A few thousand vectors of the query's dimension are all compared. Of more, only those are whose signs differ least from the
-/// query's: `SignSketch` makes 5 MB of 100,000 vectors of 384 numbers, and not 150. `docs/reference/soorma-recall.md` says how many of
-/// the best are found.
+/// query's: `SignSketch` makes 5 MB of 100,000 vectors of 384 numbers, and not 150.
 ///
 /// Vectors are stored with length 1 in 32-bit floats, so the cosine is a scalar product. It is added up in eight lanes
 /// in a fixed order, so all nodes that have the same vectors compute the same scores, to the last bit.
-struct VectorIndex: Sendable {
+package struct VectorIndex: Sendable {
     typealias Lanes = SIMD8<Float>
 
     /// The vectors of one dimension, back to back. Each is padded with zeroes to whole lanes.
@@ -28,10 +27,10 @@ struct VectorIndex: Sendable {
 
     var count: Int { positions.count }
     /// The memory that the vectors take, in bytes.
-    private(set) var byteCount = 0
+    package private(set) var byteCount = 0
 
     /// The memory that a vector of so many dimensions takes, in bytes.
-    static func bytes(_ dimension: Int) -> Int {
+    package static func bytes(_ dimension: Int) -> Int {
         width(dimension) * MemoryLayout<Lanes>.stride + SignSketch.bytes(width: width(dimension) * Lanes.scalarCount)
             + 48
     }

@@ -1,26 +1,28 @@
-import Search
-
 /// Finds the best of texts and vectors for a query. The caller numbers them.
 ///
 /// `TextIndex` ranks words, and `VectorIndex` vectors. A query with a client's own vector and with words is ranked by the mean of both
 /// scores, and an entry without such a vector by that of its text. Where a gateway has said what the query means, the better of both
 /// counts.
-struct SearchIndex: Sendable {
-    struct Hit: Equatable, Sendable {
-        let number: UInt32
+package struct SearchIndex: Sendable {
+    package struct Hit: Equatable, Sendable {
+        package let number: UInt32
         /// From 0 to 1; comparable within one query only.
-        let score: Double
+        package let score: Double
     }
 
     /// What is searched for.
-    struct Query: Sendable {
+    package struct Query: Sendable {
         var words: String
-        var vector: [Float]?
+        package var vector: [Float]?
         /// How much texts have in common that have nothing to do with each other, by the model that made the vector; nil for a
         /// client's own vector.
         var unrelated: Double?
 
-        /// Turns a cosine into a score as Soorma's SDK expects it: related texts are above 0.7, unrelated ones below 0.5.
+        package init(words: String, vector: [Float]? = nil, unrelated: Double? = nil) {
+            (self.words, self.vector, self.unrelated) = (words, vector, unrelated)
+        }
+
+        /// Turns a cosine into a score that does not depend on the model: related texts are above 0.7, unrelated ones below 0.5.
         func score(_ cosine: Double) -> Double {
             guard let unrelated else { return cosine }
             return max(0, (cosine - unrelated) / max(0.01, 1 - unrelated)).squareRoot().squareRoot()
@@ -28,23 +30,25 @@ struct SearchIndex: Sendable {
     }
 
     private(set) var texts = TextIndex()
-    private(set) var vectors = VectorIndex()
+    package private(set) var vectors = VectorIndex()
     /// About the memory that it takes, in bytes.
-    var byteCount: Int { texts.byteCount + vectors.byteCount }
+    package var byteCount: Int { texts.byteCount + vectors.byteCount }
+
+    package init() {}
 
     /// Sets the text and the vector of a number.
-    mutating func set(_ number: UInt32, _ parts: [String], vector: [Float]? = nil) {
+    package mutating func set(_ number: UInt32, _ parts: [String], vector: [Float]? = nil) {
         texts.set(number, parts)
         vectors.set(number, vector)
     }
 
-    mutating func remove(_ number: UInt32) {
+    package mutating func remove(_ number: UInt32) {
         texts.remove(number)
         vectors.remove(number)
     }
 
     /// The best of the wanted entries for a query, at most so many. `isBefore` orders those with equal scores.
-    mutating func search(
+    package mutating func search(
         _ query: Query, most: Int, where isWanted: (UInt32) -> Bool, isBefore: @escaping (UInt32, UInt32) -> Bool
     ) -> [Hit] {
         var best = BestHits(most, isBefore: isBefore)

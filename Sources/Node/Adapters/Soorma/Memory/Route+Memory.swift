@@ -1,0 +1,76 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Soorma
+
+/// Whose data a route is about, which determines the grants that it needs.
+enum MemoryScope {
+    case user, tenant
+    /// A write to a document of the tenant, whose response includes data that others have stored.
+    case merged
+}
+
+/// The input of a route, with the tenant and the user.
+private struct Scoped<Input: JSONRecord>: SoormaBody {
+    var input = Input(), tenancy = Tenancy()
+
+    static var requestSchemaName: String? { Input.requestSchemaName }
+    static var fields: [JSONField<Self>] { [.inline(\.input), .inline(\.tenancy)] }
+}
+
+extension Route<SoormaMemory> {
+    private static let tag = Tag("Soorma: memory", label: "soorma_memory", readsAgent: false, dialect: .soorma)
+
+    /// A route below `/v1/memory`. It checks the grants for the tenant and the user before the handler runs.
+    static func memory<Input: JSONRecord, Output>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", of scope: MemoryScope,
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:],
+        handler: @escaping @Sendable (inout SoormaMemory, Input, Tenancy, inout Transaction) throws -> Response<Output>
+    ) -> Self {
+        let writes = traits?.isWrite ?? (method != .get)
+        let verbs = scope == .merged ? [true, false] : [writes]
+        return Route(
+            method, "/v1/memory/\(path)", summary, about: about, tag: tag,
+            needs: verbs.map { $0 ? .write(.memory) : .read(.memory) }, traits: traits, statuses: statuses
+        ) { (memory, request: Scoped<Input>, tx) in
+            try tx.check(verbs.map { request.tenancy.need(writes: $0, wholeTenant: scope != .user) })
+            if scope != .user { try memory.prepare(tx) }
+            return try handler(&memory, request.input, request.tenancy, &tx)
+        }
+    }
+}
+
+/// Descriptions of statuses that many routes have.
+enum MemoryStatus {
+    static let tooLong =
+        "A value is longer than \(MemoryChanges.maximumValueBytes >> 10) KiB, or the whole document than "
+        + "\(MemoryChanges.maximumBytes >> 10) KiB."
+    static let contentTooLong = "The content or the metadata is longer than 64 KiB."
+    static let full = "A limit is reached; `message` says which."
+    static let noContext = "There is no such context."
+}
+
+extension JSONType<Name?> {
+    /// An optional short text, which may be empty.
+    static let short = Self.optional(.name(bytes: 0...Name.maximumBytes))
+}
+
+extension Response {
+    /// Shows a document that the request has just written.
+    static func written(_ body: Body?, stamp: HybridTimestamp?) throws(NodeError) -> Self {
+        guard let body else { throw NodeError(status: 500, message: "the document is missing after it was written") }
+        return .ok(body, stamp: stamp)
+    }
+
+    /// A list that is cut only by its size.
+    static func bulk<Item>(_ items: some Sequence<Item?>) -> Self where Body == [Item] {
+        var (out, type) = ([UInt8(ascii: "[")], Item.jsonType)
+        for case let item? in items {
+            guard out.count < Paging.maximumBulkBytes else { break }
+            if out.count > 1 { out.append(UInt8(ascii: ",")) }
+            type.write(item, into: &out)
+        }
+        return .other(Reply(status: 200), Encoded<Body>(bytes: out + [UInt8(ascii: "]")]))
+    }
+}

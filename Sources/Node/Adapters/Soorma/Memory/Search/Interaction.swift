@@ -1,0 +1,136 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Search
+import Soorma
+
+/// The value of a field `i/<stamp>` of a conversation.
+private struct Message: JSONRecord {
+    var role = "", content = "", metadata = JSONValue.object([])
+
+    static let fields: [JSONField<Self>] = [
+        .required("role", \.role, .oneOf(["user", "assistant", "system", "tool"])), .content(\.content),
+        .metadata(\.metadata),
+    ]
+}
+
+private struct NewInteraction: JSONRecord {
+    var agent: Name = "", message = Message(), vector: [Float]?
+
+    static let requestSchemaName: String? = "SoormaInteractionWrite"
+    static let fields: [JSONField<Self>] = [
+        .required("agentId", \.agent, .name), .inline(\.message), .embedding(\.vector),
+    ]
+}
+
+private struct Interaction: JSONView {
+    let tenancy: Tenancy, agent: Name, stamp: HybridTimestamp, createdMs: UInt64, message: Message
+    var score: Double?
+
+    static let schemaName: String? = "SoormaInteraction"
+    static let fields: [JSONField<Self>] = [
+        .computed("id", { UUID(named: [$0.tenancy.conversation(with: $0.agent).text, $0.stamp.description]) }, .uuid),
+        .computed("tenantId", \.tenancy.tenant, .anyName), .computed("userId", \.tenancy.user, .anyName),
+        .computed("agentId", \.agent, .anyName), .inline(computed: \.message),
+        .computed("createdAt", \.createdMs, .time),
+        .score(\.score),
+    ]
+}
+
+private struct RecentQuery: JSONRecord {
+    var agent: Name = "", limit = 10
+
+    static let fields: [JSONField<Self>] = [
+        .required("agent_id", \.agent, .name, "The agent's id."), .resultLimit(\.limit),
+    ]
+}
+
+private struct InteractionQuery: JSONRecord {
+    var search = AgentSearch(), limit = 10
+
+    static let fields: [JSONField<Self>] = [.inline(\.search), .resultLimit(\.limit)]
+}
+
+/// The conversations of agents and users.
+extension SoormaMemory {
+    static let interactionRoutes: [Route<Self>] = [
+        .memory(
+            .post, "episodic", "Log an interaction",
+            about: "For each agent and user, the newest 10,000 interactions are kept, up to 16 MiB.", of: .user,
+            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
+        ) { try $0.searchable.log($1, of: $2, &$3) },
+        .memory(.get, "episodic/recent", "List the interactions of an agent and a user, the newest first", of: .user) {
+            (memory, query: RecentQuery, tenancy, tx) -> Response<[Interaction]> in
+            let key = tenancy.conversation(with: query.agent)
+            let newest = memory.searchable.conversations.newest(key, most: query.limit, tx)
+            return try interactions(newest.map { ($0, nil) }, with: query.agent, of: tenancy, tx)
+        },
+        .memory(.get, "episodic/search", "Search the interactions of an agent and a user, the best first", of: .user) {
+            (memory, query: InteractionQuery, tenancy, tx) -> Response<[Interaction]> in
+            let key = tenancy.conversation(with: query.search.agent)
+            let behind = memory.searchable.conversations.index(key, tx)
+            try memory.searchable.checkReady(behind: behind)
+            let found = memory.searchable.conversations.search(key, query.search.words, most: query.limit)
+            return try interactions(found.map { ($0.stamp, $0.score) }, with: query.search.agent, of: tenancy, tx)
+        },
+    ]
+
+    private static func interactions(
+        _ found: [(stamp: HybridTimestamp, score: Double?)], with agent: Name, of tenancy: Tenancy,
+        _ tx: borrowing Transaction
+    ) throws -> Response<[Interaction]> {
+        let name = DocumentKind.episodes.name(tenancy.conversation(with: agent))
+        return .bulk(
+            try found.map { stamp, score -> Interaction? in
+                guard let value = tx.documents.value(of: "\(Conversations.prefix)\(stamp)", in: name) else {
+                    return nil
+                }
+                return Interaction(
+                    tenancy: tenancy, agent: agent, stamp: stamp, createdMs: tx.wallMs(of: stamp),
+                    message: try Message.jsonType.read(stored: value, at: "interaction \(stamp)"), score: score)
+            })
+    }
+}
+
+extension SearchableMemory {
+    fileprivate mutating func log(
+        _ new: NewInteraction, of tenancy: Tenancy, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Interaction> {
+        let (key, value) = (tenancy.conversation(with: new.agent), new.message.encoded())
+        let name = DocumentKind.episodes.name(key)
+        let isNew = !tx.documents.exists(name)
+        conversations.refresh(tx.documents)
+        guard !isNew || conversations.count < conversations.maximumDocuments else {
+            throw .noRoom(
+                &counters.refused,
+                "there are \(conversations.count) conversations of an agent and a user already, which is the most; log "
+                    + "what is said under one that is there")
+        }
+        // A stamp of its own, so that the name is unique, whichever nodes write at the same time.
+        let stamp = tx.cluster.uniqueStamp()
+        var fields = FieldChanges()
+        fields.set("\(Conversations.prefix)\(stamp)", value)
+        if let vector = new.vector {
+            fields.set("\(Conversations.vectorPrefix)\(stamp)", Embedding.encoded(vector, of: new.message.content))
+        }
+        let dropped = conversations.surplus(key, adding: value.count, tx)
+        for old in dropped {
+            fields.set("\(Conversations.prefix)\(old)", nil)
+            fields.set("\(Conversations.vectorPrefix)\(old)", nil)
+        }
+        // Without removing leftovers first: what the other side of a partition has logged stays.
+        let changes = (isNew ? [.create] : []) + fields.changes(of: name, in: tx.documents)
+        let written = try tx.put(name, changes)
+        conversations.note(key, added: stamp, bytes: value.count, dropped: dropped)
+        counters.dropped += dropped.count
+        let interaction = Interaction(
+            tenancy: tenancy, agent: new.agent, stamp: stamp, createdMs: tx.wallMs(of: stamp), message: new.message)
+        return .ok(interaction, stamp: written)
+    }
+}
+
+extension Tenancy {
+    /// The key of the document.
+    fileprivate func conversation(with agent: Name) -> Name { Tenancy.key(tenant, user, agent) }
+}

@@ -1,0 +1,62 @@
+import JSON
+import Kit
+
+extension Dialect {
+    /// The conventions of Soorma's services, which use FastAPI. Its SDKs read the reason of an error from `detail`.
+    package static let soorma = {
+        var dialect = Dialect()
+        (dialect.strictness, dialect.invalidStatus, dialect.streamsToBrowsers) = (.ignoringUnknownFields, 422, false)
+        dialect.errorBody = { ["message": .string($0.message), "detail": .string($0.message)] }
+        return dialect
+    }()
+}
+
+/// A request body as Soorma's SDKs send it. Their models have one name for JSON (`agentId`) and one for Python
+/// (`agent_id`). Both are accepted, but not together. Declare the first.
+package protocol SoormaBody: JSONRecord {}
+
+extension SoormaBody {
+    package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue { json.camelCased() }
+}
+
+extension JSONValue {
+    /// Renames the fields of an object from `agent_id` to `agentId`; with `known`, only those that get one of these names.
+    package func camelCased(known: [String]? = nil) -> JSONValue {
+        guard case .object(let fields) = self else { return self }
+        return .object(
+            fields.map { key, value in
+                let name = Self.camelCase(key)
+                return (known?.contains { $0.isSame(as: name) } ?? true ? name : key, value)
+            })
+    }
+
+    /// The object in the field `name`, or the whole body if there is no such field.
+    package func unwrapping(_ name: String) throws(NodeError) -> JSONValue {
+        guard case .object(let fields) = self, let inner = fields.first(where: { $0.key.isSame(as: name) })?.value
+        else { return self }
+        guard case .object = inner else { throw NodeError.expected("an object", found: inner).located(at: name) }
+        return inner
+    }
+
+    package static func camelCase(_ name: String) -> String {
+        var out: [UInt8] = []
+        let underscore = UInt8(ascii: "_")
+        for byte in name.utf8 {
+            let isLetter = (UInt8(ascii: "a")...UInt8(ascii: "z")).contains(byte)
+            if isLetter, out.last == underscore, out.dropLast().last ?? underscore != underscore {
+                out[out.count - 1] = byte & ~0x20
+            } else {
+                out.append(byte)
+            }
+        }
+        return String(decoding: out, as: UTF8.self)
+    }
+}
+
+extension NodeError {
+    /// A write would exceed a limit of its service, which counts such refusals.
+    package static func noRoom(_ refused: inout Int, _ message: String) -> NodeError {
+        refused += 1
+        return NodeError(status: 507, message: message)
+    }
+}
