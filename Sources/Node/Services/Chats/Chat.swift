@@ -13,13 +13,20 @@ extension DocumentKind {
 
 /// One chat: what its documents say, and its messages.
 ///
-/// Besides the fields of `Participant`, the document `chat/<id>` holds `chat_type`, `created_by`, `created`
-/// (milliseconds), `topic` and `join`, each JSON, and `born/<node>` (8 bytes): the packed time at which
-/// that node created the chat. The earliest counts. Older messages belong to a deleted chat of the same id.
+/// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the packed time at which that node
+/// created the chat. The earliest counts. Older messages belong to a deleted chat with the same id.
 struct Chat: Sendable {
-    static let memberPrefix = "member/"
-    static let rolePrefix = "role/"
-    static let createdPrefix = "born/"
+    enum Field {
+        static let members = Table(.chat, "member", Participant.Membership.jsonType)
+        static let roles = Table(.chat, "role", ChatRole.jsonType)
+        static let type = Stored<ChatType>(.chat, "chat_type", .choice)
+        static let join = Stored<ChatJoin>(.chat, "join", .choice)
+        static let creator = Stored(.chat, "created_by", .anyName)
+        static let createdMs = Stored<UInt64>(.chat, "created", .count)
+        static let topic = Stored(.chat, "topic", .text)
+        static let processor = Stored(.chat, "processor", ChatProcessor.jsonType)
+        static let bornPrefix = "born/"
+    }
 
     /// The most agents that are noted in one chat.
     static let maximumParticipants = 65_536
@@ -28,7 +35,7 @@ struct Chat: Sendable {
     private(set) var exists = false
     private(set) var type = ChatType.group
     private(set) var join = ChatJoin.invite
-    private(set) var creator = ""
+    private(set) var creator: Name = ""
     private(set) var topic: String?
     /// Who looks at messages before they are stored.
     private(set) var processor: ChatProcessor?
@@ -54,8 +61,8 @@ struct Chat: Sendable {
     // MARK: - Participants
 
     subscript(participant: Int) -> Participant { participants.values[participant] }
-    func name(of participant: Int) -> String { String(decoding: participants.keys[participant], as: UTF8.self) }
-    func participant(_ agent: String) -> Int? { participants.index(of: Array(agent.utf8).span.bytes) }
+    func name(of participant: Int) -> Name { Name(bytes: participants.keys[participant]) }
+    func participant(_ agent: Name) -> Int? { participants.index(of: agent.bytes.span.bytes) }
 
     /// The number of an agent, which is noted if it is new; nil if too many are.
     mutating func number(of agent: RawSpan) -> Int? {
@@ -86,7 +93,7 @@ struct Chat: Sendable {
         return participant == actingAdmin || role == .owner ? .admin : role
     }
 
-    func role(of agent: String) -> ChatRole? { participant(agent).flatMap { role(of: $0) } }
+    func role(of agent: Name) -> ChatRole? { participant(agent).flatMap { role(of: $0) } }
 
     private mutating func findLeaders() {
         (owner, actingAdmin, memberCount) = (nil, nil, 0)
@@ -113,7 +120,7 @@ struct Chat: Sendable {
 
     // MARK: - Messages
 
-    mutating func file(_ entry: ChatTimeline.Entry, _ log: borrowing ReplicatedLog) {
+    mutating func file(_ entry: ChatTimeline.Entry, _ log: borrowing LogReader) {
         let sender = Int(entry.sender)
         participants.values[sender].firstMessage = min(self[sender].firstMessage, entry.time)
         timeline.insert(entry, log)
@@ -148,7 +155,7 @@ struct Chat: Sendable {
     }
 
     /// How many messages a member has not read. Its receipts must have been read.
-    mutating func unread(_ participant: Int, _ log: borrowing ReplicatedLog) -> Int {
+    mutating func unread(_ participant: Int, _ log: borrowing LogReader) -> Int {
         guard exists, self[participant].isMember else { return 0 }
         let mark = max(self[participant].readThrough, createdAt == 0 ? 0 : createdAt - 1)
         let participants = participants.values
@@ -158,36 +165,37 @@ struct Chat: Sendable {
     // MARK: - Documents
 
     /// A chat as its document says, without its messages.
-    init(_ id: String, _ tx: borrowing Transaction) { _ = read(id, tx) }
+    init(_ id: Name, _ tx: borrowing Transaction) { _ = read(id, tx) }
 
     /// Reads its document again. Returns the participants whose membership has changed.
-    mutating func read(_ id: String, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
+    mutating func read(_ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
         var changed: [Int] = []
         var isListed = Array(repeating: false, count: participants.count)
-        (type, join, creator, topic, createdAt, createdMs) = (.group, .invite, "", nil, .max, 0)
-        processor = nil
+        func setting<Value>(_ field: Stored<Value>) -> Value? { Self.reporting(id, tx) { try field.value(of: id, tx) } }
+        func parse<Value>(_ bytes: [UInt8], as type: JSONType<Value>) -> Value? {
+            Self.reporting(id, tx) { try type.read(stored: bytes, at: "of a chat member") }
+        }
+        (type, join) = (setting(Field.type) ?? .group, setting(Field.join) ?? .invite)
+        (creator, topic, processor) = (setting(Field.creator) ?? "", setting(Field.topic), setting(Field.processor))
+        (createdAt, createdMs) = (.max, setting(Field.createdMs) ?? 0)
         for number in participants.values.indices { participants.values[number].role = nil }
         let name = Array(DocumentKind.chat.name(id).utf8)
         exists =
             tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
-                if let agent = field.range(after: Self.memberPrefix) {
+                if let agent = field.range(after: Field.members.prefix) {
                     guard let number = number(of: field.extracting(agent)) else { return }
                     while isListed.count <= number { isListed.append(false) }
                     isListed[number] = true
                     guard isAnew || self[number].changed != stamp else { return }
                     changed.append(number)
-                    set(number, Participant.Membership(value), stamp)
+                    set(number, parse(value.array, as: .record), stamp)
                     participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
-                } else if let agent = field.range(after: Self.rolePrefix) {
+                } else if let agent = field.range(after: Field.roles.prefix) {
                     guard let number = number(of: field.extracting(agent)) else { return }
-                    participants.values[number].role = (try? JSONValue(value))?.string.flatMap {
-                        ChatRole(rawValue: $0)
-                    }
+                    participants.values[number].role = parse(value.array, as: .record)
                     participants.values[number].roleStamp = stamp
-                } else if field.range(after: Self.createdPrefix) != nil {
+                } else if field.range(after: Field.bornPrefix) != nil {
                     createdAt = min(createdAt, value.packedTime ?? .max)
-                } else if let json = try? JSONValue(value) {
-                    read(String(decoding: field.array, as: UTF8.self), json)
                 }
             } != nil
         for number in isListed.indices where !isListed[number] && self[number].membership != nil {
@@ -208,20 +216,14 @@ struct Chat: Sendable {
         timeline.recount(from: max(self[number].firstMessage, min(before, self[number].inThrough)))
     }
 
-    private mutating func read(_ field: String, _ json: JSONValue) {
-        switch field {
-        case "chat_type": type = json.string.flatMap { ChatType(rawValue: $0) } ?? .group
-        case "join": join = json.string.flatMap { ChatJoin(rawValue: $0) } ?? .invite
-        case "created_by": creator = json.string ?? ""
-        case "created": createdMs = json.whole ?? 0
-        case "topic": topic = json.string
-        case "processor": processor = ChatProcessor(json)
-        default: break
-        }
+    /// Reports an unreadable value and returns nil for it, so that it does not hide the rest of the chat.
+    static func reporting<Value>(_ id: Name, _ tx: borrowing Transaction, _ read: () throws -> Value?) -> Value? {
+        do { return try read() } catch { tx.report(NodeError(error), while: "chat \(id.shown)") }
+        return nil
     }
 
     /// Reads the document of its receipts again, if that has changed.
-    mutating func readReceipts(_ id: String, _ tx: borrowing Transaction) {
+    mutating func readReceipts(_ id: Name, _ tx: borrowing Transaction) {
         guard hasStaleReceipts else { return }
         hasStaleReceipts = false
         for number in participants.values.indices {

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 /// The members of a message in a chat.
 enum ChatField: Int, FieldName {
@@ -46,7 +47,7 @@ struct ChatDraft: EventDraft {
     let id: UUID?
     /// The chat, as canonical text.
     private let chat: [UInt8]
-    let sender: String
+    let sender: Name
     /// The member that it is addressed to.
     let to: JSONScanner.Value?
     private let type: JSONScanner.Value?
@@ -60,23 +61,19 @@ struct ChatDraft: EventDraft {
     func isCopy(of json: RawSpan) -> Bool {
         guard let view = EventView(json), view.kind == .chat else { return false }
         return json.extracting(view.address).isEqual(to: chat)
-            && json.extracting(view.agent).isEqual(to: JSONText.canonical(sender))
+            && json.extracting(view.agent).isEqual(to: sender.canonical)
     }
 
     /// Reads and checks a request's body.
-    init(_ bytes: RawSpan, chat: String, by caller: Caller) throws(NodeError) {
+    init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         fields = try ChatFields(bytes)
-        self.chat = JSONText.canonical(chat)
+        self.chat = chat.canonical
         if let named = fields[.chatID], named.kind != .null,
             JSONText.canonical(try JSONText.nonEmpty(named, "chat_id"), bytes) != self.chat
         {
             throw .invalid(field: "chat_id", "the path names another chat; leave it out")
         }
-        let from = try fields.optionalText(.from).map { JSONText.text($0, bytes) }
-        guard let sender = try caller.agent(or: from, "from") else {
-            throw .invalid(field: "from", "required, the agent that sends it; or ask as that agent (Hypha-Agent)")
-        }
-        self.sender = sender
+        sender = try tx.agent(or: fields.optionalText(.from).map { Name(JSONText.text($0, bytes)) }, "from")
         id = try JSONText.id(fields[.id], bytes)
         to = try fields.optionalText(.to)
         type = try fields.optionalText(.messageType)
@@ -101,7 +98,7 @@ struct ChatDraft: EventDraft {
     }
 
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
-        (.chat, chat, JSONText.canonical(sender))
+        (.chat, chat, sender.canonical)
     }
 
     func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
@@ -110,7 +107,7 @@ struct ChatDraft: EventDraft {
         let contentStart = out.count + 1
         out.append(UInt8(ascii: "\""))
         let chatRange = out.append(member: "chat_id", canonical: chat)
-        let fromRange = out.append(member: "from", canonical: JSONText.canonical(sender))
+        let fromRange = out.append(member: "from", canonical: sender.canonical)
         let toRange = to.map { out.append(member: "to", text: $0, bytes) } ?? 0..<0
         let typeRange =
             type.map { out.append(member: "message_type", text: $0, bytes) }
@@ -131,5 +128,48 @@ struct ChatDraft: EventDraft {
         return EventView(
             id: id, kind: .chat, typeText: typeRange, address: chatRange, agent: fromRange, receiver: toRange,
             isPrivate: isPrivate, content: contentStart..<contentEnd)
+    }
+}
+
+/// The shape that `ChatDraft` enforces, for the API reference.
+struct NewChatMessage: JSONRecord {
+    private var id: UUID?, from: Name?, to: Name?, type: Name = "text", content = JSONValue.null, isPrivate = false
+    private var token: Int?, context: JSONValue?, others: [(key: Name, value: JSONValue)] = []
+
+    static let fields: [JSONField<Self>] = [
+        .field("id", \.id, .optional(.uuid)),
+        .field("from", \.from, .optional(.name), "The sender; the calling agent by default."),
+        .field("to", \.to, .optional(.name), "The member to whom it is addressed."),
+        .field("message_type", \.type, .name), .required("content", \.content, .json),
+        .field("is_private", \.isPrivate, .bool, "Only `from` and `to` can read it."),
+        .field("token", \.token, .optional(.integer(0...1 << 53 - 1)), "The token of the sender's turn."),
+        .field("langchain_context", \.context, .optional(.json)), .rest(\.others),
+    ]
+}
+
+/// The shape of a stored message with its status. Responses copy it from the log.
+struct ChatMessage: JSONView {
+    private let id: UUID, chat: Name, from: Name, to: Name, type: String, content: JSONValue, isPrivate: Bool
+    private let context: JSONValue?, accepted: AcceptedFields, status: ChatProgress.Status, isAfterRemoval: Bool
+
+    static let schemaName: String? = "ChatMessage"
+    static let fields: [JSONField<Self>] = [
+        .computed("id", \.id, .uuid), .computed("chat_id", \.chat, .anyName), .computed("from", \.from, .anyName),
+        .computed("to", \.to, .anyName).omitting(json: "\"\""), .computed("message_type", \.type, .text),
+        .computed("content", \.content, .json), .computed("is_private", \.isPrivate, .bool),
+        .computed("langchain_context", \.context, .optional(.json)), .inline(computed: \.accepted),
+        .computed("status", \.status, .choice),
+        .computed(
+            "after_removal", \.isAfterRemoval, .bool,
+            "The sender was not a member when it sent the message. Only admins see such messages."
+        ).omitting(json: "false"),
+    ]
+}
+
+extension Encoded<ChatMessage> {
+    /// Adds the computed fields to a stored message.
+    init(stored json: [UInt8], status: ChatProgress.Status = .sent, isAfterRemoval: Bool = false) {
+        let late = isAfterRemoval ? ",\"after_removal\":true" : ""
+        self.init(bytes: json.dropLast() + Array(",\"status\":\"\(status.rawValue)\"\(late)}".utf8))
     }
 }

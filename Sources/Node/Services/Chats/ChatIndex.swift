@@ -15,7 +15,7 @@ struct ChatIndex: Sendable {
 
     private var all = ByteMap<Chat>()
     /// The chats that an agent is in by its membership.
-    private var memberships = ByteMap<[Int]>()
+    private var memberships: [Name: [Int]] = [:]
     /// Chats that exist, the oldest first.
     private var order: [(createdAt: UInt64, chat: Int)] = []
     /// Messages in all chats, with copies and some that the log has dropped.
@@ -36,22 +36,15 @@ struct ChatIndex: Sendable {
         _read { yield all.values[chat] }
         _modify { yield &all.values[chat] }
     }
-    func id(of chat: Int) -> String { String(decoding: all.keys[chat], as: UTF8.self) }
-
-    /// The ids of some chats, in order.
-    func ids(of chats: [Int]) -> [String] {
-        chats.map { id(of: $0) }.sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) }
-    }
+    func id(of chat: Int) -> Name { Name(bytes: all.keys[chat]) }
 
     /// A chat that exists.
-    func chat(_ id: String) -> Int? {
-        all.index(of: Array(id.utf8).span.bytes).flatMap { all.values[$0].exists ? $0 : nil }
+    func chat(_ id: Name) -> Int? {
+        all.index(of: id.bytes.span.bytes).flatMap { all.values[$0].exists ? $0 : nil }
     }
 
     /// The chats that an agent is in by its membership.
-    func chats(of agent: String) -> [Int] {
-        memberships.index(of: Array(agent.utf8).span.bytes).map { memberships.values[$0] } ?? []
-    }
+    func chats(of agent: Name) -> [Int] { memberships[agent] ?? [] }
 
     /// Lists chats, the newest first, behind one of them.
     func newest(before chat: Int?, _ body: (Int) -> Bool) {
@@ -78,7 +71,7 @@ struct ChatIndex: Sendable {
         let chat = tx.events.read(at: position, for: .node) { json in
             Self.name(json, view.address).flatMap { all.index(of: $0.span.bytes) }
         }
-        let time = tx.cluster.log.record(at: position).time
+        let time = tx.events.stamp(at: position).time
         return chat.flatMap { chat in all.values[chat].timeline.entry(at: position, time).map { (chat, $0) } }
     }
 
@@ -112,17 +105,17 @@ struct ChatIndex: Sendable {
             return false
         }
         let entry = ChatTimeline.Entry(
-            position: position, time: tx.cluster.log.record(at: position).time, sender: sender, receiver: receiver,
+            position: position, time: tx.events.stamp(at: position).time, sender: sender, receiver: receiver,
             isPrivate: view.isPrivate, isCopy: isCopy)
         let before = all.values[chat].timeline.count
-        all.values[chat].file(entry, tx.cluster.log)
+        all.values[chat].file(entry, tx.events)
         messageCount += all.values[chat].timeline.count - before
-        if messageCount > 2 * tx.cluster.log.heldEntries + 4_096 { sweep(tx.cluster.log) }
+        if messageCount > 2 * tx.events.heldCount + 4_096 { sweep(tx.events) }
         return all.values[chat].isAfterRemoval(entry)
     }
 
     /// Forgets messages that the log has dropped.
-    private mutating func sweep(_ log: borrowing ReplicatedLog) {
+    private mutating func sweep(_ log: borrowing LogReader) {
         messageCount = 0
         for chat in all.values.indices {
             all.values[chat].timeline.sweep(log)
@@ -134,17 +127,17 @@ struct ChatIndex: Sendable {
     private static func name(_ json: RawSpan, _ range: Range<Int>) -> [UInt8]? {
         let text = json.extracting(range)
         let bytes = text.array
-        return bytes.contains(UInt8(ascii: "\\")) ? JSONText.text(canonical: text).map { Array($0.utf8) } : bytes
+        return bytes.contains(UInt8(ascii: "\\")) ? Name(canonical: text)?.bytes : bytes
     }
 
     // MARK: - Documents
 
     /// Reads the document of a chat again. Returns the participants whose membership has changed.
     mutating func read(
-        _ id: [UInt8], _ tx: borrowing Transaction, isAnew: Bool = false
+        _ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false
     ) -> (chat: Int, changed: [Int])? {
-        guard let chat = add(id) else { return nil }
-        let changed = all.values[chat].read(self.id(of: chat), tx, isAnew: isAnew)
+        guard let chat = add(id.bytes) else { return nil }
+        let changed = all.values[chat].read(id, tx, isAnew: isAnew)
         for participant in changed { enlist(participant, chat) }
         list(chat)
         return (chat, changed)
@@ -156,13 +149,13 @@ struct ChatIndex: Sendable {
             self = ChatIndex()
             replica = tx.cluster.me
         }
-        for id in tx.keys(of: .chat) { _ = add(id) }
+        for id in tx.keys(of: .chat) { _ = add(id.bytes) }
         for (chat, id) in all.keys.enumerated() {
-            _ = read(id, tx, isAnew: true)
+            _ = read(Name(bytes: id), tx, isAnew: true)
             all.values[chat].hasStaleReceipts = true
-            all.values[chat].timeline.setCopies(tx.cluster.log) { !tx.events.index.isCanonical($0) }
+            all.values[chat].timeline.setCopies(tx.events) { !tx.events.index.isCanonical($0) }
         }
-        for position in tx.positions(of: .chat) where position >= filedThrough {
+        for position in tx.events.index.positions(of: .chat) where position >= filedThrough {
             if let view = tx.events.read(at: position, for: .node, { EventView($0) }) {
                 _ = file(position, view, tx)
             }
@@ -171,15 +164,14 @@ struct ChatIndex: Sendable {
     }
 
     /// The document of a chat's receipts has changed.
-    mutating func noteReceipts(_ id: [UInt8]) {
-        if let chat = all.index(of: id.span.bytes) { all.values[chat].hasStaleReceipts = true }
+    mutating func noteReceipts(_ id: Name) {
+        if let chat = all.index(of: id.bytes.span.bytes) { all.values[chat].hasStaleReceipts = true }
     }
 
     /// An agent was introduced, or has retired.
-    mutating func note(_ agent: [UInt8], isAgent: Bool) {
-        guard let at = memberships.index(of: agent.span.bytes) else { return }
-        for chat in memberships.values[at] {
-            if let participant = all.values[chat].participants.index(of: agent.span.bytes) {
+    mutating func note(_ agent: Name, isAgent: Bool) {
+        for chat in chats(of: agent) {
+            if let participant = all.values[chat].participant(agent) {
                 all.values[chat].set(participant, isAgent: isAgent)
             }
         }
@@ -187,16 +179,12 @@ struct ChatIndex: Sendable {
 
     /// Keeps the list of an agent's chats.
     private mutating func enlist(_ participant: Int, _ chat: Int) {
-        let agent = all.values[chat].participants.keys[participant]
-        let isIn = all.values[chat][participant].membership?.isIn == true
-        guard isIn || memberships.index(of: agent.span.bytes) != nil else { return }
-        let at = memberships.index(of: agent.span.bytes, default: [])
-        if let known = memberships.values[at].firstIndex(of: chat) {
-            guard !isIn else { return }
-            memberships.values[at].remove(at: known)
-            if memberships.values[at].isEmpty { memberships.remove(at: at) }
-        } else if isIn {
-            memberships.values[at].append(chat)
+        let agent = all.values[chat].name(of: participant)
+        if all.values[chat][participant].membership?.isIn != true {
+            memberships[agent]?.removeAll { $0 == chat }
+            if memberships[agent]?.isEmpty == true { memberships[agent] = nil }
+        } else if !chats(of: agent).contains(chat) {
+            memberships[agent, default: []].append(chat)
         }
     }
 
@@ -239,7 +227,7 @@ struct ChatIndex: Sendable {
     /// Forgets chats that do not exist and have no messages. The others get new numbers.
     private mutating func compact() {
         all.removeAll { !$0.exists && $0.timeline.count == 0 }
-        (memberships, order, pendingReceipts) = (ByteMap(), [], [:])
+        (memberships, order, pendingReceipts) = ([:], [], [:])
         for chat in all.values.indices {
             all.values[chat].listedAt = nil
             list(chat)

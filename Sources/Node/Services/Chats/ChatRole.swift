@@ -1,17 +1,10 @@
-/// A word that clients choose from a few.
-protocol ChatWord: RawRepresentable, CaseIterable, Sendable where RawValue == String, AllCases == [Self] {}
-
-extension ChatWord {
-    /// All of them, for messages.
-    static var expected: String {
-        let words = allCases.map(\.rawValue)
-        return words.dropLast().joined(separator: ", ") + " or " + (words.last ?? "")
-    }
-}
+import JSON
 
 /// What a member of a chat may do (docs/guides/chats.md has the table). A higher role has all rights of the lower ones.
-enum ChatRole: String, ChatWord, Comparable {
+enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
     case guest, member, admin, owner
+
+    static let jsonType = JSONType<Self>.choice.named("ChatRole")
 
     static func < (a: Self, b: Self) -> Bool {
         (allCases.firstIndex(of: a) ?? 0) < (allCases.firstIndex(of: b) ?? 0)
@@ -58,7 +51,7 @@ enum ChatAction: Sendable {
 }
 
 /// Who may join a chat without being brought in.
-enum ChatJoin: String, ChatWord {
+enum ChatJoin: String, CaseIterable {
     /// Any agent; and members may bring in others.
     case open
     /// Nobody; admins bring in members.
@@ -66,7 +59,7 @@ enum ChatJoin: String, ChatWord {
 }
 
 /// What kind of chat it is.
-enum ChatType: String, ChatWord {
+enum ChatType: String, CaseIterable {
     /// Between two agents.
     case `private`
     case group

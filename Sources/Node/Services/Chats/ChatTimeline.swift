@@ -75,8 +75,8 @@ struct ChatTimeline: Sendable {
     // MARK: - Changing
 
     /// Adds an entry at its place in the order.
-    mutating func insert(_ entry: Entry, _ log: borrowing ReplicatedLog) {
-        drop(before: log.start)
+    mutating func insert(_ entry: Entry, _ log: borrowing LogReader) {
+        drop(before: log.positions.lowerBound)
         count += 1
         guard let last = chunks.last?.entries.last, Self.isBefore(entry, last, log) else {
             if chunks.last.map({ $0.entries.count >= Self.chunkSize }) ?? true { chunks.append(Chunk()) }
@@ -108,9 +108,11 @@ struct ChatTimeline: Sendable {
         chunks[full].summary = Self.sum(chunks[full].entries, wasOut)
     }
 
-    private static func isBefore(_ a: Entry, _ b: Entry, _ log: borrowing ReplicatedLog) -> Bool {
+    private static func isBefore(_ a: Entry, _ b: Entry, _ log: borrowing LogReader) -> Bool {
         if a.time != b.time { return a.time < b.time }
-        guard a.position >= log.remembered, b.position >= log.remembered else { return a.position < b.position }
+        guard a.position >= log.firstRemembered, b.position >= log.firstRemembered else {
+            return a.position < b.position
+        }
         return log.stamp(at: a.position) < log.stamp(at: b.position)
     }
 
@@ -122,7 +124,7 @@ struct ChatTimeline: Sendable {
     }
 
     /// Notes this for all messages that the log holds.
-    mutating func setCopies(_ log: borrowing ReplicatedLog, isCopy: (Int) -> Bool) {
+    mutating func setCopies(_ log: borrowing LogReader, isCopy: (Int) -> Bool) {
         for chunk in chunks.indices {
             for (at, entry) in chunks[chunk].entries.enumerated() where log.holds(entry.position) {
                 guard entry.isCopy != isCopy(entry.position) else { continue }
@@ -152,8 +154,8 @@ struct ChatTimeline: Sendable {
     }
 
     /// Forgets all messages that the log has dropped.
-    mutating func sweep(_ log: borrowing ReplicatedLog) {
-        guard chunks.contains(where: { $0.oldest < log.start }) else { return }
+    mutating func sweep(_ log: borrowing LogReader) {
+        guard chunks.contains(where: { $0.oldest < log.positions.lowerBound }) else { return }
         var kept = ChatTimeline()
         for chunk in chunks {
             for entry in chunk.entries where log.holds(entry.position) { kept.insert(entry, log) }
@@ -212,7 +214,7 @@ struct ChatTimeline: Sendable {
     /// Counts the messages after a packed time that a participant should read: from others, not private between others,
     /// and sent while their senders were members.
     mutating func unread(
-        by participant: Int, after mark: UInt64, _ log: borrowing ReplicatedLog,
+        by participant: Int, after mark: UInt64, _ log: borrowing LogReader,
         _ wasOut: (_ sender: Int, UInt64) -> Bool
     ) -> Int {
         var unread = 0
@@ -220,7 +222,7 @@ struct ChatTimeline: Sendable {
         let reader = UInt32(participant)
         while chunk < chunks.count {
             // Summaries count no messages that the log has dropped.
-            if chunks[chunk].entries[0].time > mark, chunks[chunk].oldest >= log.start {
+            if chunks[chunk].entries[0].time > mark, chunks[chunk].oldest >= log.positions.lowerBound {
                 if chunks[chunk].summary == nil { chunks[chunk].summary = Self.sum(chunks[chunk].entries, wasOut) }
                 if let sum = chunks[chunk].summary {
                     unread += sum.shared - Self.share(of: reader, in: sum.own) + Self.share(of: reader, in: sum.direct)

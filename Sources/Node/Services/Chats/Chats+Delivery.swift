@@ -11,18 +11,18 @@ extension Chats {
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {
         let position = event.position
         guard event.kind == .chat, !tx.clients.sessions.chatChannels.isEmpty, tx.events.holds(position),
-            !tx.isDeliveryStopped(at: position)
+            !tx.clients.isDeliveryStopped(at: position)
         else { return }
         refresh(tx)
         guard let (chat, entry) = index.find(position, event.view, tx), index[chat].includes(entry) else { return }
-        let name = JSONText.canonical(index.id(of: chat))
+        let name = index.id(of: chat).canonical
         var channels: [ChannelID] = []
         var fields = PayloadFingerprints()
         for participant in listeners(in: chat, tx.clients.sessions.chatChannels) {
             guard let role = index[chat].role(of: participant), index[chat].maySee(entry, (participant, role)) else {
                 continue
             }
-            let own = tx.clients.sessions.chatChannels[index[chat].participants.keys[participant]] ?? []
+            let own = tx.clients.sessions.chatChannels[index[chat].name(of: participant)] ?? []
             let wanted =
                 tx.events.read(at: position, for: .node) { json in
                     own.filter { channel in
@@ -33,38 +33,21 @@ extension Chats {
                 } ?? []
             guard !wanted.isEmpty else { continue }
             channels += wanted
-            if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, reaction) }
+            if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, tx) }
         }
         guard !channels.isEmpty else { return }
         let json = json(of: entry, in: chat, tx)
-        // Channels with the same form share a frame.
-        var frames: [Sessions.Subscription: Range<Int>] = [:]
-        for channel in channels.sorted() {
-            var form = tx.clients.sessions.subscription(of: channel)
-            (form.filters, form.agent, form.grants) = ([], nil, nil)
-            if frames[form] == nil {
-                let hasCursor = form.form != .webSocket || form.wantsCursors
-                let cursor = hasCursor ? tx.cursorText(through: position) : nil
-                let start = reaction.bytes.count
-                EventFrame.open(form.form, cursor ?? [], into: &reaction.bytes)
-                reaction.bytes += json
-                EventFrame.close(form.form, from: start, cursor: cursor, into: &reaction.bytes)
-                frames[form] = start..<reaction.bytes.count
-            }
-            if let frame = frames[form] {
-                reaction.effects.append(.broadcast(channel, frame, mark: UInt64(position) + 1))
-            }
-        }
+        tx.clients.broadcast(privateEvent: json, at: position, on: channels)
         counters.shown += channels.count
     }
 
     /// Participants of a chat who listen at this node: looked for among the fewer of the two.
-    private func listeners(in chat: Int, _ channels: [[UInt8]: Set<ChannelID>]) -> [Int] {
+    private func listeners(in chat: Int, _ channels: [Name: Set<ChannelID>]) -> [Int] {
         let participants = index[chat].participants
         if participants.count < channels.count {
-            return participants.keys.indices.filter { channels[participants.keys[$0]] != nil }
+            return participants.keys.indices.filter { channels[Name(bytes: participants.keys[$0])] != nil }
         }
-        return channels.keys.compactMap { participants.index(of: $0.span.bytes) }
+        return channels.keys.compactMap { index[chat].participant($0) }
     }
 
     /// A message as an event on the topic `Messages`.
@@ -98,17 +81,17 @@ extension Chats {
     mutating func resume(_ session: SessionID, _ tx: inout Transaction) {
         refresh(tx)
         while true {
-            switch tx.nextMissed(session) {
+            switch tx.clients.nextMissed(session) {
             case .done: return
             case .needsPositions(let start):
                 guard let agent = tx.clients.sessions[session]?.agent else { continue }
                 let positions = chats(of: agent, tx).flatMap { id in
-                    tx.events.index.positions(from: start, .chat, address: JSONText.canonical(id).span.bytes)
+                    tx.events.index.positions(from: start, .chat, address: id.canonical.span.bytes)
                 }
-                tx.add(missed: positions, to: session)
+                tx.clients.add(missed: positions, to: session)
             case .show(let position):
                 guard let json = missed(position, by: session, tx) else { continue }
-                tx.sendMissed(to: session) { $0 += json }
+                tx.clients.sendMissed(to: session) { $0 += json }
             }
         }
     }
@@ -118,8 +101,8 @@ extension Chats {
         _ position: Int, by session: SessionID, _ tx: borrowing Transaction
     ) -> [UInt8]? {
         var fields = PayloadFingerprints()
-        guard let state = tx.clients.sessions[session], let agent = state.agent, let resume = state.resume,
-            !resume.covers(position, tx.cluster.log),
+        guard let state = tx.clients.sessions[session], let agent = state.agent,
+            !tx.clients.hasSeen(position, session),
             let view = tx.events.read(
                 at: position, for: .node,
                 { json in
@@ -130,9 +113,10 @@ extension Chats {
             let (chat, entry) = index.find(position, view, tx), index[chat].includes(entry),
             state.caller.may(.read, .chat, index.id(of: chat)),
             let participant = index[chat].participant(agent), let role = index[chat].role(of: participant),
-            index[chat].maySee(entry, (participant, role)), !tx.isKnown(view.id, besides: position, resume)
+            index[chat].maySee(entry, (participant, role)),
+            !tx.clients.hasSeen(copyOf: view.id, besides: position, session)
         else { return nil }
-        if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, reaction) }
+        if participant != Int(entry.sender) { noteDelivered(chat, participant, entry.time, tx) }
         return json(of: entry, in: chat, tx)
     }
 
@@ -146,7 +130,7 @@ extension Chats {
     private static let receiptsPerPut = 500
 
     /// A message was shown to a member.
-    mutating func noteDelivered(_ chat: Int, _ participant: Int, _ time: UInt64, _ reaction: borrowing Reaction) {
+    mutating func noteDelivered(_ chat: Int, _ participant: Int, _ time: UInt64, _ tx: borrowing Transaction) {
         guard index[chat][participant].deliveredThrough < time,
             index.pendingReceipts[chat]?[participant] ?? 0 < time
         else { return }
@@ -158,7 +142,7 @@ extension Chats {
 
     mutating func writeDeliveryReceipts(_ tx: inout Transaction) {
         let later = tx.now.advanced(milliseconds: Self.receiptsEveryMs)
-        guard tx.cluster.canDecide else { return receiptsDue = tx.isLeaving ? nil : later }
+        guard tx.cluster.canDecide else { return receiptsDue = tx.cluster.isLeaving ? nil : later }
         refresh(tx)
         var written = 0
         for chat in index.pendingReceipts.keys.sorted() where written < Self.receiptsPerPut {
@@ -194,7 +178,7 @@ extension Chats {
         }
         func hasEnded(_ log: ReplicaID) -> Bool {
             let node = tx.cluster.node(of: log)
-            return node == tx.cluster.me || tx.cluster.membership.member(node) == nil
+            return node == tx.cluster.me || !tx.cluster.isKnown(node)
         }
         tx.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, stamp in
             guard field.range(after: prefix) != nil, let receipt = Receipt(field, value),

@@ -4,6 +4,29 @@ import Gossip
 import JSON
 import Kit
 
+struct MemberPath: JSONRecord {
+    var id: Name = "", agent: Name = ""
+
+    static let fields: [JSONField<Self>] = [.chat(\.id), .required("agent_id", \.agent, .anyName, "The agent's id.")]
+}
+
+struct NewMember: JSONRecord {
+    var path = MemberPath(), role: ChatRole?
+
+    static let fields: [JSONField<Self>] = [.inline(\.path), .field("role", \.role, .optional(.record))]
+}
+
+struct MemberView: JSONView {
+    let chat: Name, agent: Name, role: ChatRole, by: Name?, sinceMs: UInt64
+
+    static let schemaName: String? = "ChatMember"
+    static let fields: [JSONField<Self>] = [
+        .computed("chat_id", \.chat, .anyName), .computed("agent_id", \.agent, .anyName),
+        .computed("role", \.role, .record),
+        .computed("by", \.by, .optional(.anyName), "The agent that added it."), .computed("since", \.sinceMs, .time),
+    ]
+}
+
 /// Joining, bringing in, leaving, removing, and roles.
 extension Chats {
     /// The most members of one chat.
@@ -11,18 +34,15 @@ extension Chats {
 
     // MARK: - Coming
 
-    mutating func setMember(
-        _ call: Call, _ id: String, _ agent: String, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let chat = try chat(id)
-        let role: ChatRole? = try Self.choice(try RequestBody(bytes, mayBeEmpty: true), "role")
+    mutating func setMember(_ new: NewMember, _ tx: inout Transaction) throws(NodeError) -> Response<MemberView> {
+        let (chat, agent, role) = (try chat(new.path.id), new.path.agent, new.role)
         try tx.agents.check(agent)
         if let participant = index[chat].participant(agent), let current = index[chat].role(of: participant) {
             let stamp = try changeRole(
                 chat, participant, from: current, to: role, by: tx.caller.participant, &tx)
-            return reaction.reply(call.id, Reply(status: 200, stamp: stamp), memberJSON(chat, agent))
+            return .ok(view(of: agent, in: chat), stamp: stamp)
         }
-        let isSelf = tx.caller.participant?.isSame(as: agent) ?? false
+        let isSelf = tx.caller.participant == agent
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
         try checkMayCome(agent, as: role ?? .member, chat, by: tx.caller.participant, isSelf: isSelf, tx)
         guard index[chat].memberCount < Self.maximumMembers else {
@@ -34,11 +54,11 @@ extension Chats {
         try checkRoom(for: agent)
         let stamp = try bring(
             agent, into: chat, role: role ?? .member, by: isSelf ? nil : tx.caller.participant, &tx)
-        reaction.reply(call.id, Reply(status: 201, stamp: stamp), memberJSON(chat, agent))
+        return .created(view(of: agent, in: chat), stamp: stamp)
     }
 
     private func checkMayCome(
-        _ agent: String, as role: ChatRole, _ chat: Int, by caller: String?, isSelf: Bool, _ tx: borrowing Transaction
+        _ agent: Name, as role: ChatRole, _ chat: Int, by caller: Name?, isSelf: Bool, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let wasRemoved = index[chat].hasRemoved(agent)
         if index[chat].type == .private {
@@ -78,42 +98,37 @@ extension Chats {
     /// Puts an agent into a chat, and tells everybody.
     @discardableResult
     mutating func bring(
-        _ agent: String, into chat: Int, role: ChatRole, by: String?, _ tx: inout Transaction
+        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
         if let before, before.membership?.isIn == false {
-            away.append((before.changed.time, tx.nextStamp(now: tx.now).time))
+            away.append((before.changed.time, tx.cluster.uniqueStamp().time))
         }
-        let membership = Participant.Membership(isIn: true, sinceMs: tx.nowMs, by: by, away: away)
+        let membership = Participant.Membership(
+            isIn: true, sinceMs: tx.nowMs, by: by, away: away.suffix(Participant.Membership.maximumAway))
         let id = index.id(of: chat)
         let stamp = try put(
             id,
-            [.set(field: Chat.memberPrefix + agent, value: membership.encoded()), Self.roleChange(agent, role)],
+            [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)],
             &tx)
         try Self.publishUpdate(
             of: id, "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &tx)
         return stamp
     }
 
-    private static func roleChange(_ agent: String, _ role: ChatRole) -> DocumentMap.Change {
-        .set(field: Chat.rolePrefix + agent, value: JSONValue.string(role.rawValue).encoded())
-    }
-
-    private func memberJSON(_ chat: Int, _ agent: String) -> JSONValue {
+    private func view(of agent: Name, in chat: Int) -> MemberView {
         let membership = index[chat].participant(agent).flatMap { index[chat][$0].membership }
-        return .object([
-            ("chat_id", .string(index.id(of: chat))), ("agent_id", .string(agent)),
-            ("role", .optional(index[chat].role(of: agent)?.rawValue)), ("by", .optional(membership?.by)),
-            ("since", .time(membership?.sinceMs ?? 0)),
-        ])
+        return MemberView(
+            chat: index.id(of: chat), agent: agent, role: index[chat].role(of: agent) ?? .member, by: membership?.by,
+            sinceMs: membership?.sinceMs ?? 0)
     }
 
     // MARK: - Roles
 
     /// Changes the role of a member. Returns the stamp of the write; nil if there was nothing to change.
     private mutating func changeRole(
-        _ chat: Int, _ participant: Int, from current: ChatRole, to role: ChatRole?, by caller: String?,
+        _ chat: Int, _ participant: Int, from current: ChatRole, to role: ChatRole?, by caller: Name?,
         _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard let role, role != index[chat][participant].role || role == .owner && current != .owner else {
@@ -129,7 +144,7 @@ extension Chats {
         var roles = [(agent: index[chat].name(of: participant), role: role)]
         if role == .owner, let owner = index[chat].owner { roles.append((index[chat].name(of: owner), .admin)) }
         let id = index.id(of: chat)
-        let stamp = try put(id, roles.map { Self.roleChange($0.agent, $0.role) }, &tx)
+        let stamp = try put(id, roles.map { Chat.Field.roles[$0.agent].set($0.role) }, &tx)
         for (agent, role) in roles {
             try Self.publishUpdate(
                 of: id, "role_changed", agent, by: caller, [("role", .string(role.rawValue))], &tx)
@@ -139,11 +154,9 @@ extension Chats {
 
     // MARK: - Going
 
-    mutating func removeMember(
-        _ call: Call, _ id: String, _ agent: String, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let chat = try chat(id)
-        let isSelf = tx.caller.participant?.isSame(as: agent) ?? false
+    mutating func removeMember(_ path: MemberPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        let (id, agent, chat) = (path.id, path.agent, try chat(path.id))
+        let isSelf = tx.caller.participant == agent
         if !isSelf { try check(.remove, chat, tx.caller.participant, tx) }
         guard let role = index[chat].role(of: agent) else {
             throw .notFound("\(agent.shown) is no member of chat \(id.shown)")
@@ -157,13 +170,13 @@ extension Chats {
         }
         let stamp = try take(
             agent, outOf: id, isSelf ? .left : .removed, by: isSelf ? nil : tx.caller.participant, &tx)
-        reaction.reply(call.id, Reply(status: 204, stamp: stamp))
+        return .noContent(stamp: stamp)
     }
 
     /// Takes an agent out of a chat, and tells everybody. Its membership stays, and says since when it is out.
     @discardableResult
     mutating func take(
-        _ agent: String, outOf id: String, _ absence: Participant.Absence, by: String?, _ tx: inout Transaction
+        _ agent: Name, outOf id: Name, _ absence: Participant.Absence, by: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let chat = try chat(id)
         let away = index[chat].participant(agent).flatMap { index[chat][$0].membership }?.away ?? []
@@ -171,11 +184,8 @@ extension Chats {
             isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, away: away)
         let stamp = try put(
             id,
-            [
-                .set(field: Chat.memberPrefix + agent, value: membership.encoded()),
-                .unset(field: Chat.rolePrefix + agent),
-            ], &tx)
-        if absence == .removed { try tx.count(.removed, of: agent, about: id, by: by) }
+            [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
+        if absence == .removed { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,
             absence == .retired ? [("reason", .string(absence.rawValue))] : [], &tx)

@@ -4,91 +4,120 @@ import Gossip
 import JSON
 import Kit
 
+struct MessageQuery: JSONRecord {
+    var id: Name = "", after: String?, before: String?, limit = Paging.defaultLimit
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.id), .field("after", \.after, .optional(.text), "The first messages after this id, stamp or time."),
+        .field("before", \.before, .optional(.text), "Only messages before this id, stamp or time."), .limit(\.limit),
+    ]
+}
+
+struct ReadMark: JSONRecord {
+    var id: Name = "", message = "", agent: Name?
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.id), .required("message_id", \.message, .text(bytes: 0...Int.max, format: "uuid"), "The message's id."),
+        .field("agent_id", \.agent, .optional(.name), "The reader; the calling agent by default."),
+    ]
+}
+
+struct UnreadInChat: JSONView {
+    let chat: Name, agent: Name?, count: Int
+
+    static let fields: [JSONField<Self>] = [
+        .computed("chat_id", \.chat, .anyName), .computed("agent_id", \.agent, .optional(.anyName)).omittingNull,
+        .computed("unread", \.count, .count),
+    ]
+}
+
+/// The request names the agent, and the response adds the counts.
+struct Unread: JSONRecord {
+    var agent: Name = "", chats: [UnreadInChat] = []
+
+    static let fields: [JSONField<Self>] = [
+        .required("agent_id", \.agent, .anyName, "The agent's id."),
+        .computed("unread", { $0.chats.reduce(0) { $0 + $1.count } }, .count), .computed("chats", \.chats, .record),
+    ]
+}
+
 /// Sending messages, reading them by pages, and counting those that are unread.
 extension Chats {
+    typealias Posted = Response<Encoded<ChatMessage>>
+
     // MARK: - Sending
 
-    mutating func post(
-        _ call: Call, _ id: String, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let draft = try ChatDraft(bytes, chat: id, by: tx.caller)
-        // A message that was accepted under this id is answered whatever has changed since.
+    mutating func post(_ id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+        let draft = try ChatDraft(bytes, chat: id, tx)
         let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
-        if draft.id.flatMap({ tx.entry(of: $0) }) == nil {
+        guard let known = draft.id.flatMap({ tx.events.position(of: $0) }) else {
             try checkMaySend(draft, id, bytes, tx)
-            if let processor { return try process(call, id, draft.sender, bytes, processor, &tx) }
-        } else if processor != nil, let known = draft.id.flatMap({ tx.events.position(of: $0) }),
-            tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) }) == true
-        {
-            // The processor may have changed the stored message, so the response shows more than the request has.
-            try tx.check(.read, .chat, id)
-            return reaction.reply(call.id) { out in
-                tx.events.read(at: known, for: .node) { out.append(copying: $0.extracting(0..<$0.byteCount - 1)) }
-                out.append(constant: ",\"status\":\"sent\"}")
-            }
+            guard let processor else { return try store(draft, bytes, &tx) }
+            return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
         }
-        try store(draft, call, bytes, &tx)
+        // A repeated message gets its response whatever has changed since.
+        guard processor != nil,
+            let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
+        else { return try store(draft, bytes, &tx) }
+        // The processor may have changed the stored message, so the response shows more than the request has.
+        try tx.check(.read, .chat, id)
+        return .ok(Encoded(stored: stored))
     }
 
-    func store(
-        _ draft: ChatDraft, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
+    func store(_ draft: ChatDraft, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
         let (status, json) = try tx.posting.post(draft, bytes)
-        let message = Array(reaction.bytes[json].dropLast())
-        reaction.reply(call.id, Reply(status: status)) { out in
-            out += message
-            out.append(constant: ",\"status\":\"sent\"}")
-        }
+        return .with(Reply(status: status), Encoded(stored: json))
     }
 
     func checkMaySend(
-        _ draft: ChatDraft, _ id: String, _ bytes: RawSpan, _ tx: borrowing Transaction
+        _ draft: ChatDraft, _ id: Name, _ bytes: RawSpan, _ tx: borrowing Transaction
     ) throws(NodeError) {
         let chat = try chat(id)
         guard let sender = try check(.write, chat, draft.sender, tx) else { return }
-        if let receiver = draft.to.map({ JSONText.text($0, bytes) }), index[chat].role(of: receiver) == nil {
+        if let receiver = draft.to.map({ Name(JSONText.text($0, bytes)) }), index[chat].role(of: receiver) == nil {
             try tx.agents.check(receiver)
             throw .forbidden("to: \(receiver.shown) is no member of chat \(id.shown) and could not read it")
         }
-        if !draft.isPrivate {
-            try tx.checkTurn(draft.sender, sender.role, in: id, token: draft.token, nowMs: tx.nowMs)
-        }
+        if !draft.isPrivate { try Turns.checkTurn(draft.sender, sender.role, in: id, token: draft.token, tx) }
     }
 
     // MARK: - Pages
 
     mutating func listMessages(
-        _ call: Call, _ id: String, after: String?, before: String?, limit: Int, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let number = try chat(id)
+        _ query: MessageQuery, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[Encoded<ChatMessage>]> {
+        let number = try chat(query.id)
         let reader = try check(.read, number, tx.caller.participant, tx)
-        let after = try stamp(of: after, "after", number, tx)
-        let before = try stamp(of: before, "before", number, tx)
-        index[number].readReceipts(id, tx)
-        let (log, chat) = (tx.cluster.log, index[number])
+        let after = try stamp(of: query.after, "after", number, tx)
+        let before = try stamp(of: query.before, "before", number, tx)
+        index[number].readReceipts(query.id, tx)
+        let chat = index[number]
         var found: [ChatTimeline.Entry] = []
         var bytes = 0
         var isCut = false
         func take(_ entry: ChatTimeline.Entry) -> Bool {
-            guard !entry.isCopy, chat.includes(entry), log.holds(entry.position), chat.maySee(entry, reader) else {
+            guard !entry.isCopy, chat.includes(entry), tx.events.holds(entry.position), chat.maySee(entry, reader)
+            else {
                 return true
             }
-            guard found.count < limit else { return false }
-            bytes += Int(log.record(at: entry.position).length) + 64
+            guard found.count < query.limit else { return false }
+            bytes += tx.events.byteCount(at: entry.position) + 64
             isCut = bytes > Paging.maximumBytes && !found.isEmpty
             if !isCut { found.append(entry) }
             return !isCut
         }
         if let after {
             chat.timeline.ascending(from: after.time) { entry in
-                let stamp = log.stamp(at: max(entry.position, log.remembered))
+                let stamp = tx.events.stamp(at: max(entry.position, tx.events.firstRemembered))
                 if let before, entry.time > before.time || !(stamp < before) { return entry.time <= before.time }
                 return entry.time == after.time && !(after < stamp) ? true : take(entry)
             }
         } else {
             chat.timeline.descending(from: before?.time) { entry in
                 guard entry.time >= chat.createdAt else { return false }
-                if let before, entry.position >= log.remembered, !(log.stamp(at: entry.position) < before) {
+                if let before, entry.position >= tx.events.firstRemembered,
+                    !(tx.events.stamp(at: entry.position) < before)
+                {
                     return true
                 }
                 return take(entry)
@@ -96,21 +125,20 @@ extension Chats {
             found.reverse()
         }
         var reply = Reply(status: 200)
-        if isCut { reply.more = (after == nil ? found.first : found.last).map { log.stamp(at: $0.position) } }
+        if isCut { reply.more = (after == nil ? found.first : found.last).map { tx.events.stamp(at: $0.position) } }
         let progress = ChatProgress(chat)
-        reaction.reply(call.id, reply, list: found, atMost: .max) { entry, out in
-            tx.events.read(at: entry.position, for: .node) {
-                out.append(copying: $0.extracting(0..<$0.byteCount - 1))
-            }
-            out.append(constant: ",\"status\":\"")
-            out.append(contentsOf: progress.status(of: entry, in: chat).rawValue.utf8)
-            out.append(UInt8(ascii: "\""))
-            if chat.isAfterRemoval(entry) { out.append(constant: ",\"after_removal\":true") }
-            out.append(UInt8(ascii: "}"))
-            return true
+        if let reader, let last = found.last(where: { $0.sender != UInt32(reader.participant) }) {
+            noteDelivered(number, reader.participant, last.time, tx)
         }
-        guard let reader, let last = found.last(where: { $0.sender != UInt32(reader.participant) }) else { return }
-        noteDelivered(number, reader.participant, last.time, reaction)
+        // `Response.list` could cut off the newest messages.
+        let messages = found.compactMap { entry in
+            tx.events.read(at: entry.position, for: .node) { json in
+                Encoded(
+                    stored: json.array, status: progress.status(of: entry, in: chat),
+                    isAfterRemoval: chat.isAfterRemoval(entry))
+            }
+        }
+        return .with(reply, messages)
     }
 
     /// The stamp that a message's id, a stamp or a time names.
@@ -141,15 +169,9 @@ extension Chats {
 
     // MARK: - Unread messages
 
-    mutating func markRead(
-        _ call: Call, _ id: String, _ message: String, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let chat = try chat(id)
-        let body = try RequestBody(bytes, mayBeEmpty: true)
-        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
-            throw .invalid(field: "agent_id", "required, the member that has read; or ask as that agent (Hypha-Agent)")
-        }
-        guard let reader = try check(.read, chat, agent, tx) else { return }
+    mutating func markRead(_ mark: ReadMark, _ tx: inout Transaction) throws(NodeError) -> Response<UnreadInChat> {
+        let (id, message, chat, agent) = (mark.id, mark.message, try chat(mark.id), try tx.agent(or: mark.agent))
+        guard let reader = try check(.read, chat, agent, tx) else { throw .unknownAgent(agent) }
         guard let entry = UUID(message).flatMap({ self.message($0, in: chat, tx) }),
             index[chat].maySee(entry, reader)
         else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored here") }
@@ -159,36 +181,26 @@ extension Chats {
             stamp = try writeReceipts(
                 chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
         }
-        reaction.reply(
-            call.id, Reply(status: 200, stamp: stamp),
-            .object([
-                ("chat_id", .string(id)), ("agent_id", .string(agent)),
-                ("unread", .number(unreadCount(of: reader.participant, in: chat, tx))),
-            ]))
+        let count = unreadCount(of: reader.participant, in: chat, tx)
+        return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)
     }
 
-    mutating func showUnread(
-        _ call: Call, _ agent: String, _ tx: inout Transaction
-    ) throws(NodeError) {
+    mutating func showUnread(_ query: Unread, _ tx: borrowing Transaction) throws(NodeError) -> Response<Unread> {
+        let agent = query.agent
         try tx.agents.check(agent)
-        if let caller = tx.caller.agent, !caller.isSame(as: agent) {
+        if let caller = tx.caller.agent, caller != agent {
             throw .forbidden("only \(agent.shown) may see what it has not read; \(caller.shown) may not")
         }
         let counts = chats(of: agent, tx).filter { tx.may(.read, .chat, $0) }.map {
-            ($0, unreadCount(of: agent, in: $0, tx) ?? 0)
+            UnreadInChat(chat: $0, agent: nil, count: unreadCount(of: agent, in: $0, tx) ?? 0)
         }
-        reaction.reply(
-            call.id,
-            .object([
-                ("agent_id", .string(agent)), ("unread", .number(counts.reduce(0) { $0 + $1.1 })),
-                ("chats", .array(counts.map { .object([("chat_id", .string($0)), ("unread", .number($1))]) })),
-            ]))
+        return .ok(Unread(agent: agent, chats: counts))
     }
 }
 
 /// How far the members of a chat have come: it tells which messages were delivered and read.
 struct ChatProgress {
-    enum Status: String { case sent, delivered, read }
+    enum Status: String, CaseIterable { case sent, delivered, read }
 
     /// The lowest packed time of all members, whose it is, and the lowest of the others.
     private struct Lowest {

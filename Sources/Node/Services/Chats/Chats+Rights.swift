@@ -5,7 +5,7 @@ import Kit
 /// Who may do what. Refusals name those who may.
 extension Chats {
     /// The number of a chat that exists.
-    func chat(_ id: String) throws(NodeError) -> Int {
+    func chat(_ id: Name) throws(NodeError) -> Int {
         guard let chat = index.chat(id) else {
             throw .notFound(
                 "no chat \(id.shown) is known here: it was deleted, or created at a node from which this one has not "
@@ -15,7 +15,7 @@ extension Chats {
     }
 
     /// The member that asks; nil for an operator, who has all rights.
-    func member(_ chat: Int, _ agent: String?, _ tx: borrowing Transaction) throws(NodeError) -> Member? {
+    func member(_ chat: Int, _ agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Member? {
         guard let agent else { return nil }
         guard !agent.isEmpty else {
             throw .forbidden("who may act as no agent is a member of no chat; an operator can grant `act agent NAME`")
@@ -30,7 +30,7 @@ extension Chats {
     /// Refuses an action that the agent's role does not allow.
     @discardableResult
     func check(
-        _ action: ChatAction, _ chat: Int, _ agent: String?, _ tx: borrowing Transaction
+        _ action: ChatAction, _ chat: Int, _ agent: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Member? {
         guard let agent, let member = try member(chat, agent, tx) else { return nil }
         guard member.role.may(action, join: index[chat].join) else {
@@ -41,7 +41,7 @@ extension Chats {
         return member
     }
 
-    private func notAMember(_ agent: String, _ chat: Int) -> NodeError {
+    private func notAMember(_ agent: Name, _ chat: Int) -> NodeError {
         let problem = "\(agent.shown) is no member of chat \(index.id(of: chat).shown)"
         guard index[chat].type == .group else { return .forbidden("\(problem), which is between two others") }
         let wasRemoved = index[chat].hasRemoved(agent)
@@ -60,8 +60,13 @@ extension Chats {
         return names.isEmpty ? "an operator" : names.joined(separator: " or ")
     }
 
+    /// Refuses a caller to whom the chat is not shown.
+    func checkMaySee(_ chat: Int, _ tx: borrowing Transaction) throws(NodeError) {
+        if !maySee(chat, tx.caller.participant, tx) { _ = try member(chat, tx.caller.participant, tx) }
+    }
+
     /// Whether a chat is shown to an agent: to its members, and to all if anybody may join it.
-    func maySee(_ chat: Int, _ agent: String?, _ tx: borrowing Transaction) -> Bool {
+    func maySee(_ chat: Int, _ agent: Name?, _ tx: borrowing Transaction) -> Bool {
         guard tx.may(.read, .chat, index.id(of: chat)) else { return false }
         guard let agent else { return true }
         return index[chat].type == .group && index[chat].join == .open || index[chat].role(of: agent) != nil
@@ -70,12 +75,7 @@ extension Chats {
 
 extension Chat {
     /// Whether an agent is out because somebody removed it.
-    func hasRemoved(_ agent: String) -> Bool {
+    func hasRemoved(_ agent: Name) -> Bool {
         participant(agent).flatMap { self[$0].membership }?.absence == .removed
     }
-}
-
-extension NodeError {
-    /// The caller has no right to this.
-    static func forbidden(_ message: String) -> NodeError { NodeError(status: 403, message: message) }
 }

@@ -6,7 +6,6 @@ import Kit
 
 /// Chats: their members, and the messages that these send each other (docs/guides/chats.md).
 package struct Chats: Service {
-    package typealias Request = ChatRequest
     /// A member that asks for something.
     typealias Member = (participant: Int, role: ChatRole)
 
@@ -33,52 +32,31 @@ package struct Chats: Service {
 
     package init() {}
 
-    package mutating func answer(
-        _ request: ChatRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        if request.traits.kind == .write { try tx.cluster.checkWritable() }
+    /// Runs a handler with an up-to-date index, and counts it if it is forbidden.
+    mutating func serving<Result>(
+        _ tx: inout Transaction, _ handler: (inout Chats, inout Transaction) throws -> Result
+    ) throws -> Result {
         refresh(tx)
-        do throws(NodeError) {
-            switch request {
-            case .create: try create(call, body, &tx)
-            case .chats(let agent, let before, let limit):
-                try list(call, of: agent, before: before, limit: limit, &tx)
-            case .chat(let id):
-                let chat = try chat(id)
-                if !maySee(chat, tx.caller.participant, tx) {
-                    _ = try member(chat, tx.caller.participant, tx)
-                }
-                reaction.reply(call.id, json(chat, tx))
-            case .patch(let id): try patch(call, id, body, &tx)
-            case .delete(let id): try delete(call, id, &tx)
-            case .setMember(let id, let agent): try setMember(call, id, agent, body, &tx)
-            case .removeMember(let id, let agent): try removeMember(call, id, agent, &tx)
-            case .post(let id): try post(call, id, body, &tx)
-            case .messages(let id, let after, let before, let limit):
-                try listMessages(call, id, after: after, before: before, limit: limit, &tx)
-            case .markRead(let id, let message): try markRead(call, id, message, body, &tx)
-            case .unread(let agent): try showUnread(call, agent, &tx)
-            }
-        } catch {
-            if error.status == 403 { counters.forbidden += 1 }
+        do { return try handler(&self, &tx) } catch {
+            if NodeError(error).status == 403 { counters.forbidden += 1 }
             throw error
         }
     }
 
     // MARK: - Following the log
 
-    package var followedEvents: EventKinds { processing.isEmpty ? .chat : [.chat, .bus] }
+    package var followedEvents: EventKinds { .chat }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.chat, let key): stale.note(key)
         case .document(.receipts, let key): index.noteReceipts(key)
-        case .document(.agent, let key):
-            index.note(key, isAgent: tx.agents.exists(String(decoding: key, as: UTF8.self)))
+        case .document(.agent, let key): index.note(key, isAgent: tx.agents.exists(key))
         case .document: break
-        case .event(let event) where event.kind == .bus: processing.note(event, tx)
         case .event(let event):
-            if !stale.isEverything, index.file(event.position, event.view, tx) { suspects.append(event) }
+            if event.kind == .chat, !stale.isEverything, index.file(event.position, event.view, tx) {
+                suspects.append(event)
+            }
         case .everything: stale.noteEverything()
         }
     }
@@ -103,16 +81,16 @@ package struct Chats: Service {
         conflicts.append(
             Conflict(
                 kind: .spokeAfterRemoval, subject: DocumentKind.chat.name(index.id(of: chat)),
-                detail: index[chat].name(of: participant), kept: "its messages, tagged after_removal", lost: ""))
+                detail: index[chat].name(of: participant).text, kept: "its messages, tagged after_removal", lost: ""))
     }
 
     /// Writes to the document of a chat, and reads it again.
     @discardableResult
     mutating func put(
-        _ id: String, _ changes: [DocumentMap.Change], _ tx: inout Transaction
+        _ id: Name, _ changes: [DocumentMap.Change], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let stamp = try tx.put(DocumentKind.chat.name(id), changes)
-        stale.note(Array(id.utf8))
+        stale.note(id)
         refresh(tx)
         return stamp
     }
@@ -121,7 +99,7 @@ package struct Chats: Service {
 
     package mutating func advance(_ tx: inout Transaction) {
         // After a snapshot, everything is read when the next request needs it, or to find conflicts.
-        if !stale.isEverything || tx.partitions.isWatching && !tx.cluster.isCatchingUp { refresh(tx) }
+        if !stale.isEverything || tx.cluster.partitionedSinceMs != nil && !tx.cluster.isCatchingUp { refresh(tx) }
         for event in suspects where !stale.isEverything && tx.events.holds(event.position) {
             guard let (chat, entry) = index.find(event.position, event.view, tx), index[chat].exists,
                 !entry.isCopy, index[chat].isAfterRemoval(entry)
@@ -132,19 +110,13 @@ package struct Chats: Service {
         for conflict in conflicts { tx.cluster.noteConflict(conflict) }
         conflicts.removeAll()
         if let due = receiptsDue, due <= tx.now { writeDeliveryReceipts(&tx) }
-        storeProcessed(&tx)
+        processing.removeOverdue(tx.now)
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .resuming(let session): resume(session, &tx)
         case .abandoned(let id): processing.remove(id)
-        case .stopping(let why):
-            for message in processing.takeAll() {
-                tx.refuseDeferred(
-                    message.call.id,
-                    NodeError(status: 503, message: "\(why), and nothing was stored; ask another node"))
-            }
         default: break
         }
     }
@@ -166,16 +138,25 @@ package struct Chats: Service {
         out.counter("chat_marks_total", "Read and delivery receipts written.", counters.receipts)
     }
 
-    // MARK: - For agents
+    // MARK: - For other services
+
+    package static func isMember(_ agent: Name, of chat: Name, _ tx: borrowing Transaction) -> Bool {
+        let membership = Chat.reporting(chat, tx) { try Chat.Field.members[agent].value(of: chat, tx) }
+        return tx.agents.exists(agent) && membership?.isIn == true
+    }
+
+    package static func members(of chat: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Name] {
+        try Chat.Field.members.entries(of: chat, tx).filter { $0.value.isIn && tx.agents.exists($0.key) }.map(\.key)
+    }
 
     /// The chats of which an agent is a member, by id.
-    package mutating func chats(of agent: String, _ tx: borrowing Transaction) -> [String] {
+    package mutating func chats(of agent: Name, _ tx: borrowing Transaction) -> [Name] {
         refresh(tx)
-        return index.ids(of: index.chats(of: agent).filter { index[$0].role(of: agent) != nil })
+        return index.chats(of: agent).filter { index[$0].role(of: agent) != nil }.map(index.id).sorted()
     }
 
     /// How many messages an agent has not read in a chat; nil if it is no member.
-    package mutating func unreadCount(of agent: String, in id: String, _ tx: borrowing Transaction) -> Int? {
+    package mutating func unreadCount(of agent: Name, in id: Name, _ tx: borrowing Transaction) -> Int? {
         refresh(tx)
         guard let chat = index.chat(id), let participant = index[chat].participant(agent),
             index[chat].role(of: participant) != nil
@@ -185,19 +166,16 @@ package struct Chats: Service {
 
     mutating func unreadCount(of participant: Int, in chat: Int, _ tx: borrowing Transaction) -> Int {
         index[chat].readReceipts(index.id(of: chat), tx)
-        return index[chat].unread(participant, tx.cluster.log)
+        return index[chat].unread(participant, tx.events)
     }
 
     /// Takes an agent that retires out of its chats, and tells everybody.
     ///
     /// - Throws: 503 if the meter interrupts the work. The agent stays out of the chats that it has left.
-    package mutating func retire(
-        _ agent: String, _ tx: inout Transaction
-    ) throws(NodeError) {
-        refresh(tx)
-        for id in index.ids(of: index.chats(of: agent).filter { index[$0].role(of: agent) != nil }) {
+    package mutating func retire(_ agent: Name, _ tx: inout Transaction) throws(NodeError) {
+        for id in chats(of: agent, tx) {
             guard !tx.meter.isExhausted else {
-                throw NodeError(status: 503, message: "\(agent.shown) is still leaving its chats; repeat the request")
+                throw .unavailable("\(agent.shown) is still leaving its chats; repeat the request")
             }
             // Each write makes the node read the chat again.
             tx.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
@@ -209,11 +187,12 @@ package struct Chats: Service {
 extension Conflict {
     /// A role is removed only together with its member: one side removed an agent to which the other gave a role.
     fileprivate var asRoleOfRemoved: Conflict {
-        guard detail.utf8.starts(with: Chat.rolePrefix.utf8), kept == "removed" || lost == "removed" else {
+        guard let agent = detail.dropping(prefix: Chat.Field.roles.prefix), kept == "removed" || lost == "removed"
+        else {
             return self
         }
         return Conflict(
-            kind: .roleOfRemoved, subject: subject, detail: detail.dropping(bytes: Chat.rolePrefix.utf8.count),
+            kind: .roleOfRemoved, subject: subject, detail: agent,
             kept: "removed", lost: "role \(kept == "removed" ? lost : kept)")
     }
 }

@@ -13,62 +13,37 @@ import JSON
 /// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
 struct Participant: Sendable {
     /// Why an agent is out of the chat.
-    enum Absence: String, Sendable {
-        case left, removed, retired
-    }
+    enum Absence: String, CaseIterable { case left, removed, retired }
 
     /// The value of `member/<agent>`.
-    struct Membership: Sendable {
-        var isIn: Bool
-        /// Since when the agent is in or out, in milliseconds since the Unix epoch.
-        var sinceMs: UInt64
-        /// The agent that brought it in or removed it; nil for itself or an operator.
-        var by: String?
+    struct Membership: JSONRecord {
+        var isIn = false
+        /// When the agent joined or left, in milliseconds since the Unix epoch.
+        var sinceMs: UInt64 = 0
+        /// The agent that added or removed it; nil for itself or an operator.
+        var by: Name?
         var absence: Absence?
         /// Earlier absences as packed times, the latest last.
         var away: [(from: UInt64, to: UInt64)] = []
 
-        /// The most absences that are kept.
         static let maximumAway = 64
 
-        /// Reads the field's value; nil for what no node writes.
-        init?(_ value: RawSpan) {
-            guard let json = try? JSONValue(value), case .bool(let isIn)? = json["in"],
-                let since = json["since"]?.whole
-            else { return nil }
-            self.init(
-                isIn: isIn, sinceMs: since, by: json["by"]?.string,
-                absence: json["why"]?.string.flatMap { Absence(rawValue: $0) })
-            for span in json["away"]?.elements ?? [] {
-                guard let ends = span.elements, ends.count == 2, let from = ends[0].string.flatMap(Self.time),
-                    let to = ends[1].string.flatMap(Self.time), away.count < Self.maximumAway
-                else { return nil }
-                away.append((from, to))
-            }
-        }
+        private static let packedTime = JSONType<String>.text(bytes: 16...16).converting(
+            expecting: "16 hexadecimal digits", read: { UInt64($0, radix: 16) },
+            write: { time in
+                var digits: [UInt8] = []
+                digits.append(hex: time, digits: 16)
+                return Name(bytes: digits).text
+            })
+        private static let period = JSONType<[UInt64]>.list(of: packedTime, count: 2...2)
+            .converting(read: { (from: $0[0], to: $0[1]) }, write: { [$0.from, $0.to] })
 
-        init(
-            isIn: Bool, sinceMs: UInt64, by: String?, absence: Absence? = nil, away: [(from: UInt64, to: UInt64)] = []
-        ) {
-            (self.isIn, self.sinceMs, self.by, self.absence) = (isIn, sinceMs, by, absence)
-            self.away = away.suffix(Self.maximumAway)
-        }
-
-        private static func time(_ text: String) -> UInt64? { text.utf8.count == 16 ? UInt64(text, radix: 16) : nil }
-
-        private static func text(_ time: UInt64) -> JSONValue {
-            var out: [UInt8] = []
-            out.append(hex: time, digits: 16)
-            return .string(String(decoding: out, as: UTF8.self))
-        }
-
-        func encoded() -> [UInt8] {
-            var members: [(key: String, value: JSONValue)] = [("in", .bool(isIn)), ("since", .number("\(sinceMs)"))]
-            if let by { members.append(("by", .string(by))) }
-            if let absence { members.append(("why", .string(absence.rawValue))) }
-            members.append(("away", .array(away.map { .array([Self.text($0.from), Self.text($0.to)]) })))
-            return JSONValue.object(members).encoded()
-        }
+        static let fields: [JSONField<Self>] = [
+            .required("in", \.isIn, .bool), .required("since", \.sinceMs, .count),
+            .field("by", \.by, .optional(.anyName)).omittingNull,
+            .field("why", \.absence, .optional(.choice)).omittingNull,
+            .field("away", \.away, .list(of: period, count: 0...maximumAway)),
+        ]
     }
 
     /// Nil for an agent that never was a member, as far as this node has read.

@@ -10,9 +10,11 @@ import Kit
 /// A vote is a document with a field for each agent, so each has one vote, however many sides of a partition it votes on. When the time
 /// is over, the coordinator closes it. Ballots that were cast in time on another side of a partition count when they arrive.
 package struct Votes: Service {
-    package typealias Request = VoteRequest
-
     package static let declarations = Declarations(reports: [Report(topic, on: .cluster, .fixed("votes"))])
+    package static let reconcilers: [Reconciler<Self>] = [
+        Reconciler(\.documents, feedsLists: true) { try $0.reconcile($1, $2, &$3) }
+    ]
+
     private static let topic = "VoteEvents"
     /// The most votes that there may be.
     private static let maximum = 100_000
@@ -21,124 +23,91 @@ package struct Votes: Service {
     private struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: VoteState.Status
-        let chat: String?
+        let chat: Name?
     }
 
     private var documents = ReconcileQueue(.vote, maximumHeld: Votes.maximum / 2)
     private var all = DocumentsByAge<Entry>()
-    private var waits = LongPolls<String>()
     private var refused = 0
 
     package init() {}
 
-    /// See `DocumentsToCheck.backlog`.
-    package var backlog: Int? { documents.backlog }
+    /// Wakes the requests that wait for a vote's end. Waiting for the document would run them after every ballot.
+    private static func end(of id: Name) -> WaitKey { .condition("vote-ended", id) }
 
     // MARK: - Requests
 
-    package mutating func answer(
-        _ request: VoteRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        if request.traits.kind == .write { try tx.cluster.checkWritable() }
-        switch request {
-        case .open: try open(call, body, &tx)
-        case .votes(let chat, let before, let limit):
-            let end = before.flatMap {
-                all[Array($0.utf8)]?.created ?? HybridTimestamp(stampOrTime: $0, tx.documents.leads)
-            }
-            if let before, end == nil {
-                throw .badQuery(
-                    "before", "expected the id of a vote that is known here, a stamp or a time, found \(before.shown)")
-            }
-            let found = all.newest(limit, before: end) { entry in
-                chat.map { $0 == entry.chat } ?? true && Self.may(.read, entry.chat, tx.caller, tx)
-            }
-            let meter = tx.meter
-            reaction.reply(call.id, list: found, within: meter) { key, out in
-                guard let state = VoteState(String(decoding: key, as: UTF8.self), tx.documents) else {
-                    return false
-                }
-                out += Self.render(state, meter)
-                return true
-            }
-        case .vote(let id, let waitMs):
-            let state = try state(of: id, for: tx.caller, tx)
-            guard waitMs > 0, state.status == .open else { return reaction.reply(call.id, state.json) }
-            try waits.add(call.id, for: id, until: tx.now.advanced(milliseconds: UInt64(waitMs)))
-        case .cast(let id): try cast(id, call, body, &tx)
-        case .cancel(let id):
-            let state = try state(of: id, for: tx.caller, tx)
-            try Self.check(.write, state.terms.chat, tx.caller, tx)
-            guard tx.caller.participant.map({ $0.isSame(as: state.terms.by) }) ?? true else {
-                throw NodeError(
-                    status: 403,
-                    message: "vote \(id.shown) was opened by \(state.terms.by.shown), who alone may cancel it")
-            }
-            guard state.status == .open else {
-                guard state.status == .cancelled else {
-                    throw .conflict("vote \(id.shown) is over: it is \(state.status.rawValue)")
-                }
-                return reaction.reply(call.id, state.json)
-            }
-            let by = tx.caller.agent ?? tx.settings.name
-            let stamp = try tx.put(
-                DocumentKind.vote.name(id),
-                [.set(field: VoteState.cancelledField, value: JSONValue.string(by).encoded())])
-            try publish("VoteCancelled", try self.state(of: id, for: tx.caller, tx), &tx)
-            reaction.reply(
-                call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: tx.caller, tx).json)
+    func list(_ query: VoteQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Encoded<VoteState>]> {
+        let end = query.before.flatMap { all[$0]?.created ?? HybridTimestamp(stampOrTime: $0.text, tx.documents.leads) }
+        if let before = query.before, end == nil {
+            throw .badQuery(
+                "before", "expected the id of a vote that is known here, a stamp or a time, found \(before.shown)")
         }
+        let found = all.newest(query.limit, before: end) { entry in
+            (query.chat == nil || query.chat == entry.chat) && (try? Self.check(.read, entry.chat, tx)) != nil
+        }
+        return try .list(found, tx.meter) { try VoteState($0, tx.documents)?.rendered(tx.meter) }
     }
 
-    /// Whether the caller may see or hold votes, of a chat or of the cluster.
-    private static func may(
-        _ verb: Grant.Verb, _ chat: String?, _ caller: Caller, _ tx: borrowing Transaction
-    ) -> Bool { (try? check(verb, chat, caller, tx)) != nil }
+    static func show(_ read: ReadVote, _ tx: borrowing Transaction) throws(NodeError) -> Response<Encoded<VoteState>> {
+        let (state, meter) = (try state(of: read.path.id, tx), tx.meter)
+        guard state.status == .open else { return .ok(state.rendered(meter)) }
+        return .wait(for: end(of: read.path.id), ms: read.waitMs, else: .ok(state.rendered(meter)))
+    }
 
-    private static func check(
-        _ verb: Grant.Verb, _ chat: String?, _ caller: Caller, _ tx: borrowing Transaction
-    ) throws(NodeError) {
+    static func cancel(_ path: VotePath, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
+        let (id, state) = (path.id, try state(of: path.id, tx))
+        try check(.write, state.terms.motion.chat, tx)
+        guard tx.caller.participant ?? state.terms.by == state.terms.by else {
+            throw .forbidden("vote \(id.shown) was opened by \(state.terms.by.shown), who alone may cancel it")
+        }
+        if state.status == .cancelled { return .ok(state) }
+        guard state.status == .open else { throw .conflict("vote \(id.shown) is over: it is \(state.status.rawValue)") }
+        let stamp = try tx.set(VoteState.cancelledField, in: id, to: tx.caller.agent ?? Name(tx.settings.name))
+        let cancelled = try self.state(of: id, tx)
+        try publish("VoteCancelled", cancelled, &tx)
+        return .ok(cancelled, stamp: stamp)
+    }
+
+    /// Refuses a caller who may not see or hold votes in a chat, or in the cluster if `chat` is nil.
+    private static func check(_ verb: Grant.Verb, _ chat: Name?, _ tx: borrowing Transaction) throws(NodeError) {
         guard let chat else { return try tx.check(verb, .cluster, "votes") }
         try tx.check(verb, .chat, chat)
-        if let agent = caller.participant { try checkIsMember(agent, of: chat, tx) }
+        if let agent = tx.caller.participant { try checkIsMember(agent, of: chat, tx) }
     }
 
-    private func state(
-        of id: String, for caller: Caller, _ tx: borrowing Transaction
-    ) throws(NodeError) -> VoteState {
-        guard let state = VoteState(id, tx.documents) else {
+    private static func state(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> VoteState {
+        guard let state = try VoteState(id, tx.documents) else {
             throw .notFound(
                 "unknown vote \(id.shown): open it with POST /api/votes; if that was done at another node, send that answer's "
                     + "Hypha-Clock along")
         }
-        try Self.check(.read, state.terms.chat, caller, tx)
+        try check(.read, state.terms.motion.chat, tx)
         return state
     }
 
-    private mutating func open(
-        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let (body, nowMs) = (try RequestBody(bytes), tx.nowMs)
-        let by = try tx.caller.agent(or: try body.text("created_by"), "created_by") ?? tx.settings.name
-        let given = try body.text("id")
-        let terms = try VoteTerms(body, id: given ?? tx.newID().text, by: by, nowMs: nowMs)
-        if let chat = terms.chat {
+    mutating func open(_ new: NewVote, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
+        let (motion, nowMs) = (new.motion, tx.nowMs)
+        let by = try tx.caller.agent(or: new.by, "created_by") ?? Name(tx.settings.name)
+        let terms = VoteTerms(
+            id: new.id ?? Name(tx.newID().text), by: by, motion: motion,
+            deadlineMs: new.deadlineMs ?? nowMs + (new.closesInMs ?? VoteTerms.defaultTimeMs))
+        if let chat = motion.chat {
             try tx.check(.write, .chat, chat)
             guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
                 throw .notFound("unknown chat \(chat.shown)")
             }
         }
-        try Self.check(.write, terms.chat, tx.caller, tx)
-        for agent in terms.voters { try tx.agents.check(agent) }
-        if given != nil, let known = VoteState(terms.id, tx.documents) {
-            try Self.check(.read, known.terms.chat, tx.caller, tx)
-            guard known.terms.question == terms.question, known.terms.options == terms.options,
-                known.terms.by.isSame(as: by)
-            else {
+        try Self.check(.write, motion.chat, tx)
+        for agent in motion.voters { try tx.agents.check(agent) }
+        if let known = try VoteState(terms.id, tx.documents) {
+            let first = known.terms.motion
+            try Self.check(.read, first.chat, tx)
+            guard first.question == motion.question, first.options == motion.options, known.terms.by == by else {
                 throw .conflict(
                     "vote \(terms.id.shown) exists with another content; open a different one under a new id")
             }
-            return reaction.reply(call.id, Reply(status: 200, stamp: known.created), known.json)
+            return .ok(known, stamp: known.created)
         }
         guard terms.deadlineMs > nowMs, terms.deadlineMs <= nowMs + UInt64(VoteTerms.times.upperBound) else {
             throw .invalid(
@@ -153,191 +122,118 @@ package struct Votes: Service {
                     "there are \(Self.maximum) votes already, which is the most; they are forgotten a week after their end"
             )
         }
-        let value = JSONValue.object(terms.fields).encoded()
-        let stamp = try tx.create(
-            DocumentKind.vote.name(terms.id), [.set(field: VoteState.termsField, value: value)])
+        let stamp = try tx.create(DocumentKind.vote.name(terms.id), [VoteState.termsField.set(terms)])
         let state = VoteState(terms, created: stamp, tx.documents.leads)
-        try publish("VoteOpened", state, &tx)
-        reaction.reply(call.id, Reply(status: 201, stamp: stamp), state.json)
+        try Self.publish("VoteOpened", state, &tx)
+        return .created(state, stamp: stamp)
     }
 
-    private static func checkIsMember(_ agent: String, of chat: String, _ tx: borrowing Transaction) throws(NodeError) {
-        guard tx.isMember(agent, of: chat) else {
-            throw NodeError(
-                status: 403, message: "\(agent.shown) is no member of chat \(chat.shown), where this vote is held")
+    private static func checkIsMember(_ agent: Name, of chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        guard Chats.isMember(agent, of: chat, tx) else {
+            throw .forbidden("\(agent.shown) is no member of chat \(chat.shown), where this vote is held")
         }
     }
 
-    private mutating func cast(
-        _ id: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let (state, body) = (try state(of: id, for: tx.caller, tx), try RequestBody(bytes))
-        guard let agent = try tx.caller.agent(or: try body.text("agent_id"), "agent_id") else {
-            throw .invalid(field: "agent_id", "required, the agent that votes")
-        }
+    static func cast(_ ballot: NewBallot, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
+        let (id, state, agent) = (ballot.path.id, try state(of: ballot.path.id, tx), try tx.agent(or: ballot.agent))
+        let motion = state.terms.motion
         try tx.agents.check(agent)
-        let terms = state.terms
-        try Self.check(.write, terms.chat, tx.caller, tx)
-        if !terms.voters.isEmpty {
-            guard terms.voters.contains(where: { $0.isSame(as: agent) }) else {
-                throw NodeError(status: 403, message: "\(agent.shown) is not among the voters of vote \(id.shown)")
+        try check(.write, motion.chat, tx)
+        if !motion.voters.isEmpty {
+            guard motion.voters.contains(agent) else {
+                throw .forbidden("\(agent.shown) is not among the voters of vote \(id.shown)")
             }
-        } else if let chat = terms.chat {
-            try Self.checkIsMember(agent, of: chat, tx)
+        } else if let chat = motion.chat {
+            try checkIsMember(agent, of: chat, tx)
         }
-        let given = try body.requiredText("option")
-        guard let option = terms.options.first(where: { $0.isSame(as: given) }) else {
-            throw .invalid(
-                field: "option",
-                "expected one of \(terms.options.prefix(20).joined(separator: ", ")), found \(given.shown)")
+        guard motion.options.contains(ballot.option) else {
+            let options = motion.options.prefix(20).map(\.text).joined(separator: ", ")
+            throw .invalid(field: "option", "expected one of \(options), found \(ballot.option.shown)")
         }
-        guard state.status == .open, tx.nowMs < terms.deadlineMs else {
+        guard state.status == .open, tx.nowMs < state.terms.deadlineMs else {
             throw .conflict("vote \(id.shown) has ended; \(agent.shown) comes too late")
         }
-        let isNew = !state.ballots.contains { $0.agent.isSame(as: agent) }
-        guard
-            !isNew || state.ballots.count < VoteTerms.maximumVoters && state.ballotBytes < VoteState.maximumBallotBytes
+        let isNew = !state.ballots.contains { $0.key == agent }
+        guard !isNew || state.ballots.count < Motion.maximumVoters && state.ballotBytes < VoteState.maximumBallotBytes
         else {
             throw .conflict("\(state.ballots.count) agents have voted on \(id.shown), which is the most")
         }
-        let stamp = try tx.put(
-            DocumentKind.vote.name(id),
-            [.set(field: VoteState.ballotPrefix + agent, value: JSONValue.string(option).encoded())])
-        reaction.reply(call.id, Reply(status: 200, stamp: stamp), try self.state(of: id, for: tx.caller, tx).json)
+        let stamp = try tx.set(VoteState.ballotTable[agent], in: id, to: ballot.option)
+        return .ok(try self.state(of: id, tx), stamp: stamp)
     }
 
     /// Publishes a change of a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat has
     /// only the id and the status.
-    private func publish(
-        _ type: String, _ state: VoteState, _ tx: inout Transaction
-    ) throws(NodeError) {
+    private static func publish(_ type: String, _ state: VoteState, _ tx: inout Transaction) throws(NodeError) {
         let terms = state.terms
         var fields: [(key: String, value: JSONValue)] = [
-            ("voteId", .string(terms.id)), ("status", .string(state.status.rawValue)),
+            ("voteId", .name(terms.id)), ("status", .string(state.status.rawValue)),
         ]
-        if let chat = terms.chat {
+        if let chat = terms.motion.chat {
             let change = type == "VoteOpened" ? "vote_opened" : type == "VoteEnded" ? "vote_ended" : "vote_cancelled"
             return try Chats.publishUpdate(of: chat, change, nil, by: terms.by, fields, &tx)
         }
-        fields.append(("question", .string(terms.question)))
-        fields.append(("outcome", .optional(state.outcome)))
-        fields.append(("counts", .object(state.counts.map { ($0.key, .number($0.value)) })))
-        fields.append(("late", .texts(state.late)))
-        try tx.publish(topic: Self.topic, type, source: terms.by, correlation: terms.id, fields)
+        fields.append(("question", .string(terms.motion.question)))
+        fields.append(("outcome", .optional(state.outcome?.text)))
+        fields.append(("counts", .object(state.counts.map { ($0.key.text, .number($0.value)) })))
+        fields.append(("late", .texts(state.late.map(\.text))))
+        try tx.publish(topic: topic, type, source: terms.by, correlation: terms.id, JSONValue.object(fields))
     }
 
     // MARK: - Following the log
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        documents.note(change)
         if case .everything = change { all = DocumentsByAge() }
     }
 
-    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        documents.note(occurrence)
-        switch occurrence {
-        case .closing(let id): waits.hurry(id, tx.now)
-        case .abandoned(let id):
-            waits.remove(id)
-        case .stopping(let why):
-            for (id, _) in waits.takeAll() {
-                tx.refuseDeferred(
-                    id, NodeError(status: 503, message: "\(why); the vote goes on: ask another node"))
-            }
-        default: break
-        }
-    }
-
-    package mutating func advance(_ tx: inout Transaction) {
-        while let (key, dueMs) = documents.next(tx) { check(key, dueMs, &tx) }
-        while let (request, vote) = waits.nextLate(tx.now, tx.meter) {
-            reply(request, vote, &tx)
-        }
-    }
-
-    package var wake: Instant? { .earliest(documents.wake, waits.wake) }
-
-    /// Renders a vote, and charges the work of reading and rendering it.
-    private static func render(_ state: VoteState, _ meter: Meter) -> [UInt8] {
-        let value = state.json
-        let json = value.encoded()
-        meter.charge(steps: 10 * (value.valueCount + state.ballots.count), bytes: 4 * json.count)
-        return json
-    }
-
-    private func reply(_ request: RequestID, _ vote: String, _ tx: inout Transaction) {
-        guard let state = VoteState(vote, tx.documents) else {
-            return tx.refuseDeferred(request, .notFound("vote \(vote.shown) is gone"))
-        }
-        // The agent may have been removed from the chat while it waited.
-        if let chat = state.terms.chat, let agent = tx.caller(of: request).participant {
-            do throws(NodeError) { try Self.checkIsMember(agent, of: chat, tx) } catch {
-                return tx.refuseDeferred(request, error)
-            }
-        }
-        let json = Self.render(state, tx.meter)
-        reaction.reply(request) { $0 += json }
-        tx.complete(request, isWritten: false)
-    }
-
-    /// Counts when the time is over or all have voted, and says so once.
-    private mutating func check(
-        _ key: [UInt8], _ dueMs: UInt64?, _ tx: inout Transaction
-    ) {
-        let id = String(decoding: key, as: UTF8.self)
-        guard var state = VoteState(id, tx.documents) else {
-            _ = all.note(key, nil)
-            return documents.forget(key, reaction)
+    private mutating func reconcile(_ id: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
+        -> NextCheck
+    {
+        guard var state = try VoteState(id, tx.documents) else {
+            _ = all.note(id, nil)
+            return .onChange
         }
         let name = DocumentKind.vote.name(id)
-        let decides = tx.cluster.coordinator(of: Array(name.utf8), preferred: state.created.replica) == tx.cluster.me
+        let decides = tx.cluster.coordinator(of: name, preferred: state.created.replica) == tx.cluster.me
         let keptUntilMs =
-            state.status == .open
-            ? nil : documents.keptUntilMs(key, dueMs: state.dueMs, keptMs: VoteState.keptMs, tx)
+            state.status == .open ? nil : documents.keptUntilMs(id, dueMs: state.dueMs, keptMs: VoteState.keptMs, tx)
         if decides, tx.cluster.canDecide {
-            do throws(NodeError) {
-                tx.beginRequest()
-                defer { tx.endRequest() }
-                if dueMs != nil, state.status != .open, keptUntilMs == nil {
-                    try tx.cluster.forgetFinished(name)
-                    return
-                }
-                if state.status == .open, dueMs == state.dueMs || hasEverybodyVoted(state, tx) {
-                    let result = VoteResult(
-                        log: tx.cluster.myLog, ballots: state.ballots,
-                        atMs: max(dueMs ?? 0, tx.nowMs))
-                    let field = VoteState.resultPrefix + result.log.description
-                    try tx.put(
-                        name, [.set(field: field, value: result.json.encoded())])
-                    state = VoteState(id, tx.documents) ?? state
-                }
-                if state.result != nil, state.cancelledBy == nil, state.told != state.tally {
-                    let told = state.tally.encoded()
-                    try tx.put(name, [.set(field: VoteState.toldField, value: told)])
-                    try publish("VoteEnded", state, &tx)
-                }
-            } catch {
-                tx.log(.warning, "vote \(id.shown): \(error.message)")
-                return documents.forget(key, reaction)
+            if dueMs != nil, state.status != .open, keptUntilMs == nil {
+                try tx.cluster.forgetFinished(name)
+                return .onChange
             }
+            try tx.atomically { try Self.conclude(&state, dueMs, &$0) }
         }
-        _ = all.note(key, Entry(created: state.created, status: state.status, chat: state.terms.chat))
-        if state.status != .open { waits.hurry(all: id, tx.now) }
-        documents.follow(key, isLive: true, dueMs: keptUntilMs ?? (decides ? state.dueMs : nil), tx)
+        _ = all.note(id, Entry(created: state.created, status: state.status, chat: state.terms.motion.chat))
+        if state.status != .open { tx.wake(Self.end(of: id)) }
+        return NextCheck(atMs: keptUntilMs ?? (decides ? state.dueMs : nil), isLive: true)
     }
 
-    private func hasEverybodyVoted(_ state: VoteState, _ tx: borrowing Transaction) -> Bool {
-        let voters =
-            state.terms.voters.isEmpty ? state.terms.chat.map { tx.members(of: $0) } ?? [] : state.terms.voters
-        guard !voters.isEmpty, state.ballots.count >= voters.count else { return false }
-        let voted = Set(state.ballots.map(\.agent))
-        return voters.allSatisfy { voted.contains($0) }
+    /// Counts the ballots when the time is up or all voters have voted, and publishes each new count once.
+    private static func conclude(_ state: inout VoteState, _ dueMs: UInt64?, _ tx: inout Transaction) throws {
+        let id = state.terms.id
+        if state.status == .open, try dueMs == state.dueMs || haveAllVoted(state, tx) {
+            let result = VoteResult(log: tx.cluster.myLog, ballots: state.ballots, atMs: max(dueMs ?? 0, tx.nowMs))
+            try tx.set(VoteState.resultTable["\(result.log)"], in: id, to: result)
+            state = try VoteState(id, tx.documents) ?? state
+        }
+        guard state.status == .decided || state.status == .undecided else { return }
+        let counts = state.counts.map(\.value)
+        guard state.published != counts else { return }
+        try tx.set(VoteState.publishedField, in: id, to: counts)
+        try publish("VoteEnded", state, &tx)
+    }
+
+    private static func haveAllVoted(_ state: VoteState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        var voters = state.terms.motion.voters
+        if voters.isEmpty, let chat = state.terms.motion.chat { voters = try Chats.members(of: chat, tx) }
+        return !voters.isEmpty && state.ballots.count >= voters.count
+            && Set(state.ballots.map(\.key)).isSuperset(of: voters)
     }
 
     package func measure(into out: inout MetricsWriter) {
         out.family("votes", .gauge, "Votes known, by what has become of them.")
         for status in VoteState.Status.allCases { out.sample(["status": status.rawValue], all.count(of: status)) }
-        out.gauge("vote_waits", "Requests that wait for the end of a vote.", waits.count)
         out.counter("votes_refused_total", "Votes refused at the bound.", refused)
     }
 }

@@ -14,7 +14,7 @@ struct TurnDecider: Sendable {
     enum Input: Sendable {
         /// The document, or the members of the chat or of the cluster may have changed. `gone` are the agents that have
         /// the turn or wait for it, and are no members of the chat any more.
-        case look(gone: [String])
+        case look(gone: [Name])
         /// A time in the document has come (`TurnState.dueMs`), on this node's monotonic clock.
         case due(UInt64)
         /// The agent that has the turn has sent so many messages.
@@ -22,14 +22,14 @@ struct TurnDecider: Sendable {
         /// A majority has stored the proposal, or the chat is not strict any more.
         case confirm
         /// An agent wants to speak.
-        case ask(String, priority: Int)
+        case ask(Name, priority: Int)
         /// Somebody grants the turn to an agent; nil for the next agent in the queue.
-        case grant(String?, by: String)
+        case grant(Name?, by: Name)
         /// An agent gives the turn back, or stops waiting for it; nil for the agent that has it.
-        case release(String?, FencingToken?)
+        case release(Name?, FencingToken?)
         /// Somebody takes the turn from the agent that has it.
-        case revoke(by: String)
-        case setRules(TurnRules, by: String)
+        case revoke(by: Name)
+        case setRules(TurnRules, by: Name)
     }
 
     /// What is to be done, in order.
@@ -43,18 +43,18 @@ struct TurnDecider: Sendable {
     struct Announcement: Equatable, Sendable {
         let change: String
         /// The agent whose turn it is about.
-        let agent: String?
+        let agent: Name?
         /// Who did it; nil for the node.
-        let by: String?
+        let by: Name?
         let grant: TurnGrant?
         let reason: String?
     }
 
-    let chat: String
+    let chat: Name
     private(set) var state: TurnState
     let cluster: ClusterView
 
-    init(chat: String, _ state: TurnState, _ cluster: ClusterView) {
+    init(chat: Name, _ state: TurnState, _ cluster: ClusterView) {
         (self.chat, self.state, self.cluster) = (chat, state, cluster)
     }
 
@@ -91,7 +91,7 @@ struct TurnDecider: Sendable {
             guard rules != state.rules else { return }
             state.rules = rules
             state.sortQueue()
-            effects.append(.set(field: TurnState.rulesField, .object(rules.fields)))
+            effects.append(.set(field: TurnState.rulesField.name, rules.json))
             publish("rules_changed", by: by, into: &effects)
             advance(into: &effects)
         }
@@ -99,11 +99,11 @@ struct TurnDecider: Sendable {
 
     // MARK: - Commands
 
-    private mutating func ask(_ agent: String, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
+    private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
         // A minority must not even confirm a turn, because the majority may have moved on.
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         // A repeated command.
-        if let granted = state.granted, granted.agent.isSame(as: agent) { return }
+        if let granted = state.granted, granted.agent == agent { return }
         let known = state.position(of: agent).map { state.queue[$0] }
         if known?.priority == priority { return advance(into: &effects) }
         guard known != nil || state.queue.count < TurnState.maximumQueue else {
@@ -120,16 +120,13 @@ struct TurnDecider: Sendable {
 
     private mutating func enqueue(_ waiting: TurnState.Waiting, into effects: inout [Effect]) {
         state.set(waiting)
-        effects.append(
-            .set(
-                field: TurnState.queuePrefix + waiting.agent,
-                .object([("stamp", .number(Int(waiting.sinceMs))), ("priority", .number(waiting.priority))])))
+        effects.append(.set(field: TurnState.queueTable[waiting.agent].name, waiting.json))
     }
 
-    private mutating func grant(_ agent: String?, by: String, into effects: inout [Effect]) throws(NodeError) {
+    private mutating func grant(_ agent: Name?, by: Name, into effects: inout [Effect]) throws(NodeError) {
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
         if let granted = state.granted {
-            if let agent, granted.agent.isSame(as: agent) { return }
+            if let agent, granted.agent == agent { return }
             throw .conflict(
                 "\(granted.agent.shown) has the turn in chat \(chat.shown) until \(granted.lease.text); wait for "
                     + "that, or revoke it with POST /api/chats/{id}/speaker/revoke")
@@ -141,13 +138,13 @@ struct TurnDecider: Sendable {
     }
 
     private mutating func release(
-        _ agent: String?, _ token: FencingToken?, into effects: inout [Effect]
+        _ agent: Name?, _ token: FencingToken?, into effects: inout [Effect]
     ) throws(NodeError) {
         let highest = state.highest
         guard let agent = agent ?? state.granted?.agent else {
             throw .conflict("nobody has the turn in chat \(chat.shown)")
         }
-        if let granted = state.granted, granted.agent.isSame(as: agent), token.map({ $0 == granted.token }) ?? true {
+        if let granted = state.granted, granted.agent == agent, token.map({ $0 == granted.token }) ?? true {
             end(.released, by: agent, into: &effects)
             return advance(into: &effects)
         }
@@ -156,7 +153,7 @@ struct TurnDecider: Sendable {
             return publish("speaker_released", agent, by: agent, reason: "waits no longer", into: &effects)
         }
         // A repeated command.
-        if let highest, highest.agent.isSame(as: agent), highest.state == .released,
+        if let highest, highest.agent == agent, highest.state == .released,
             token ?? highest.token == highest.token
         {
             return
@@ -182,11 +179,11 @@ struct TurnDecider: Sendable {
 
     // MARK: - Without a command
 
-    private mutating func look(_ gone: [String], into effects: inout [Effect]) {
+    private mutating func look(_ gone: [Name], into effects: inout [Effect]) {
         revokeSuperseded(into: &effects)
         guard cluster.decides else { return }
         for agent in gone where state.position(of: agent) != nil { dequeue(agent, into: &effects) }
-        if let granted = state.granted, gone.contains(where: { $0.isSame(as: granted.agent) }) {
+        if let granted = state.granted, gone.contains(granted.agent) {
             end(.revoked, by: nil, "no member of the chat any more", into: &effects)
         }
         advance(into: &effects)
@@ -219,7 +216,7 @@ struct TurnDecider: Sendable {
             superseded.contains(grant.node) || grant.state == .superseded && grant.writtenMs >= sinceMs
         }.map { grant in
             Conflict(
-                kind: .doubleGrant, subject: chat, detail: Conflict.both(grant.agent, highest.agent),
+                kind: .doubleGrant, subject: chat.text, detail: Conflict.both(grant.agent.text, highest.agent.text),
                 kept: "token \((highest.grant?.token ?? highest.token).rawValue) of \(highest.agent)",
                 lost: "token \(grant.token.rawValue) of \(grant.agent)")
         }
@@ -233,7 +230,7 @@ struct TurnDecider: Sendable {
         give(next.agent, by: nil, into: &effects)
     }
 
-    private mutating func give(_ agent: String, by: String?, into effects: inout [Effect]) {
+    private mutating func give(_ agent: Name, by: Name?, into effects: inout [Effect]) {
         var grant = TurnGrant(
             node: cluster.me, agent: agent,
             token: state.rules.strict ? state.grants.proposalToken(nextToken, by: cluster.me) : nextToken,
@@ -260,7 +257,7 @@ struct TurnDecider: Sendable {
 
     /// Ends the turn that runs.
     private mutating func end(
-        _ how: TurnGrant.State, by: String?, _ reason: String? = nil, into effects: inout [Effect]
+        _ how: TurnGrant.State, by: Name?, _ reason: String? = nil, into effects: inout [Effect]
     ) {
         guard let granted = state.granted else { return }
         // A turn that another node granted ends with a higher token.
@@ -280,25 +277,25 @@ struct TurnDecider: Sendable {
         var grant = grant
         grant.confirmed = grant.confirmed ?? state.grants.first { $0.node == grant.node }?.confirmed
         state.set(grant)
-        effects.append(.set(field: cluster.decisionField(TurnState.grantPrefix, of: grant.node), grant.json))
+        effects.append(.set(field: cluster.decisionField(TurnState.grantTable.prefix, of: grant.node), grant.json))
     }
 
     private func publish(
-        _ change: String, _ agent: String? = nil, by: String? = nil, grant: TurnGrant? = nil, reason: String? = nil,
+        _ change: String, _ agent: Name? = nil, by: Name? = nil, grant: TurnGrant? = nil, reason: String? = nil,
         into effects: inout [Effect]
     ) {
         effects.append(.publish(Announcement(change: change, agent: agent, by: by, grant: grant, reason: reason)))
     }
 
-    private mutating func dequeue(_ agent: String, into effects: inout [Effect]) {
+    private mutating func dequeue(_ agent: Name, into effects: inout [Effect]) {
         state.removeFromQueue(agent)
-        effects.append(.unset(field: TurnState.queuePrefix + agent))
+        effects.append(.unset(field: TurnState.queueTable[agent].name))
     }
 }
 
 extension NodeError {
     /// Another agent has the turn.
-    static func notYourTurn(_ agent: String, in chat: String, _ grant: TurnGrant) -> NodeError {
+    static func notYourTurn(_ agent: Name, in chat: Name, _ grant: TurnGrant) -> NodeError {
         .conflict(
             "not your turn: \(grant.agent.shown) has the turn in chat \(chat.shown) until \(grant.lease.text); "
                 + "\(agent.shown) asks for it with POST /api/chats/{id}/speaker/request")

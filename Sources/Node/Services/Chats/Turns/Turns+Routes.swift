@@ -1,110 +1,158 @@
+import Engine
+import JSON
 import Kit
 
-extension Turns {
-    private static let tag = Tag(name: "Turns", label: "turns")
+/// A request that the coordinator of a chat's turns decides.
+protocol TurnRequest: JSONRecord {
+    var chat: Name { get }
+    /// `actor` is the calling agent, or the name of the node for an operator.
+    func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input
+}
 
-    private static let chat = Operation.Parameter.path("id", .wanted, "The chat's id.")
-    private static let agentID = Schema.Property.orNull("agent_id", .name, "The agent; by default the one that asks.")
-    private static let refusals: [Operation.Answer] = [
-        .refusal(403, "Not a member, or the role has no right to this."), .refusal(404, "Unknown chat or agent."),
-        .refusal(409, "Another agent has the turn (which, until when), or the token is stale."),
-        .refusal(503, "`strict` and this is the smaller side of a partition, or the coordinator did not answer."),
+private struct RulesPatch: TurnRequest {
+    var chat: Name = "", order: TurnRules.Order?, slotMs: UInt64?, moderator: Name??
+    var required: Bool?, strict: Bool?, messages: Int??
+
+    static let requestSchemaName: String? = "TurnRules"
+    static let fields: [JSONField<Self>] = [
+        .chat(\.chat), .field("order", \.order, .optional(.choice)),
+        .field("slot_ms", \.slotMs, .optional(TurnRules.slot)),
+        .field("moderator", \.moderator, .optional(.nullable(.name))), .field("required", \.required, .optional(.bool)),
+        .field("strict", \.strict, .optional(.bool)),
+        .field("max_messages", \.messages, .optional(.nullable(TurnRules.messageCount))),
     ]
 
-    private static func action(
-        _ word: String, _ summary: String, _ about: String, body: [Schema.Property],
-        _ make: @escaping @Sendable (String) -> TurnRequest
-    ) -> Endpoint<TurnRequest> {
-        Endpoint(
-            method: .post, path: "/api/chats/{id}/speaker/\(word)", tag: tag, summary: summary, about: about,
-            parameters: [chat], body: Operation.Content(schema: .object(body, isOpen: false), isRequired: false),
-            answers: [.ok("The agent that has the turn now, and those that wait.", .named("Speaker"))] + refusals,
-            make: { path, _, _ in make(path["id"] ?? "") })
+    func input(_ old: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input {
+        let rules = TurnRules(
+            order: order ?? old.order, slotMs: slotMs ?? old.slotMs, moderator: moderator ?? old.moderator,
+            required: required ?? old.required, strict: strict ?? old.strict, messages: messages ?? old.messages)
+        return .setRules(rules, by: actor)
+    }
+}
+
+private struct Ask: TurnRequest {
+    var chat: Name = "", agent: Name?, priority = TurnState.defaultPriority
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.chat), .field("agent_id", \.agent, .optional(.name), "The calling agent by default."),
+        .field("priority", \.priority, .integer(TurnState.priorities), "10 comes first if the order is `priority`."),
+    ]
+
+    func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input {
+        guard let agent = try caller.agent(or: agent, "agent_id") else {
+            throw .invalid(field: "agent_id", "required, the agent that wants to speak")
+        }
+        return .ask(agent, priority: priority)
+    }
+}
+
+private struct GrantTurn: TurnRequest {
+    var chat: Name = "", agent: Name?
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.chat), .field("agent_id", \.agent, .optional(.name), "The next agent in the queue by default."),
+    ]
+
+    func input(_ rules: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input { .grant(agent, by: actor) }
+}
+
+private struct Release: TurnRequest {
+    var chat: Name = "", agent: Name?, token: FencingToken?
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.chat), .field("agent_id", \.agent, .optional(.name), "The calling agent by default."),
+        .field("token", \.token, .optional(.record), "The token of the turn."),
+    ]
+
+    func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input {
+        .release(try caller.agent(or: agent, "agent_id"), token)
+    }
+}
+
+private struct Revoke: TurnRequest {
+    var chat: Name = ""
+
+    static let fields: [JSONField<Self>] = [.chat(\.chat)]
+
+    func input(_ rules: TurnRules, by caller: Caller, actor: Name) -> TurnDecider.Input { .revoke(by: actor) }
+}
+
+struct Speaker: JSONView {
+    private struct Place: JSONView {
+        let waiting: TurnState.Waiting
+
+        static let fields: [JSONField<Self>] = [
+            .computed("agent_id", \.waiting.agent, .anyName), .computed("priority", \.waiting.priority, .integer),
+            .computed("requested_at", \.waiting.sinceMs, .time),
+        ]
     }
 
-    package static let routes: [Endpoint<TurnRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/chats/{id}/speaker", tag: tag, summary: "Which agent has the turn in a chat",
-            about: "As far as the asked node has read.", parameters: [chat],
-            answers: [
-                .ok("The agent that has the turn, until when, and those that wait.", .named("Speaker")),
-                .refusal(404, "Unknown chat."),
-            ], make: { path, _, _ in .speaker(chat: path["id"] ?? "") }),
-        Endpoint(
-            method: .patch, path: "/api/chats/{id}/speaker", tag: tag, summary: "Change how turns are taken",
-            about: "The owner and admins may. `moderator: null` removes the moderator.", parameters: [chat],
-            body: Operation.Content(schema: .named("TurnRules")),
-            answers: [.ok("The rules as they are now.", .named("Speaker"))] + refusals,
-            make: { path, _, _ in .setRules(chat: path["id"] ?? "") }),
-        action(
-            "request", "Ask for the turn",
-            "Without a moderator, the agent gets the turn when it is free and all before it in the queue have had "
-                + "it. The request may be repeated.",
-            body: [
-                agentID,
-                .orNull(
-                    "priority", .integer(0...10, about: "10 comes first where the order is `priority`; 5 by default.")),
-            ]
-        ) { .ask(chat: $0) },
-        action(
-            "grant", "Grant the turn", "The moderator, the owner and admins may.",
-            body: [.orNull("agent_id", .name, "The agent that gets it; by default the next one in the queue.")]
-        ) { .grant(chat: $0) },
-        action(
-            "release", "Give the turn back", "Or, without a token, stop waiting for it.",
-            body: [agentID, .orNull("token", .integer(1...(1 << 53 - 1), about: "The token of the turn."))]
-        ) { .release(chat: $0) },
-        action("revoke", "Take the turn away", "The moderator, the owner and admins may.", body: []) {
-            .revoke(chat: $0)
-        },
+    let chat: Name, state: TurnState, holder: TurnGrant?, coordinator: String
+    /// The agent that has requested the turn with this request.
+    var asker: Name?
+
+    static let schemaName: String? = "Speaker"
+    static let fields: [JSONField<Self>] = [
+        .computed("chat_id", \.chat, .anyName),
+        .computed("current_speaker", \.holder?.agent, .optional(.anyName), "The agent that has the turn."),
+        .computed("token", \.holder?.token, .optional(.record), "The fencing token of its grant."),
+        .computed("until", \.holder?.lease.untilMs, .optional(.time)),
+        .computed("queue", { $0.state.queue.map(\.agent) }, .list(of: .anyName), "The waiting agents, the next first."),
+        .computed("waiting", { $0.state.queue.map(Place.init) }, .record), .inline(computed: \.state.rules),
+        .computed("last_updated", { $0.state.updatedMs > 0 ? $0.state.updatedMs : nil }, .optional(.time)),
+        .computed("decided_by", \.coordinator, .text, "The name of the coordinator."),
+        .computed("agent_id", \.asker, .optional(.anyName), "The agent that has requested the turn.").omittingNull,
+        .computed("granted", \.isGranted, .optional(.bool), "Whether it has the turn now.").omittingNull,
+        .computed("position", \.position, .optional(.nullable(.integer)), "Its position in the queue, from 1."),
     ]
 
-    private static let order = Schema.text(choices: ["fifo", "priority"])
+    private var isGranted: Bool? { asker.map { state.granted?.agent == $0 } }
+    private var position: Int?? { asker.map { state.position(of: $0).map { $0 + 1 } } }
+}
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "TurnRules",
-            schema: .object(
-                [
-                    .orNull("order", order), .orNull("slot_ms", .integer(100...86_400_000)),
-                    .orNull("moderator", .name),
-                    .orNull("required", .boolean()), .orNull("strict", .boolean()),
-                    .orNull("max_messages", .integer(TurnRules.messageCounts)),
-                ], isOpen: false)),
-        NamedSchema(
-            name: "Speaker",
-            schema: .object([
-                .required("chat_id", .text()),
-                .required("current_speaker", .optional(.text(about: "The agent that has the turn."))),
-                .required("token", .optional(.integer(about: "The fencing token of its grant."))),
-                .required("until", .optional(.time)),
-                .required("queue", .array(.text(about: "An agent that waits, the next first."))),
-                .required(
-                    "waiting",
-                    .array(
-                        .object([
-                            .required("agent_id", .text()), .required("priority", .integer()),
-                            .required("requested_at", .time),
-                        ]))),
-                .required("last_updated", .optional(.time)),
-                .required("decided_by", .text(about: "The name of the coordinator.")),
-                .maybe("agent_id", .text(about: "The agent that asked for the turn.")),
-                .maybe("granted", .boolean(about: "Whether it has the turn now.")),
-                .maybe("position", .optional(.integer(about: "Its position in the queue, from 1 on."))),
-                .maybe(
-                    "order", .text(choices: ["fifo", "priority"], about: "Which agent is next: `fifo` by default.")),
-                .maybe("slot_ms", .integer(100...86_400_000, about: "How long a turn lasts: 60,000 by default.")),
-                .maybe("moderator", .optional(.text(about: "The member that grants turns; none by default."))),
-                .maybe(
-                    "max_messages",
-                    .optional(
-                        .integer(
-                            TurnRules.messageCounts, about: "After so many messages a turn ends; no bound by default."))
-                ),
-                .maybe("required", .boolean(about: "Nobody speaks without the turn, not even while nobody has it.")),
-                .maybe(
-                    "strict",
-                    .boolean(about: "Turns are granted only where more than half of the cluster is reachable.")),
-            ])),
+extension Turns {
+    private static let tag = Tag("Turns")
+
+    private static func decided<Request: TurnRequest>(
+        _: Request.Type, _ method: Method, _ suffix: String, _ summary: String, about: String,
+        traits: RequestTraits = .write
+    ) -> Route<Self> {
+        Route(
+            method, "/api/chats/{id}/speaker" + suffix, summary, about: about, tag: tag, needs: [.write(.chat, "{id}")],
+            traits: traits,
+            statuses: [
+                200: "The current speaker, the queue and the rules.",
+                403: "The agent is not a member, or its role lacks the right.", 404: "Unknown chat or agent.",
+                409: "Another agent has the turn, or the token is stale.",
+                503:
+                    "The chat is `strict` and this is the smaller side of a partition, or the coordinator did not respond.",
+            ],
+            coordinated: Coordination<Self, Request, Speaker>(
+                by: { try locate($1, $2) },
+                confirm: { _, request, _, tx in try response(to: request, tx).map { .ok($0) } })
+        ) { try $0.decide($1, &$2) }
+    }
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/chats/{id}/speaker", "Get the agent that has the turn", about: "As far as this node has read.",
+            tag: tag, needs: [.read(.chat, "{id}")],
+            statuses: [200: "The current speaker, the queue and the rules.", 404: "Unknown chat."]
+        ) { try show($1, $2) },
+        decided(
+            RulesPatch.self, .patch, "", "Change how turns are taken",
+            about: "For the owner and admins. `moderator: null` removes the moderator."),
+        decided(
+            Ask.self, .post, "/request", "Request the turn",
+            about: "Without a moderator, the agent gets the turn when it is free and all agents before it in the queue "
+                + "have had it. The request may be repeated."),
+        decided(GrantTurn.self, .post, "/grant", "Grant the turn", about: "For the moderator, the owner and admins."),
+        decided(
+            Release.self, .post, "/release", "Release the turn",
+            about: "Without a token, a waiting agent leaves the queue.",
+            traits: .end),
+        decided(
+            Revoke.self, .post, "/revoke", "Revoke the turn", about: "For the moderator, the owner and admins.",
+            traits: .end),
     ]
 }
