@@ -57,12 +57,6 @@ package struct SoormaMemory: Service {
     /// Brings the indexes of plans, sessions and contexts up to date for a request.
     package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) { try index.prepare(tx) }
 
-    /// Reads all documents that have changed, so that metrics count them.
-    package mutating func refresh(_ tx: borrowing Transaction) {
-        index.refresh(in: tx.documents)
-        searchable.conversations.refresh(tx.documents)
-    }
-
     package func measure(into out: inout MetricsWriter) {
         index.measure(into: &out)
         searchable.measure(into: &out)
