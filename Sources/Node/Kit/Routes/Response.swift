@@ -25,6 +25,8 @@ package enum Outcome {
         package let timeout: () throws -> Outcome
         /// Runs in place of the handler from now on.
         package var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
+        /// The body of the 503 if the node stops first; a plain error by default.
+        package var stopped: (@Sendable (_ reason: String) -> [UInt8])?
     }
 }
 
@@ -43,6 +45,11 @@ package struct Response<Body: JSONRepresentable> {
 
     package static func noContent(stamp: HybridTimestamp? = nil) -> Self {
         Self(outcome: .reply(Reply(status: 204, stamp: stamp), body: []))
+    }
+
+    /// The client has the current version already (RFC 9110, section 15.4.5).
+    package static func notModified(tag: HybridTimestamp?) -> Self {
+        Self(outcome: .reply(Reply(status: 304, tag: tag), body: []))
     }
 
     /// A response with any status and headers.
@@ -87,6 +94,13 @@ package struct Response<Body: JSONRepresentable> {
     ) -> Self {
         var wait = Outcome.Wait(keys: keys, ms: ms, retryAt: retryAt, isLongPoll: isLongPoll) { try timeout().outcome }
         wait.next = { (tx) throws(NodeError) in try tx.with(Owner.self, next).outcome }
+        return Self(outcome: .wait(wait))
+    }
+
+    /// Gives a wait its own body for the 503 that ends it if the node stops.
+    package func ifStopped(_ body: @escaping @Sendable (_ reason: String) -> some JSONRepresentable) -> Self {
+        guard case .wait(var wait) = outcome else { return self }
+        wait.stopped = { body($0).encoded() }
         return Self(outcome: .wait(wait))
     }
 

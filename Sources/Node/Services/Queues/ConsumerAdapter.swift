@@ -31,3 +31,12 @@ package enum DeliveryResult {
     /// The client needs no such event: it is acknowledged.
     case isDone
 }
+
+/// Stands in on a node that has no adapter. Events with the same correlation id belong together.
+struct NoAdapter: ConsumerAdapter {
+    func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity {
+        event.correlation.isEmpty ? .none : Affinity(key: XXH64.hash(json.extracting(event.correlation)))
+    }
+
+    func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult { .isFull }
+}

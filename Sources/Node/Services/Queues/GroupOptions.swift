@@ -11,11 +11,9 @@ package enum GroupName {
         (1...maximumBytes).contains(name.utf8.count) && name.utf8.allSatisfy { (0x20...0x7e).contains($0) }
     }
 
-    static func check(_ name: String) throws(NodeError) {
-        guard isValid(name) else {
-            throw .invalid(field: "group", "expected a name of 1 to \(maximumBytes) printable ASCII characters")
-        }
-    }
+    static let type = JSONType<String>.text(bytes: 1...maximumBytes, pattern: "^[ -~]+$").converting(
+        expecting: "a name of 1 to \(maximumBytes) printable ASCII characters", read: { isValid($0) ? $0 : nil },
+        write: { $0 })
 }
 
 /// Which node may take over the events of a node that is gone.
@@ -38,21 +36,34 @@ package enum Sharing: String, CaseIterable, Sendable {
     case sticky = "related"
 }
 
-/// What is the same for all consumers of a group. Decided by the client that makes the group.
-package struct GroupOptions: Equatable, Sendable {
+/// The settings that all consumers of a group share. The client that creates the group chooses them.
+package struct GroupOptions: JSONRecord, Equatable {
     /// The most events that one consumer may have in flight.
     static let maximumInFlight = Presence.maximumLimit
     static let defaultInFlight = 16
 
     /// The filter as canonical JSON.
-    var filter: [UInt8]
+    var filter: [UInt8] = []
     /// A consumer has so long to acknowledge an event, in milliseconds.
     var ackDeadlineMs: UInt64 = 30_000
     /// An event is handed out so often before it is a dead letter.
     var maxAttempts: UInt32 = 5
-    var deadLetterTopic: String
+    var deadLetterTopic: Name = ""
     var takeover = Takeover.afterDead
     var sharing = Sharing.nearest
+
+    fileprivate static let deadlines = JSONType<UInt64>.integer(10...GroupMessage.maximumMs)
+    fileprivate static let attempts = JSONType<UInt32>.integer(1...100)
+    package static let fields: [JSONField<Self>] = [
+        .required(
+            "filter", \.filter,
+            JSONType.object.converting(read: { $0.encoded() }, write: { (try? JSONValue($0)) ?? .null })),
+        .field("ack_deadline_ms", \.ackDeadlineMs, deadlines), .field("max_attempts", \.maxAttempts, attempts),
+        .required("dead_letter_topic", \.deadLetterTopic, .name), .field("takeover", \.takeover, .choice),
+        .field("sharing", \.sharing, .choice),
+    ]
+
+    package init() {}
 
     init(group: String, filter: [UInt8]) {
         self.filter = filter
@@ -60,10 +71,10 @@ package struct GroupOptions: Equatable, Sendable {
     }
 
     /// The options that a client gives when it joins a group.
-    package struct Overrides: Equatable, Sendable {
+    package struct Overrides: JSONRecord, Equatable {
         package var ackDeadlineMs: UInt64?
         var maxAttempts: UInt32?
-        package var deadLetterTopic: String?
+        package var deadLetterTopic: Name?
         var takeover: Takeover?
         package var sharing: Sharing?
         /// This consumer's own: the other consumers of the group may have other limits.
@@ -74,8 +85,23 @@ package struct GroupOptions: Equatable, Sendable {
 }
 
 extension GroupOptions.Overrides {
-    static let names: [StaticString] = [
-        "ack_deadline_ms", "max_attempts", "max_in_flight", "dead_letter_topic", "takeover", "sharing",
+    package static let fields: [JSONField<Self>] = [
+        .field(
+            "ack_deadline_ms", \.ackDeadlineMs, .optional(GroupOptions.deadlines),
+            "The time after which a group gives an event to another consumer."),
+        .field(
+            "max_attempts", \.maxAttempts, .optional(GroupOptions.attempts), "How often a group hands out an event."),
+        .field(
+            "max_in_flight", \.maxInFlight, .optional(.integer(1...GroupOptions.maximumInFlight)),
+            "The most unacknowledged events of this consumer."),
+        .field(
+            "dead_letter_topic", \.deadLetterTopic, .optional(.name),
+            "Where a group publishes the events that no consumer has acknowledged."),
+        .field("takeover", \.takeover, .optional(.choice), "When a group lets another node replace one that is gone."),
+        .field(
+            "sharing", \.sharing, .optional(.choice),
+            "Whether a group prefers a consumer at the event's node, shares evenly, or gives the events of one "
+                + "correlation id to one consumer."),
     ]
 
     /// The options of a group that such a client makes.
@@ -95,7 +121,7 @@ extension GroupOptions.Overrides {
             return "ack_deadline_ms is \(options.ackDeadlineMs)"
         }
         if maxAttempts ?? options.maxAttempts != options.maxAttempts { return "max_attempts is \(options.maxAttempts)" }
-        if let deadLetterTopic, !deadLetterTopic.isSame(as: options.deadLetterTopic) {
+        if let deadLetterTopic, deadLetterTopic != options.deadLetterTopic {
             return "dead_letter_topic is \"\(options.deadLetterTopic)\""
         }
         if takeover ?? options.takeover != options.takeover { return "takeover is \"\(options.takeover.rawValue)\"" }
@@ -103,56 +129,4 @@ extension GroupOptions.Overrides {
         return nil
     }
 
-    /// Reads an option by its name. Null and names of later versions change nothing.
-    mutating func read(_ name: String, _ value: JSONValue) throws(NodeError) {
-        func number(_ range: ClosedRange<Int>) throws(NodeError) -> Int {
-            // In a query, a number is a text.
-            let text = if case .number(let digits) = value { digits } else { value.string ?? "" }
-            guard let number = Int(text), range.contains(number) else {
-                throw .invalid("\(name): expected a whole number from \(range.lowerBound) to \(range.upperBound)")
-            }
-            return number
-        }
-        func choice<Choice: RawRepresentable<String>>(_ expected: String) throws(NodeError) -> Choice {
-            guard let choice = value.string.flatMap({ Choice(rawValue: $0) }) else {
-                throw .invalid("\(name): expected \(expected)")
-            }
-            return choice
-        }
-        if case .null = value { return }
-        switch name {
-        case "ack_deadline_ms": ackDeadlineMs = UInt64(try number(10...GroupMessage.maximumMs))
-        case "max_attempts": maxAttempts = UInt32(try number(1...100))
-        case "max_in_flight": maxInFlight = try number(1...GroupOptions.maximumInFlight)
-        case "dead_letter_topic":
-            guard let topic = value.string, (1...1_024).contains(topic.utf8.count) else {
-                throw .invalid("dead_letter_topic: expected a topic of 1 to 1024 bytes")
-            }
-            deadLetterTopic = topic
-        case "takeover": takeover = try choice("afterDead, majorityOnly or never")
-        case "sharing": sharing = try choice("nearest, even or related")
-        default: break
-        }
-    }
-}
-
-extension GroupOptions {
-    /// The members of the field `options` of a group's document, as clients see them, too.
-    var members: [(key: String, value: JSONValue)] {
-        [
-            ("filter", (try? JSONValue(filter)) ?? .null), ("ack_deadline_ms", .number(Int(ackDeadlineMs))),
-            ("max_attempts", .number(Int(maxAttempts))), ("dead_letter_topic", .string(deadLetterTopic)),
-            ("takeover", .string(takeover.rawValue)), ("sharing", .string(sharing.rawValue)),
-        ]
-    }
-
-    /// Reads the field `options`; nil for what no node writes.
-    init?(group: String, _ bytes: [UInt8]) {
-        guard case .object(let members)? = try? JSONValue(bytes),
-            let filter = members.last(where: { $0.key == "filter" })
-        else { return nil }
-        var overrides = Overrides()
-        for (name, value) in members { guard (try? overrides.read(name, value)) != nil else { return nil } }
-        self = overrides.options(group: group, filter: filter.value.encoded())
-    }
 }

@@ -9,7 +9,7 @@ extension Queues {
     /// Tells the groups when other nodes may coordinate other logs.
     mutating func followCluster(_ tx: inout Transaction) {
         let isOrphanDue = nextOrphan.map { $0 <= tx.now } ?? false
-        let (members, logs) = (tx.cluster.memberChanges, tx.cluster.log.logChanges)
+        let (members, logs) = (tx.cluster.memberChangeCount, tx.events.logChangeCount)
         guard isOrphanDue || seenMembers != members || seenLogs != logs else { return }
         (seenMembers, seenLogs) = (members, logs)
         let new = clusterView(tx)
@@ -18,39 +18,29 @@ extension Queues {
         view = new
         for name in groups.keys.sorted() {
             decide(name, .clusterChanged(new), &tx)
-            if !gone.isEmpty { update(name) { $0.lost(gone, new.present.sorted(), into: &$1) } }
+            if !gone.isEmpty { update(name, &tx) { $0.lost(gone, new.present.sorted(), into: &$1) } }
         }
     }
 
     private mutating func clusterView(_ tx: borrowing Transaction) -> ClusterView {
-        let (cluster, now) = (tx.cluster, tx.now)
-        // A new link to a member that was found dead comes before the news that it lives.
-        let linked = Set(cluster.mesh.linkedPeers)
-        var new = ClusterView(me: tx.cluster.me, log: cluster.log.me)
-        new.present = Set(
-            cluster.membership.members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }
-                .map(\.replica))
-        new.present.insert(new.me)
-        new.roster = Set(cluster.roster.members.map(\.replica))
-        new.hasMajority = tx.majority { [present = new.present] in present.contains($0.replica) }.isHere
-        // A node that leaves or is impaired coordinates nothing.
-        new.present.subtract(cluster.membership.members.filter(\.isImpaired).map(\.replica))
-        if tx.isLeaving { new.present.remove(new.me) }
+        let (nodes, now) = (tx.cluster.availability, tx.now)
+        var new = ClusterView(
+            me: tx.cluster.me, present: nodes.available, hasMajority: nodes.hasMajority, log: tx.cluster.myLog,
+            roster: nodes.roster)
         let profile = tx.settings.profile
         // A node that has just started does not know yet which other nodes there are.
-        let settledAt = tx.startedAt.advanced(milliseconds: profile.suspicionMinMs)
+        let settledAt = tx.cluster.nodeStartedAt.advanced(milliseconds: profile.suspicionMinMs)
         var absent: [ReplicaID: Instant] = [:]
         nextOrphan = nil
-        for slot in 0..<cluster.log.slotCount where cluster.log.head(of: slot) > 0 {
-            let log = cluster.log.replica(in: slot)
-            let node = cluster.log.node(of: log)
+        for log in tx.events.nonEmptyLogs {
+            let node = tx.cluster.node(of: log)
             if node != log { new.writers[log] = node }
             guard node != new.me, !new.present.contains(node) else { continue }
             let since = absentSince[log] ?? now
             absent[log] = since
             // A member that died or left has had its time; but the last acknowledgements that it got have to reach the
             // others. News of an unknown writer may still be on its way.
-            let isKnown = cluster.membership.member(node) != nil
+            let isKnown = tx.cluster.memberName(node) != nil
             let waitMs = isKnown ? profile.gossipIntervalMs * 2 : profile.suspicionMinMs
             let due = max(since.advanced(milliseconds: waitMs), settledAt)
             if due <= now { new.orphans.insert(log) } else { nextOrphan = min(nextOrphan ?? due, due) }
@@ -68,13 +58,13 @@ extension Queues {
                 decide(group, .joined(consumer, limit: limit), &tx)
             case .left(let consumer, let group):
                 guard groups[group] != nil else { continue }
-                if consumer.node == view.me { update(group) { host, _ in host.close(consumer.session) } }
+                if consumer.node == view.me { update(group, &tx) { host, _ in host.close(consumer.session) } }
                 decide(group, .left(consumer), &tx)
             case .linked(let node, let isLinked):
                 seenMembers = -1
                 for name in groups.keys.sorted() {
                     decide(name, .linked(node, isLinked), &tx)
-                    if isLinked { update(name) { $0.linked(node, into: &$1) } }
+                    if isLinked { update(name, &tx) { $0.linked(node, into: &$1) } }
                 }
             }
         }

@@ -1,65 +1,16 @@
 import CRDT
 import Engine
+import Events
 import Gossip
 import JSON
 import Kit
 
 /// Consumers join groups, leave them, and acknowledge events.
 extension Queues {
-    /// Performs a command on `/ws` that is about a queue group: `subscribe`, `unsubscribe`, `ack` or `nack`.
-    package mutating func perform(
-        _ command: String, of session: SessionID, _ message: SessionMessage, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        guard let name = try message.text("group", bytes) else {
-            throw .invalid(field: "group", "required, the name of the queue group")
-        }
-        try GroupName.check(name)
-        switch command {
-        case "subscribe":
-            try checkOwner(of: name, tx)
-            try message.checkMembers(["group", "filter", "filters", "cursor"] + GroupOptions.Overrides.names, bytes)
-            try subscribe(session, name, message, bytes, &tx)
-            // From now on the client gets the events of its groups, not all events.
-            try tx.clients.sessions.subscribe(
-                session, [], wantsCursors: false, resume: nil, into: &reaction.effects)
-            if message.ref != nil { confirm("subscribed", session, name, ref: message.ref, &tx) }
-        case "unsubscribe":
-            try message.checkMembers(["group"], bytes)
-            guard tx.clients.presence.mine[session]?.groups[name] != nil else {
-                throw .notFound("this connection does not consume the group \(name.prefix(128))")
-            }
-            tx.clients.presence.leave(session, name)
-            isDue = true
-            if message.ref != nil { tx.clients.send("unsubscribed", to: session, ref: message.ref) }
-        default:
-            let isAck = command == "ack"
-            try message.checkMembers(["group", "id", "ids"] + (isAck ? [] : ["delay_ms"]), bytes)
-            let unknown = try receive(isAck: isAck, of: name, bytes, &tx).unknown
-            guard message.ref != nil || !unknown.isEmpty else { return }
-            confirm(isAck ? "acked" : "nacked", session, name, ref: message.ref, &tx) { out in
-                out.append(key: "unknown")
-                out += JSONValue.texts(unknown).encoded()
-            }
-        }
-    }
-
-    private func confirm(
-        _ type: StaticString, _ session: SessionID, _ name: String, ref: [UInt8]?, _ tx: inout Transaction, _ rest: (inout [UInt8]) -> Void = { _ in }
-    ) {
-        tx.cluster.send(type, to: session, ref: ref) { out in
-            out.append(key: "group")
-            out.append(json: name)
-            rest(&out)
-        }
-    }
-
-    private mutating func subscribe(
-        _ session: SessionID, _ name: String, _ message: SessionMessage, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        guard message.value("cursor", bytes) == nil else {
-            throw .invalid(field: "cursor", "a group remembers by itself which events are done; subscribe without one")
-        }
-        let filters = try message.filters(bytes)
+    mutating func subscribe(_ command: Subscription, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        let (name, session) = (command.group.name, try tx.call.requireSession())
+        try checkOwner(of: name, tx)
+        let filters = try command.filters.read()
         guard filters.count == 1 else { throw .invalid(field: "filters", "a group has one filter") }
         let joined = tx.clients.presence.mine[session]?.groups ?? [:]
         guard joined[name] != nil || joined.count < Presence.maximumGroups else {
@@ -67,35 +18,51 @@ extension Queues {
                 field: "group", "a connection consumes at most \(Presence.maximumGroups) groups; use another connection"
             )
         }
-        var overrides = GroupOptions.Overrides()
-        for option in GroupOptions.Overrides.names {
-            guard let value = message.value(option, bytes) else { continue }
-            try overrides.read("\(option)", (try? JSONValue(bytes.extracting(value.range))) ?? .null)
-        }
-        try open(name, filters[0], overrides, &tx)
-        join(session, name, overrides, .byClient, &tx)
+        try open(name, filters[0], command.options, &tx)
+        join(session, name, command.options, .byClient, &tx)
+        try tx.clients.endDefaultSubscription(of: session)
+        if tx.call.ref != nil { Self.confirm("subscribed", session, name, &tx) }
+        return .sent
     }
 
-    /// Answers `GET /api/stream` with a share of a group's events.
-    package mutating func openStream(
-        _ request: StreamRequest, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.checkOpen()
-        let name = request.group ?? ""
-        try GroupName.check(name)
-        try checkOwner(of: name, tx)
-        let filter = try Filter(
-            scope: request.scope, topic: request.topic, types: request.types, agents: request.agents)
-        var overrides = GroupOptions.Overrides()
-        for (option, text) in request.options.sorted(by: { $0.key < $1.key }) {
-            try overrides.read(option, .string(text))
+    mutating func unsubscribe(_ name: String, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        let session = try tx.call.requireSession()
+        guard tx.clients.presence.mine[session]?.groups[name] != nil else {
+            throw .notFound("this connection does not consume the group \(name)")
         }
-        try open(name, filter, overrides, &tx)
-        let session = SessionID(call.id.rawValue)
-        reaction.effects.append(.stream(call.id))
-        tx.opened(session, .eventStream, agent: request.agent)
-        join(session, name, overrides, request.acksByHand ? .byClient : .onceSent, &tx)
-        confirm("subscribed", session, name, ref: nil, &tx)
+        tx.clients.presence.leave(session, name)
+        isDue = true
+        return .noContent()
+    }
+
+    /// Responds with a stream of all matching events, or of a share of a group's events.
+    mutating func openStream(_ query: StreamQuery, _ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {
+        guard let request = tx.call.request else { throw .invalid("a stream needs a request of its own") }
+        let filter = try Filter(scope: query.scope, topic: query.topic, types: query.types, agents: query.agents)
+        guard let name = query.group else {
+            let cursor = query.lastEventID.isEmpty ? query.cursor : query.lastEventID
+            try tx.clients.openStream(request, of: filter, cursor: cursor, agent: query.agent)
+            return .sent
+        }
+        try tx.clients.checkOpen()
+        try checkOwner(of: name, tx)
+        try open(name, filter, query.options, &tx)
+        let session = try tx.clients.openStream(request, agent: query.agent)
+        join(session, name, query.options, query.acks == .auto ? .onceSent : .byClient, &tx)
+        Self.confirm("subscribed", session, name, &tx)
+        return .sent
+    }
+
+    private static func confirm(
+        _ type: StaticString, _ session: SessionID, _ name: String, unknown: [UUID]? = nil, _ tx: inout Transaction
+    ) {
+        tx.clients.send(type, to: session, ref: tx.call.ref) { out in
+            out.append(key: "group")
+            out.append(json: name)
+            guard let unknown else { return }
+            out.append(key: "unknown")
+            JSONType.list(of: .uuid).write(unknown, into: &out)
+        }
     }
 
     // MARK: - Joining
@@ -112,14 +79,15 @@ extension Queues {
         }
         guard !tx.cluster.isCatchingUp else { throw .catchingUp }
         // A member of a group gets what the group gets, and others no longer do.
-        try tx.check(.write, .group, name)
+        try tx.check(.write, .group, Name(name))
         try tx.events.checkMayRead(all: filter)
+        followNodeID(tx)
         if !stale.isEmpty { readGroups(&tx) }
         guard let group = groups[name] else { return try make(name, filter, overrides, &tx) }
         if group.filter == filter, overrides.conflict(with: group.options) == nil { return }
         // The errors below show the group's filter or options.
         try checkMayChange(name, tx)
-        try tx.check(.read, .group, name)
+        try tx.check(.read, .group, Name(name))
         guard group.filter == filter else {
             let known = String(decoding: group.options.filter, as: UTF8.self)
             throw .conflict("group \(name) has another filter, \(known); give the same one, or delete the group first")
@@ -137,32 +105,25 @@ extension Queues {
         var text: [UInt8] = []
         filter.encode(into: &text)
         let options = overrides.options(group: name, filter: text)
-        guard AddressPattern(JSONText.canonical(options.deadLetterTopic))?.address != nil else {
+        guard AddressPattern(options.deadLetterTopic.canonical)?.address != nil else {
             throw .invalid(
                 field: "dead_letter_topic",
                 "\"\(options.deadLetterTopic)\" is no topic; give one with segments between dots, as in "
                     + "dead-letter.builds, without * and >")
         }
         // The nodes publish there in the group's name.
-        try tx.posting.checkMayPublish(on: options.deadLetterTopic)
+        try tx.posting.checkMayPublish(on: options.deadLetterTopic.text)
         if groups.count >= Self.maximumGroups { deleteIdlestGroup(&tx) }
         guard groups.count < Self.maximumGroups else {
             throw .conflict(
                 "there are \(groups.count) groups already, which is the most; delete one that is no longer needed")
         }
         // The vector leaves out logs that have ended. Their entries are older than the group, too.
-        var read = tx.events.vector
-        for entry in tx.cluster.log.everKnown.entries where tx.cluster.log.knownSlot(of: entry.replica) != nil {
-            read.advance(entry.replica, to: entry.sequence)
-        }
         var since: [UInt8] = []
-        read.encode(into: &since)
+        tx.events.vectorWithEndedLogs.encode(into: &since)
         try tx.put(
-            DocumentKind.group.name(name),
-            [
-                .create, .set(field: "options", value: JSONValue.object(options.members).encoded()),
-                .set(field: "since/\(tx.cluster.myLog)", value: since),
-            ])
+            Self.document(name),
+            [.create, Self.storedOptions.set(options), .set(field: "since/\(tx.cluster.myLog)", value: since)])
         readGroup(name, &tx)
         guard groups[name] != nil else {
             throw .conflict("group \(name) could not be made: a node whose clock is ahead has removed its document")
@@ -175,34 +136,42 @@ extension Queues {
         _ tx: inout Transaction
     ) {
         let limit = overrides.maxInFlight ?? GroupOptions.defaultInFlight
-        update(name) { $0.open(session, limit: limit, acks, into: &$1) }
+        update(name, &tx) { $0.open(session, limit: limit, acks, into: &$1) }
         tx.clients.presence.join(session, name, limit: limit)
     }
 
     // MARK: - Acknowledging
 
-    /// Takes the acks or nacks of events in a body or message. Returns how many events are known here, and the ids of
-    /// those that are not.
+    /// Acknowledges events, or with a delay gives them back.
     mutating func receive(
-        isAck: Bool, of name: String, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> (known: Int, unknown: [String]) {
+        _ events: EventIDs, of name: String, delayMs: UInt64?, _ tx: inout Transaction
+    ) throws(NodeError) -> Settlement {
         try checkMayChange(name, tx)
-        let body = try RequestBody(bytes)
-        let ids = try Self.ids(body)
-        let delayMs = UInt64(try body.number("delay_ms", 0...GroupMessage.maximumMs) ?? 0)
         try checkOwner(of: name, tx)
-        try check(name)
-        var unknown: [String] = []
-        for id in ids {
-            let entry = tx.entry(of: id).map { EntryKey(log: $0.log, sequence: $0.sequence) }
-            if let key = groups[name]?.consumers.key(of: id) ?? entry {
-                settle(key, of: name, isAck ? nil : delayMs)
-                if isAck { ackCopies(of: key, id: id, in: name, &tx) }
-            } else {
-                unknown.append(id.text)
+        _ = try group(name)
+        var unknown: [UUID] = []
+        for id in events.all {
+            let sent = groups[name]?.consumers.key(of: id)
+            guard let key = sent ?? tx.events.position(of: id).map({ tx.events.entryKey(at: $0) }) else {
+                unknown.append(id)
+                continue
             }
+            settle(key, of: name, delayMs, &tx)
+            if delayMs == nil { ackCopies(of: key, id: id, in: name, &tx) }
         }
-        return (ids.count - unknown.count, unknown)
+        return Settlement(isAck: delayMs == nil, known: events.all.count - unknown.count, unknown: unknown)
+    }
+
+    /// The same on `/ws`, where only a command with a `ref` or with unknown ids gets a reply.
+    mutating func receiveCommand(
+        _ events: EventIDs, of name: String, delayMs: UInt64?, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<NoContent> {
+        let result = try receive(events, of: name, delayMs: delayMs, &tx)
+        if tx.call.ref != nil || !result.unknown.isEmpty {
+            Self.confirm(
+                result.isAck ? "acked" : "nacked", try tx.call.requireSession(), name, unknown: result.unknown, &tx)
+        }
+        return .sent
     }
 
     /// Two nodes may have accepted one id, and both copies may have been handed out. A client names only the id, so its
@@ -211,40 +180,21 @@ extension Queues {
         of key: EntryKey, id: UUID, in name: String, _ tx: inout Transaction
     ) {
         // Retention may have dropped this copy and not the others.
-        let (positions, own) = (tx.events.index.positions(of: id), EntryName(log: key.log, sequence: key.sequence))
+        let positions = tx.events.index.positions(of: id)
         guard positions.count > 1,
             let position = positions.first(where: {
-                $0 >= tx.cluster.log.remembered && tx.events.name(ofEntryAt: $0) == own
+                tx.events.remembersEntry(at: $0) && tx.events.entryKey(at: $0) == key
             })
         else { return }
-        for copy in tx.events.copies(of: position) {
-            let entry = tx.events.name(ofEntryAt: copy)
-            settle(EntryKey(log: entry.log, sequence: entry.sequence), of: name, nil)
-        }
-    }
-
-    private static func ids(_ body: RequestBody) throws(NodeError) -> [UUID] {
-        var values = body["id"].map { [$0] } ?? []
-        if let list = body["ids"] {
-            guard let elements = list.elements else {
-                throw .invalid(field: "ids", "expected an array of event ids, found \(list.phrase)")
-            }
-            values += elements
-        }
-        guard (1...10_000).contains(values.count) else {
-            throw .invalid(field: "ids", "expected the id of an event as \"id\", or 1 to 10000 as \"ids\"")
-        }
-        let ids = values.compactMap { $0.string.flatMap { UUID($0) } }
-        guard ids.count == values.count else { throw .invalid(field: "ids", "expected ids of events, each a UUID") }
-        return ids
+        for copy in tx.events.copies(of: position) { settle(tx.events.entryKey(at: copy), of: name, nil, &tx) }
     }
 
     /// Acknowledges an event, or with a delay gives it back, whichever node's consumer has it.
     private mutating func settle(
-        _ key: EntryKey, of name: String, _ reaction: inout Reaction, _ delayMs: UInt64?
+        _ key: EntryKey, of name: String, _ delayMs: UInt64?, _ tx: inout Transaction
     ) {
         var isHere = false
-        update(name) { consumers, effects in
+        update(name, &tx) { consumers, effects in
             isHere =
                 delayMs.map { consumers.nack(key, delayMs: $0, into: &effects) } ?? consumers.ack(key, into: &effects)
         }
@@ -258,9 +208,9 @@ extension Queues {
 
     /// Acknowledges an event that an adapter has sent to a session, unless another consumer has the event by now.
     package mutating func ack(
-        _ key: EntryKey, of name: String, by session: SessionID, _ reaction: inout Reaction
+        _ key: EntryKey, of name: String, by session: SessionID, _ tx: inout Transaction
     ) {
         guard groups[name]?.consumers.deliveries[key]?.session ?? session == session else { return }
-        settle(key, of: name, nil)
+        settle(key, of: name, nil, &tx)
     }
 }

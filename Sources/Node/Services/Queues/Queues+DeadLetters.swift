@@ -11,11 +11,11 @@ extension Queues {
     mutating func deadLetter(
         _ key: EntryKey, at position: Int, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
-        guard let options = groups[name]?.options, tx.position(of: key) != nil,
+        guard let options = groups[name]?.options, tx.events.position(of: key) != nil,
             let id = tx.events.index.id(at: position)
         else { return decide(name, .void(key), &tx) }
         guard !tx.meter.isOver(slice) else { return postpone(key, of: name, ms: 20, &tx) }
-        let topic = JSONText.canonical(options.deadLetterTopic)
+        let topic = options.deadLetterTopic.canonical
         let seed = Array("\(name)\0\(id.text)".utf8)
         // Every node computes the same id, so two nodes that publish the dead letter publish one event.
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
@@ -67,7 +67,7 @@ extension Queues {
     {
         tx.meter.beginUnit()
         do throws(NodeError) {
-            try tx.publish(deadLetter: letter.span.bytes, id: id)
+            try tx.posting.publish(deadLetter: letter.span.bytes, id: id)
             return nil
         } catch {
             return error
@@ -78,7 +78,7 @@ extension Queues {
         _ letterID: UUID, _ name: String, _ options: GroupOptions, _ id: UUID, _ attempts: Int, event: JSONValue
     ) -> [UInt8] {
         JSONValue.object([
-            ("id", .string(letterID.text)), ("topic", .string(options.deadLetterTopic)),
+            ("id", .string(letterID.text)), ("topic", .string(options.deadLetterTopic.text)),
             ("type", .string("dead_letter")),
             ("source", .string("hypha")), ("correlation_id", .string(id.text)),
             (

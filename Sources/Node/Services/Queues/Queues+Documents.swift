@@ -1,39 +1,39 @@
 import CRDT
 import Engine
+import Events
 import Gossip
 import JSON
 import Kit
 
 /// Groups are documents. Each node writes its progress into them.
 extension Queues {
+    static let storedOptions = Stored<GroupOptions>(.group, "options", .record)
+
     /// Reads the groups whose documents have changed.
     mutating func readGroups(_ tx: inout Transaction) {
         var (keys, isEverything) = stale.take()
         if isEverything {
             let prefix = DocumentKind.group.prefix
-            keys = tx.documents.newest(Self.maximumGroups, prefix: prefix).map {
-                Array($0.utf8.dropFirst(prefix.utf8.count))
+            let stored = tx.documents.newest(Self.maximumGroups, prefix: prefix).compactMap {
+                $0.dropping(prefix: prefix)
             }
-            keys = Set(keys + groups.keys.map { Array($0.utf8) }).sorted { $0.lexicographicallyPrecedes($1) }
+            keys = Set((stored + groups.keys).map { Name($0) }).sorted()
             (seenMembers, seenLogs) = (-1, -1)
             // Events that came with the state were not offered.
             for name in groups.keys.sorted() {
-                groups[name]?.backlog = tx.cluster.log.start
+                groups[name]?.backlog = tx.events.positions.lowerBound
                 touched.insert(name)
             }
         }
-        for key in keys { readGroup(String(decoding: key, as: UTF8.self), &tx) }
+        for key in keys { readGroup(key.text, &tx) }
     }
 
     mutating func readGroup(_ name: String, _ tx: inout Transaction) {
         guard GroupName.isValid(name) else { return }
-        let document = DocumentKind.group.name(name)
-        guard let text = tx.documents.value(of: "options", in: document),
-            let options = GroupOptions(group: name, text), let filter = Filter(stored: options.filter)
-        else { return drop(name, &tx) }
+        guard let (options, filter) = Self.options(of: name, tx) else { return drop(name, &tx) }
         var since: [ReplicaID: QueueGroup.Since] = [:]
         var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
-        for field in tx.documents.fields(of: document) {
+        for field in tx.documents.fields(of: Self.document(name)) {
             let parts = field.name.split(separator: "/")
             if parts.count == 2, parts[0] == "since", let maker = ReplicaID(text: parts[1]) {
                 var cursor = ByteCursor(field.value.span.bytes)
@@ -70,6 +70,20 @@ extension Queues {
         decide(name, .clusterChanged(view), &tx)
     }
 
+    /// Nil if there is no such group, or its options are unreadable.
+    private static func options(of name: String, _ tx: borrowing Transaction) -> (GroupOptions, Filter)? {
+        do throws(NodeError) {
+            guard let options = try storedOptions.value(of: Name(name), tx) else { return nil }
+            guard let filter = try? Filter(JSONValue(options.filter)), !filter.kind.isPrivate else {
+                throw .unreadable("options of a group", "no group can have this filter")
+            }
+            return (options, filter)
+        } catch {
+            tx.report(error, while: "group \(name)")
+            return nil
+        }
+    }
+
     private mutating func add(
         _ name: String, _ options: GroupOptions, _ filter: Filter, _ tx: inout Transaction
     ) {
@@ -78,7 +92,7 @@ extension Queues {
         groups[name] = QueueGroup(name: name, options: options, filter: filter, view: view)
         index.insert(filter, name)
         followedEvents.insert(EventKinds(filter.kind))
-        if name.hasPrefix(temporaryPrefix), idleDue == nil {
+        if isTemporary(name), idleDue == nil {
             idleDue = tx.now.advanced(milliseconds: Self.idleCheckMs)
         }
         for (node, peer) in tx.clients.presence.peers.sorted(by: { $0.key < $1.key }) where !peer.isLinked {
@@ -117,11 +131,10 @@ extension Queues {
     /// Deletes temporary groups that had no consumer for an hour.
     mutating func deleteIdleGroups(_ tx: inout Transaction) {
         let idle = idleGroups(tx.now)
-        let areThereMore = groups.keys.contains { $0.hasPrefix(temporaryPrefix) }
+        let areThereMore = groups.keys.contains(where: isTemporary)
         idleDue = areThereMore ? tx.now.advanced(milliseconds: Self.idleCheckMs) : nil
         for (since, name) in idle where since.advanced(milliseconds: Self.longestIdleMs) <= tx.now {
-            let document = Array(DocumentKind.group.name(name).utf8)
-            guard tx.cluster.coordinator(of: document, preferred: nil) == tx.cluster.me else { continue }
+            guard tx.cluster.coordinator(of: Self.document(name), preferred: nil) == tx.cluster.me else { continue }
             delete(name, &tx)
         }
     }
@@ -135,7 +148,7 @@ extension Queues {
     /// just made comes last: its consumer is about to join.
     private mutating func idleGroups(_ now: Instant) -> [(since: Instant, name: String)] {
         var idle: [(since: Instant, created: HybridTimestamp, name: String)] = []
-        for name in groups.keys.sorted() where name.hasPrefix(temporaryPrefix) {
+        for name in groups.keys.sorted() where isTemporary(name) {
             let isIdle = groups[name]?.decider.consumers.isEmpty ?? false
             let since = isIdle ? groups[name]?.idleSince ?? now : nil
             groups[name]?.idleSince = since
@@ -146,9 +159,9 @@ extension Queues {
 
     /// Deletes a temporary group, unless a member is missing: its clients may consume the group.
     private mutating func delete(_ name: String, _ tx: inout Transaction) {
-        guard tx.cluster.membership.members.allSatisfy({ $0.state == .alive || $0.state == .left }),
+        guard !tx.cluster.isMemberMissing,
             (try? tx.cluster.checkWritable()) != nil,
-            (try? tx.put(DocumentKind.group.name(name), [.remove])) != nil
+            (try? tx.put(Self.document(name), [.remove])) != nil
         else { return }
         expiredCount += 1
         drop(name, &tx)
@@ -160,32 +173,19 @@ extension Queues {
     mutating func writeProgress(_ name: String, _ tx: inout Transaction) {
         guard let due = groups[name]?.writeDue, due <= tx.now else { return }
         groups[name]?.mayWrite = tx.now.advanced(milliseconds: QueueGroup.writeMs)
-        guard tx.journal?.takesMore ?? true else { return groups[name]!.decider.isUrgent = false }
-        let expired = tx.expireReceipts(in: DocumentKind.group.name(name), prefix: "p/")
+        guard !tx.cluster.isDiskBehind else { return groups[name]!.decider.isUrgent = false }
+        let (document, receipts) = (Self.document(name), Receipts(in: Self.document(name), prefix: "p/"))
+        let expired = receipts.expire(&tx)
         for log in expired.logs { groups[name]?.decider.mine[log] = nil }
         guard let progress = groups[name]?.decider.takeProgress() else { return }
-        let most = (DocumentMap.maximumChanges - Engine.mostForgotten) / (1 + Engine.mostReplaced)
+        let most = (DocumentMap.maximumChanges - NodeFields.mostForgotten) / (1 + NodeFields.mostReplaced)
         for (log, _) in progress.dropFirst(most) { groups[name]?.decider.dirty.insert(log) }
-        var changes = progress.prefix(most).flatMap { log, settled in
-            tx.changes(storing: settled, for: log, in: DocumentKind.group.name(name), prefix: "p/")
-        }
-        changes += expired.changes
-        guard (try? tx.put(DocumentKind.group.name(name), changes)) != nil else { return }
-        let bytes = tx.scratch.count
+        let changes = progress.prefix(most).flatMap { receipts.changes(storing: $1, for: $0, tx) } + expired.changes
+        guard (try? tx.put(document, changes)) != nil else { return }
+        let bytes = tx.events.lastPutBytes
         counters.progressWrites += 1
         counters.progressBytes += bytes
         let pauseMs = max(QueueGroup.writeMs, UInt64(bytes / QueueGroup.writeBytesPerMs))
         groups[name]?.mayWrite = tx.now.advanced(milliseconds: pauseMs)
-    }
-}
-
-extension Filter {
-    /// Reads the filter in a group's document; nil for what no node writes.
-    fileprivate init?(stored bytes: [UInt8]) {
-        var scanner = JSONScanner(bytes.span.bytes)
-        guard let value = try? scanner.value(bytes.span.bytes), let filter = try? Filter(value, bytes.span.bytes),
-            !filter.kind.isPrivate
-        else { return nil }
-        self = filter
     }
 }

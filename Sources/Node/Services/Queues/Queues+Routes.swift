@@ -1,86 +1,272 @@
+import CRDT
+import Engine
+import Events
+import JSON
 import Kit
 
 extension Queues {
-    private static let tag = Tag(name: "Queue groups", label: "groups", asksWho: false)
-    private static let name = Operation.Parameter.path("name", .text(length: 1...128), "The group's name.")
-    private static let unknown = Operation.Answer.refusal(404, "There is no such group.")
+    private static let tag = Tag("Queue groups", label: "groups", readsAgent: false)
+    private static let noGroup = "There is no such group."
+    /// Progress is written later, so a node that cannot write now still takes acknowledgements.
+    private static let settling = RequestTraits(.write, needsWritable: false)
 
-    package static let routes: [Endpoint<QueuesRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/groups", tag: tag, summary: "The queue groups",
-            about:
-                "Options, consumers and counts of each; counts of what was done are this node's own since it started.",
-            answers: [
-                .ok(
-                    "The groups.",
-                    .object([
-                        .required("groups", .array(.named("Group"))),
-                        .required("reachable", .count, "Members that are alive."), .required("members", .count),
-                    ]))
-            ], headers: ["Hypha-Reachable"], make: { _, _, _ in .groups }),
-        Endpoint(
-            method: .get, path: "/api/groups/{name}", tag: tag, summary: "One queue group",
-            about: "Also its consumers, and for each log which node coordinates it and how far the group is.",
-            parameters: [name], answers: [.ok("The group.", .named("Group")), unknown],
-            make: { path, _, _ in .group(path["name"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/groups/{name}", tag: tag, summary: "Delete a queue group",
-            about: "Its consumers leave. A group made later under that name begins without events.", parameters: [name],
-            answers: [.noContent("It is gone."), unknown], make: { path, _, _ in .delete(path["name"] ?? "") }),
-        Endpoint(
-            method: .post, path: "/api/groups/{name}/ack", tag: tag, summary: "Acknowledge events",
-            about: "At any node, whichever handed them out.", parameters: [name],
-            body: Operation.Content(schema: .named("EventIDs")),
-            answers: [.ok("What was acknowledged.", .named("Settled")), unknown],
-            make: { path, _, _ in .ack(path["name"] ?? "") }),
-        Endpoint(
-            method: .post, path: "/api/groups/{name}/nack", tag: tag, summary: "Give events back",
-            about: "They go to another consumer or the same one, at once or after `delay_ms`.", parameters: [name],
-            body: Operation.Content(
-                schema: .anyOf([oneID + [delay], manyIDs + [delay]].map { .object($0, isOpen: false) })),
-            answers: [.ok("What was given back.", .named("Settled")), unknown],
-            make: { path, _, _ in .nack(path["name"] ?? "") }),
+    package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/stream", "Events as they happen, as Server-Sent Events",
+            about: """
+                Each event comes as `event: message` with its cursor as `id:`. Without `scope` and `topic`, the stream has \
+                every SEMP event. Members of chats get their messages by giving their `agent` and the topic `Messages`. \
+                With a `group`, one consumer in the cluster gets each event.
+                """, tag: Tag("Bus", label: "stream", readsAgent: false), needs: [.act(as: "{agent}")],
+            statuses: [
+                200: "An endless stream.", 409: "The group has another filter or other options.",
+                507: "The disk is full, and the group would have to be created.",
+            ]
+        ) { try $0.openStream($1, &$2) },
+        Route(
+            .get, "/api/groups", "The queue groups",
+            about: "The options, consumers and counts of each. Totals are this node's own since it started.", tag: tag,
+            needs: [.read(.group)], traits: .list, statuses: [200: "The groups."]
+        ) { (queues, _: NoInput, tx) in .ok(queues.list(tx)) }.with { $0.headers = ["Hypha-Reachable"] },
+        Route(
+            .get, "/api/groups/{name}", "One queue group",
+            about: "Includes its consumers, and for each log its coordinator and the group's progress.", tag: tag,
+            needs: [.read(.group, "{name}")], statuses: [200: "The group.", 404: noGroup]
+        ) { (queues, path: GroupPath, tx) in
+            .ok(GroupView(path.name, try queues.group(path.name), isDetailed: true, tx))
+        },
+        Route(
+            .delete, "/api/groups/{name}", "Delete a queue group",
+            about: "Its consumers leave. A later group of this name begins without events.", tag: tag,
+            needs: [.write(.group, "{name}")], statuses: [204: "It is gone.", 404: noGroup]
+        ) { (queues, path: GroupPath, tx) -> Response<NoContent> in .noContent(stamp: try queues.remove(path.name, &tx))
+        },
+        Route(
+            .post, "/api/groups/{name}/ack", "Acknowledge events", about: "Works at any node.", tag: tag,
+            needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
+        ) { (queues, ack: Ack, tx) in .ok(try queues.receive(ack.events, of: ack.path.name, delayMs: nil, &tx)) },
+        Route(
+            .post, "/api/groups/{name}/nack", "Give events back",
+            about: "They go to another consumer or the same one, at once or after `delay_ms`.", tag: tag,
+            needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
+        ) { (queues, nack: Nack, tx) in
+            .ok(try queues.receive(nack.events, of: nack.path.name, delayMs: nack.delayMs, &tx))
+        },
     ]
 
-    private static let oneID: [Schema.Property] = [.required("id", .uuid, "The event's id.")]
-    private static let manyIDs: [Schema.Property] = [.required("ids", .array(.uuid, length: 1...9_999))]
-    private static let delay = Schema.Property.maybe("delay_ms", .integer(0...86_400_000), "When to try again.")
-
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(name: "EventIDs", schema: .anyOf([oneID, manyIDs].map { .object($0, isOpen: false) })),
-        NamedSchema(
-            name: "Settled",
-            schema: .object([
-                .maybe("acked", .count), .maybe("nacked", .count),
-                .required("unknown", .array(.uuid), "Ids that were not handed out."),
-            ])),
-        NamedSchema(
-            name: "Group",
-            schema: .object([
-                .required("group", .text(), "Its name."), .required("filter", .object([])),
-                .required("ack_deadline_ms", .count), .required("max_attempts", .count),
-                .required("dead_letter_topic", .text()),
-                .required("takeover", .text(choices: Takeover.allCases.map(\.rawValue))),
-                .required("sharing", .text(choices: Sharing.allCases.map(\.rawValue))), .maybe("created", .time),
-                .required("consumers", .count),
-                .required("open", .count, "Handed out by the cluster and not acknowledged."),
-                .required("in_flight", .count), .required("pending", .count),
-                .required("has_more", .boolean(), "More may wait in the log."), .required("delivered", .count),
-                .required("acked", .count), .required("redelivered", .count), .required("dead_lettered", .count),
-                .maybe("sessions", .array(.named("Consumer"))), .maybe("logs", .array(.named("GroupProgress"))),
-            ])),
-        NamedSchema(
-            name: "Consumer",
-            schema: .object([
-                .required("node", .text()), .required("replica", .text()), .required("session", .count),
-                .required("max_in_flight", .count), .required("in_flight", .count),
-            ])),
-        NamedSchema(
-            name: "GroupProgress",
-            schema: .object([
-                .required("log", .text()), .maybe("decider", .text(), "The node that coordinates the log."),
-                .required("through", .count, "Everything up to there is settled, but for what is open."),
-                .required("open", .count),
-            ])),
+    package static let commands: [Command<Self>] = [
+        Command("subscribe", withField: "group", reply: .silent, needs: []) { try $0.subscribe($1, &$2) },
+        Command("unsubscribe", withField: "group", reply: .acknowledgement("unsubscribed"), needs: []) {
+            (queues, command: GroupField, tx) in try queues.unsubscribe(command.name, &tx)
+        },
+        Command("ack", reply: .silent, needs: []) { (queues, ack: AckCommand, tx) in
+            try queues.receiveCommand(ack.events, of: ack.group.name, delayMs: nil, &tx)
+        },
+        Command("nack", reply: .silent, needs: []) { (queues, nack: NackCommand, tx) in
+            try queues.receiveCommand(nack.ack.events, of: nack.ack.group.name, delayMs: nack.delayMs, &tx)
+        },
     ]
+
+    private func list(_ tx: borrowing Transaction) -> GroupList {
+        let visible = groups.filter { tx.may(.read, .group, Name($0.key)) }.sorted { $0.key < $1.key }
+        return GroupList(
+            groups: visible.map { GroupView($0.key, $0.value, isDetailed: false, tx) }, members: tx.cluster.memberTally)
+    }
+}
+
+// MARK: - Requests
+
+struct StreamQuery: JSONRecord {
+    enum Acks: String, CaseIterable { case manual, auto }
+
+    var scope: String?, topic: String?, types: [String] = [], agents: [String] = []
+    var cursor: String?, lastEventID = "", agent: Name?
+    var group: String?, acks: Acks?, options = GroupOptions.Overrides()
+
+    static let fields: [JSONField<Self>] = [
+        .field(
+            "scope", \.scope, .optional(.text),
+            "SEMP events on scopes that match this pattern: `*` is one segment, and a final `>` the rest."),
+        .field("topic", \.topic, .optional(.text), "Bus events on topics that match this pattern."),
+        .field("types", \.types, .list(of: .text), "Only events of these types."),
+        .field("agents", \.agents, .list(of: .text), "Only events of these agents or sources."),
+        .field("cursor", \.cursor, .optional(.text), "Where to start: a cursor or `earliest`; now by default."),
+        .field("Last-Event-ID", \.lastEventID, .text, "The cursor of a browser that reconnects. It overrides `cursor`.")
+            .inHeader,
+        .field("agent", \.agent, .optional(.name), "The agent that listens, for presence and direct messages."),
+        .field("group", \.group, .optional(GroupName.type), "The queue group to join."),
+        .field(
+            "ack", \.acks, .optional(.choice),
+            "In a group, an event is done when the client acknowledges it (`manual`, the default). With `auto` it is "
+                + "done once it has been sent, and is lost if the client fails."), .inline(\.options),
+    ]
+
+    func validate() throws(NodeError) {
+        guard group == nil else {
+            if cursor != nil { throw .badQuery("cursor", "a queue group goes on where it was; leave it out") }
+            return
+        }
+        guard acks != nil || options != GroupOptions.Overrides(), case .object(let fields) = options.json else {
+            return
+        }
+        let name = acks == nil ? fields.first { $0.value != .null }?.key : nil
+        throw .badQuery(name ?? "ack", "is for queue groups; name one with group=")
+    }
+}
+
+struct Subscription: JSONRecord {
+    var group = GroupField(), filters = FilterFields(), cursor: JSONValue = .null, options = GroupOptions.Overrides()
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.group), .inline(\.filters), .field("cursor", \.cursor, .json), .inline(\.options),
+    ]
+
+    func validate() throws(NodeError) {
+        guard cursor != .null else { return }
+        throw .invalid(field: "cursor", "a group remembers by itself which events are done; subscribe without one")
+    }
+}
+
+struct GroupField: JSONRecord {
+    var name = ""
+    static let fields: [JSONField<Self>] = [.required("group", \.name, GroupName.type)]
+}
+
+private struct GroupPath: JSONRecord {
+    var name = ""
+    static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "The group's name.")]
+}
+
+struct EventIDs: JSONRecord {
+    private static let maximum = 10_000
+    private var one: UUID?
+    private(set) var all: [UUID] = []
+
+    static let fields: [JSONField<Self>] = [
+        .field("id", \.one, .optional(.uuid), "The id of one event. Either this or `ids` is required."),
+        .field("ids", \.all, .list(of: .uuid, count: 0...maximum), "The ids of several events."),
+    ]
+
+    mutating func validate() throws(NodeError) {
+        if let id = one.take() { all.insert(id, at: 0) }
+        guard (1...Self.maximum).contains(all.count) else {
+            throw .invalid(field: "ids", "expected the id of an event as \"id\", or 1 to \(Self.maximum) as \"ids\"")
+        }
+    }
+}
+
+extension JSONField {
+    fileprivate static func delay(_ path: Path<UInt64>) -> Self {
+        field("delay_ms", path, .integer(0...GroupMessage.maximumMs), "How long to wait before the next attempt.")
+    }
+}
+
+private struct Ack: JSONRecord {
+    var path = GroupPath(), events = EventIDs()
+    static let requestSchemaName: String? = "EventIDs"
+    static let fields: [JSONField<Self>] = [.inline(\.path), .inline(\.events)]
+}
+
+private struct Nack: JSONRecord {
+    var path = GroupPath(), events = EventIDs(), delayMs: UInt64 = 0
+    static let fields: [JSONField<Self>] = [.inline(\.path), .inline(\.events), .delay(\.delayMs)]
+}
+
+private struct AckCommand: JSONRecord {
+    var group = GroupField(), events = EventIDs()
+    static let fields: [JSONField<Self>] = [.inline(\.group), .inline(\.events)]
+}
+
+private struct NackCommand: JSONRecord {
+    var ack = AckCommand(), delayMs: UInt64 = 0
+    static let fields: [JSONField<Self>] = [.inline(\.ack), .delay(\.delayMs)]
+}
+
+// MARK: - Responses
+
+struct Settlement: JSONView {
+    let isAck: Bool, known: Int, unknown: [UUID]
+
+    static let schemaName: String? = "Settled"
+    static let fields: [JSONField<Self>] = [
+        .computed("acked", { $0.isAck ? $0.known : nil }, .optional(.count)).omittingNull,
+        .computed("nacked", { $0.isAck ? nil : $0.known }, .optional(.count)).omittingNull,
+        .computed("unknown", \.unknown, .list(of: .uuid), "The ids of events that are unknown here."),
+    ]
+}
+
+private struct GroupList: JSONView {
+    let groups: [GroupView], members: (alive: Int, all: Int)
+
+    static let fields: [JSONField<Self>] = [
+        .computed("groups", \.groups, .record),
+        .computed("reachable", \.members.alive, .count, "The number of members that are alive."),
+        .computed("members", \.members.all, .count),
+    ]
+}
+
+/// Consumers and progress are those of the whole cluster, as far as this node knows. Totals are this node's own.
+private struct GroupView: JSONView {
+    struct Consumer: JSONView {
+        let node: String, id: ConsumerID, limit: Int, inFlight: Int
+
+        static let schemaName: String? = "Consumer"
+        static let fields: [JSONField<Self>] = [
+            .computed("node", \.node, .text), .computed("replica", \.id.node, .replica),
+            .computed("session", \.id.session.rawValue, .count), .computed("max_in_flight", \.limit, .count),
+            .computed("in_flight", \.inFlight, .count),
+        ]
+    }
+
+    struct Progress: JSONView {
+        let log: ReplicaID, coordinator: ReplicaID?, through: UInt64, open: Int
+
+        static let schemaName: String? = "GroupProgress"
+        static let fields: [JSONField<Self>] = [
+            .computed("log", \.log, .replica),
+            .computed("decider", \.coordinator, .optional(.replica), "The node that coordinates the log.").omittingNull,
+            .computed("through", \.through, .count, "All entries up to this one are settled, except the open ones."),
+            .computed("open", \.open, .count),
+        ]
+    }
+
+    let name: String, group: QueueGroup, createdMs: UInt64?, open: Int
+    var sessions: [Consumer]?, logs: [Progress]?
+
+    static let schemaName: String? = "Group"
+    static let fields: [JSONField<Self>] = [
+        .computed("group", \.name, .text, "Its name."), .inline(computed: \.group.options),
+        .computed("created", \.createdMs, .optional(.time)).omittingNull,
+        .computed("consumers", \.group.decider.consumers.count, .count),
+        .computed("open", \.open, .count, "Events that the cluster has handed out, and that are not acknowledged."),
+        .computed("in_flight", \.group.decider.inFlight, .count),
+        .computed("pending", { $0.group.decider.items.count - $0.group.decider.inFlight }, .count),
+        .computed("has_more", { $0.group.backlog != nil }, .bool, "More events may wait in the log."),
+        // A rejected event was not delivered.
+        .computed("delivered", { $0.totals.delivered - $0.totals.rejected }, .count),
+        .computed("acked", \.totals.acked, .count), .computed("redelivered", \.totals.redelivered, .count),
+        .computed("dead_lettered", \.totals.deadLettered, .count),
+        .computed("sessions", \.sessions, .optional(.record)).omittingNull,
+        .computed("logs", \.logs, .optional(.record)).omittingNull,
+    ]
+
+    private var totals: GroupDecider.Counters { group.decider.counters }
+
+    init(_ name: String, _ group: QueueGroup, isDetailed: Bool, _ tx: borrowing Transaction) {
+        var decider = group.decider
+        let known = decider.knownLogs.filter { decider.mine[$0] != nil || decider.others[$0] != nil }
+        (self.name, self.group, createdMs) = (name, group, group.created.map { tx.wallMs(of: $0) })
+        open = known.reduce(0) { $0 + decider.joined($1).open.count }
+        guard isDetailed else { return }
+        sessions = decider.consumers.map {
+            Consumer(node: tx.cluster.memberName($0.id.node) ?? "", id: $0.id, limit: $0.limit, inFlight: $0.inFlight)
+        }
+        logs = known.map { log in
+            let settled = decider.joined(log)
+            // Earlier entries join the group when a partition heals in which both sides have created it.
+            let through = min(settled.through, settled.next(from: decider.first(of: log)) - 1)
+            return Progress(
+                log: log, coordinator: decider.coordinator(ofLog: log), through: through, open: settled.open.count)
+        }
+    }
 }

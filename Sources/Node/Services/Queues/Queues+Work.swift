@@ -11,11 +11,16 @@ extension Queues {
     /// The most steps per turn for offering new events to groups, and again for all other work.
     private static let stepsPerTurn = Meter.stepsPerUnit / 2
 
-    /// Does what has become due. Takes the place of `Service.advance`, which has no adapter.
-    package mutating func advance(
-        _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
-    ) {
-        if view.me != tx.cluster.me { reset(tx.cluster.me) }
+    package mutating func advance(_ tx: inout Transaction) {
+        guard !hasAdapter else { return }
+        var adapter = NoAdapter()
+        advance(&adapter, &tx)
+    }
+
+    /// Does the work that has become due. From its first call on, an adapter has to call this whenever it advances.
+    package mutating func advance(_ adapter: inout some ConsumerAdapter, _ tx: inout Transaction) {
+        if !hasAdapter { hasAdapter = type(of: adapter) != NoAdapter.self }
+        followNodeID(tx)
         defer { isDue = false }
         isPaused = tx.cluster.isCatchingUp || tx.cluster.isStale
         if !tx.cluster.isCatchingUp {
@@ -53,13 +58,6 @@ extension Queues {
         if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, tx.now.advanced(milliseconds: 1)) }
     }
 
-    /// This node has taken a new id, and reads everything again.
-    private mutating func reset(_ me: ReplicaID) {
-        let earlier = self
-        self = Queues(me: me, temporaryPrefix: temporaryPrefix)
-        (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, earlier.dropCount + 1)
-    }
-
     /// Works off the groups in which something has happened. Returns their names.
     private mutating func work(
         _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
@@ -79,7 +77,7 @@ extension Queues {
                 }
                 worked.insert(name)
                 decide(name, .tick, &tx)
-                update(name) { $0.expire(now: now, into: &$1) }
+                update(name, &tx) { $0.expire(now: now, into: &$1) }
                 scan(name, &budget, &adapter, &tx)
                 handOut(name, &tx)
                 touched.remove(name)
@@ -98,8 +96,7 @@ extension Queues {
     /// quarantined; it is then worked on again when it is released.
     private mutating func beginDeciding(_ name: String, _ tx: borrowing Transaction) -> Bool {
         guard !tx.settings.isSafeMode else { return false }
-        guard tx.quarantined.isEmpty || !tx.quarantined.contains(Array(DocumentKind.group.name(name).utf8))
-        else {
+        guard !tx.cluster.isQuarantined(.group, Name(name)) else {
             quarantined.insert(name)
             return false
         }
@@ -140,13 +137,13 @@ extension Queues {
                     send(.ack(key), of: name, to: node)
                     continue
                 }
-                update(name) {
+                update(name, &tx) {
                     $0.assign(
                         key, attempt: attempt, to: session, deadlineMs: deadlineMs, by: node, now: now, into: &$1)
                 }
                 deliver(name, &adapter, &tx)
             case .revoke(let key, let attempt):
-                update(name) { $0.revoke(key, attempt: attempt, into: &$1) }
+                update(name, &tx) { $0.revoke(key, attempt: attempt, into: &$1) }
             case .reject, .free, .ack, .nack: decide(name, .received(message, from: node), &tx)
             }
         }
@@ -168,7 +165,7 @@ extension Queues {
             guard tx.events.holds(position), tx.events.index.isCanonical(position) else { return false }
             // A node that starts from an old backup finds its events before it learns that their log has expired.
             let entry = tx.events.name(ofEntryAt: position)
-            return !tx.isExpired(entry.log, entry.sequence)
+            return !Receipts.isExpired(entry.log, entry.sequence, tx)
         }
         groups[name]?.decider.handOut(now: tx.now, isWanted: isWanted, into: &effects)
         carryOut(effects, of: name, &tx)
@@ -190,7 +187,7 @@ extension Queues {
 
     /// Changes the consumers of a group that are connected here, and carries out what follows.
     mutating func update(
-        _ name: String, _ reaction: inout Reaction,
+        _ name: String, _ tx: inout Transaction,
         _ body: (inout LocalConsumers, inout [LocalConsumers.Effect]) -> Void
     ) {
         guard let at = groups.index(forKey: name) else { return }
@@ -200,7 +197,7 @@ extension Queues {
         for effect in effects {
             switch effect {
             case .send(let node, let message): send(message, of: name, to: node)
-            case .notify(let session): reaction.effects.append(.notify(session))
+            case .notify(let session): tx.clients.notifyWhenEmptied(session)
             case .deliver(let key): groups.values[at].undelivered.append(key)
             }
         }
@@ -211,7 +208,7 @@ extension Queues {
         _ session: SessionID, _ tx: inout Transaction,
         _ body: (inout LocalConsumers, inout [LocalConsumers.Effect]) -> Void
     ) {
-        for name in (tx.clients.presence.mine[session]?.groups ?? [:]).keys.sorted() { update(name, body) }
+        for name in (tx.clients.presence.mine[session]?.groups ?? [:]).keys.sorted() { update(name, &tx, body) }
     }
 
     mutating func touch(_ name: String) {
@@ -236,7 +233,7 @@ extension Queues {
                 postponeDeliveries(of: name)
                 continue
             }
-            guard let position = tx.position(of: key), let id = tx.events.index.id(at: position) else {
+            guard let position = tx.events.position(of: key), let id = tx.events.index.id(at: position) else {
                 groups[name]?.undelivered.append(key)
                 undelivered.insert(name)
                 undeliveredEnd = tx.events.index.end
@@ -245,28 +242,33 @@ extension Queues {
             // The event reached this node so late that the consumer could not acknowledge it in time.
             guard delivery.until.milliseconds(since: tx.now) > (groups[name]?.options.ackDeadlineMs ?? 0) / 4
             else {
-                update(name) { _ = $0.nack(key, delayMs: 0, into: &$1) }
+                update(name, &tx) { _ = $0.nack(key, delayMs: 0, into: &$1) }
                 continue
             }
             // The consumer's grants cover the filter that the group had when it joined, but not every dead letter, and
             // not another filter that the group gets when a partition heals.
-            guard tx.events.isReadable(position, for: tx.caller(of: delivery.session)) else {
-                update(name) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
+            guard tx.events.isReadable(position, for: tx.clients.caller(of: delivery.session)) else {
+                update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
+                continue
+            }
+            guard groups[name]?.consumers.consumers[delivery.session]?.acks == .byAdapter else {
+                tx.clients.send(eventAt: position, to: delivery.session) { out in
+                    out.append(constant: ",\"group\":")
+                    out.append(json: name)
+                    out.append(constant: ",\"attempt\":")
+                    out.append(json: UInt64(delivery.attempt))
+                }
+                update(name, &tx) { $0.sent(key, id, into: &$1) }
                 continue
             }
             let event = AssignedEvent(
                 group: name, key: key, id: id, attempt: delivery.attempt, session: delivery.session)
-            guard groups[name]?.consumers.consumers[event.session]?.acks == .byAdapter else {
-                send(event, &tx)
-                update(name) { $0.sent(key, id, into: &$1) }
-                continue
-            }
             let result = adapter.deliver(event, &tx)
-            update(name) { $0.sent(key, id, into: &$1) }
+            update(name, &tx) { $0.sent(key, id, into: &$1) }
             switch result {
             case .sent: break
             case .isFull: setFull(event.session, true, &tx)
-            case .isDone: update(name) { _ = $0.ack(key, into: &$1) }
+            case .isDone: update(name, &tx) { _ = $0.ack(key, into: &$1) }
             }
         }
     }
@@ -274,19 +276,6 @@ extension Queues {
     private mutating func postponeDeliveries(of name: String) {
         undelivered.insert(name)
         hasPostponedDeliveries = true
-    }
-
-    private func send(_ event: AssignedEvent, _ tx: inout Transaction) {
-        tx.clients.send("event", to: event.session, ref: nil, name: "message") { out in
-            out.append(constant: ",\"group\":")
-            out.append(json: event.group)
-            out.append(constant: ",\"attempt\":")
-            out.append(json: UInt64(event.attempt))
-            out.append(constant: ",\"data\":")
-            if let position = tx.position(of: event.key) {
-                tx.events.read(at: position, for: tx.caller(of: event.session)) { out.append(copying: $0) }
-            }
-        }
     }
 
     /// Says whether a client's connection takes more events.
@@ -339,15 +328,13 @@ extension Queues {
     private mutating func lookAgain(
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
-        let log = tx.cluster.log
         guard let first = groups[name]?.decider.first(of: key.log) else { return }
-        guard let slot = log.knownSlot(of: key.log) else {
+        guard let floor = tx.events.firstHeldSequence(of: key.log) else {
             return decide(name, .dropped(key.log, before: .max), &tx)
         }
-        let floor = log.floor(of: slot)
         if key.sequence < floor { decide(name, .dropped(key.log, before: floor), &tx) }
-        let from = max(key.sequence, floor, min(first, log.head(of: slot) + 1))
-        guard let position = log.position(slot: slot, sequence: from) else { return }
+        let from = max(key.sequence, floor, min(first, tx.events.head(of: key.log) + 1))
+        guard let position = tx.events.entryPosition(log: key.log, sequence: from) else { return }
         groups[name]?.scan(from: position)
     }
 
@@ -355,7 +342,7 @@ extension Queues {
         _ name: String, _ budget: inout Int, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
         guard groups[name]?.isScanning == true, let backlog = groups[name]?.backlog else { return }
-        for position in max(backlog, tx.cluster.log.start)..<max(backlog, tx.events.index.end) {
+        for position in max(backlog, tx.events.positions.lowerBound)..<max(backlog, tx.events.index.end) {
             guard budget > 0, !tx.meter.isOver(slice), groups[name]?.decider.hasRoom == true else {
                 groups[name]?.backlog = position
                 return
@@ -374,13 +361,16 @@ extension Queues {
         _ tx: inout Transaction
     ) {
         guard tx.events.holds(position), tx.events.index.jsonOffset(at: position) != nil else { return }
-        let record = tx.cluster.log.record(at: position)
-        let key = EntryKey(log: tx.cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
-        guard groups[name]?.decider.isSettled(key) == false, !tx.isExpired(key.log, key.sequence) else { return }
+        let key = tx.events.entryKey(at: position)
+        guard groups[name]?.decider.isSettled(key) == false, !Receipts.isExpired(key.log, key.sequence, tx) else {
+            return
+        }
         let isOpen = groups[name]?.decider.attempt(of: key) != nil
         guard isOpen || groups[name]?.decider.coordinator(ofLog: key.log) == view.me else { return }
         var affinity: Affinity?
-        if groups[name]?.includes(key, timeMs: record.time >> 16) == true, tx.events.index.isCanonical(position) {
+        if groups[name]?.includes(key, timeMs: tx.events.stamp(at: position).milliseconds) == true,
+            tx.events.index.isCanonical(position)
+        {
             let (filter, isSticky) = (groups[name]?.filter, groups[name]?.options.sharing == .sticky)
             affinity = tx.events.read(at: position, for: .node) { json in
                 guard let view = known ?? EventView(json), known != nil || filter?.matches(view, json) == true else {
@@ -398,13 +388,12 @@ extension Queues {
     }
 }
 
-extension Engine {
-    /// Where an event stands in the log here; nil if it was not read yet.
-    package func position(of key: EntryKey) -> Int? {
-        let log = cluster.log
-        guard let slot = log.knownSlot(of: key.log), let position = log.position(slot: slot, sequence: key.sequence),
-            position < index.end, log.holds(position), index.jsonOffset(at: position) != nil
-        else { return nil }
-        return position
+extension LogReader {
+    /// The position of an event; nil if it has not been read yet, or is no longer held.
+    package func position(of key: EntryKey) -> Int? { eventPosition(log: key.log, sequence: key.sequence) }
+
+    func entryKey(at position: Int) -> EntryKey {
+        let entry = name(ofEntryAt: position)
+        return EntryKey(log: entry.log, sequence: entry.sequence)
     }
 }

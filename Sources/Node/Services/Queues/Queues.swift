@@ -14,8 +14,6 @@ extension DocumentKind {
 ///
 /// `apply` and `notice` only collect what has happened; `advance` does all the work.
 package struct Queues: Service {
-    package typealias Request = QueuesRequest
-
     package static let declarations = Declarations(reportedFields: [.group: .only(["options"])])
     /// The most groups. Two sides of a partition may together have made more: then the newest count.
     package static let maximumGroups = 1_024
@@ -38,9 +36,11 @@ package struct Queues: Service {
     /// Finds the groups that want an event.
     var index = FilterIndex<String>()
     package internal(set) var followedEvents: EventKinds = []
-    /// Groups whose names begin so are deleted when they have had no consumer for an hour. Other services make them,
-    /// for clients that come and go.
-    let temporaryPrefix: String
+    /// Groups named `PREFIX AGENT/…` belong to that agent, and are deleted after an hour without a consumer. An adapter
+    /// creates them for clients that come and go. It sets this before its first call of `advance`.
+    package var temporaryPrefix: String?
+    /// An adapter calls `advance`, so the core's own call does nothing.
+    var hasAdapter = false
     /// When temporary groups are checked next.
     var idleDue: Instant?
     /// Temporary groups that were deleted, and groups that were dropped here for any reason.
@@ -67,11 +67,12 @@ package struct Queues: Service {
     /// No group is due before this moment.
     var groupsDue: Instant?
     /// Something has happened outside of `advance`.
-    var isDue = false
+    var isDue = true
     /// This node is catching up or stale, so it may not know which events are done, and hands none out.
     var isPaused = false
 
-    var view: ClusterView
+    private static let noNode = ReplicaID(0)
+    var view = ClusterView(me: noNode)
     /// Since when the writers of logs are not present, by this node's own clock.
     var absentSince: [ReplicaID: Instant] = [:]
     /// When the next of them has been absent for long enough.
@@ -81,57 +82,50 @@ package struct Queues: Service {
     var seenLogs = -1
     var counters = Counters()
 
-    package init(me: ReplicaID, temporaryPrefix: String) {
-        (view, self.temporaryPrefix) = (ClusterView(me: me), temporaryPrefix)
-        stale.noteEverything()
+    package init() { stale.noteEverything() }
+
+    /// Starts afresh when this node has a new id, which includes its first one.
+    mutating func followNodeID(_ tx: borrowing Transaction) {
+        guard view.me != tx.cluster.me else { return }
+        let earlier = exchange(&self, with: Queues())
+        (view.me, temporaryPrefix, hasAdapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.hasAdapter)
+        (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, earlier.dropCount + 1)
+        // The first id changes nothing that has arrived so far.
+        if earlier.view.me == Self.noNode { (inbox, dropCount) = (earlier.inbox, 0) }
     }
 
-    package mutating func answer(
-        _ request: QueuesRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        switch request {
-        case .groups: list(call.id, &tx)
-        case .group(let name):
-            try check(name)
-            reaction.reply(call.id, describe(name, isWhole: true, tx))
-        case .delete(let name):
-            try checkOwner(of: name, tx)
-            try tx.cluster.checkWritable()
-            let document = DocumentKind.group.name(name)
-            guard tx.documents.exists(document) else { throw Self.unknown(name) }
-            try checkMayChange(name, tx)
-            let stamp = try tx.put(document, [.remove])
-            reaction.reply(call.id, Reply(status: 204, stamp: stamp))
-        case .ack(let name), .nack(let name):
-            let isAck = if case .ack = request { true } else { false }
-            let (known, unknown) = try receive(isAck: isAck, of: name, body, &tx)
-            reaction.reply(
-                call.id, .object([(isAck ? "acked" : "nacked", .number(known)), ("unknown", .texts(unknown))]))
-        }
+    func remove(_ name: String, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
+        try checkOwner(of: name, tx)
+        guard tx.documents.exists(Self.document(name)) else { throw Self.unknown(name) }
+        try checkMayChange(name, tx)
+        return try tx.put(Self.document(name), [.remove])
     }
+
+    static func document(_ name: String) -> String { DocumentKind.group.name(Name(name)) }
 
     package var count: Int { groups.count }
 
     package func exists(_ name: String) -> Bool { groups[name] != nil }
 
-    /// Refuses a client who names the group of another agent's Soorma stream, `soorma/AGENT/TOPIC`.
+    func isTemporary(_ name: String) -> Bool { temporaryPrefix.map { name.utf8.starts(with: $0.utf8) } ?? false }
+
+    /// Refuses a client that names the temporary group of another agent.
     func checkOwner(of name: String, _ tx: borrowing Transaction) throws(NodeError) {
-        guard name.hasPrefix(temporaryPrefix) else { return }
-        let rest = name.dropping(bytes: temporaryPrefix.utf8.count)
+        guard let rest = temporaryPrefix.flatMap(name.dropping(prefix:)) else { return }
         let agent = String(rest[..<(rest.lastIndex(of: "/") ?? rest.endIndex)])
         // `~` starts the hash of a name, which could be any agent's.
-        try tx.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: agent)])
+        try tx.check([agent.hasPrefix("~") ? Need.all(.act, .agent, ">") : Need.act(as: Name(agent))])
     }
 
-    /// Refuses the names of groups that are unknown here.
-    func check(_ name: String) throws(NodeError) {
-        guard GroupName.isValid(name), groups[name] != nil else { throw Self.unknown(name) }
+    func group(_ name: String) throws(NodeError) -> QueueGroup {
+        guard GroupName.isValid(name), let group = groups[name] else { throw Self.unknown(name) }
+        return group
     }
 
     /// Refuses a caller who may not settle a group's events or delete the group. Both take events away from consumers, so
     /// they need the same grants as joining.
     func checkMayChange(_ name: String, _ tx: borrowing Transaction) throws(NodeError) {
-        try tx.check(.write, .group, name)
+        try tx.check(.write, .group, Name(name))
         if let group = groups[name] { try tx.events.checkMayRead(all: group.filter) }
     }
 
@@ -186,35 +180,5 @@ package struct Queues: Service {
     package var wake: Instant? {
         guard !isDue else { return Instant(microseconds: 0) }
         return isPaused ? nil : .earliest(groupsDue, .earliest(nextOrphan, idleDue))
-    }
-}
-
-/// What a client can ask about queue groups.
-package enum QueuesRequest: ServiceRequest {
-    /// `GET /api/groups`.
-    case groups
-    /// `GET /api/groups/{name}`.
-    case group(String)
-    /// `DELETE /api/groups/{name}`.
-    case delete(String)
-    /// `POST /api/groups/{name}/ack`; the body is `{id}` or `{ids}`.
-    case ack(String)
-    /// `POST /api/groups/{name}/nack`; the body is `{id}` or `{ids}`, and `delay_ms`.
-    case nack(String)
-
-    package var needs: [Need] {
-        switch self {
-        case .groups: [.read(.group)]
-        case .group(let name): [.read(.group, name)]
-        case .delete(let name), .ack(let name), .nack(let name): [.write(.group, name)]
-        }
-    }
-
-    package var traits: RequestTraits {
-        switch self {
-        case .groups: .list
-        case .group: .read
-        case .delete, .ack, .nack: .write
-        }
     }
 }
