@@ -1,23 +1,25 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 
 /// What a request writes to an agent's document: the fields that differ from what is there. So when both sides of a
 /// partition change different fields, both changes stay.
 package struct AgentChanges {
+    /// The fields of a JSON object, in order.
+    package typealias Fields = [(key: Name, value: JSONValue)]
+
     /// The most members of one set; of one object; and the most fields that one request may change, as one put holds
     /// them.
     package static let maximumSetMembers = 1_000
     private static let maximumMembers = 256
     private static let maximumChanges = 4_000
 
-    let agent: String
+    let agent: Name
     /// What is there; nil for a new agent.
     package let view: AgentView?
     private var list: [DocumentMap.Change] = []
 
-    package init(of agent: String, _ tx: borrowing Transaction) {
+    package init(of agent: Name, _ tx: borrowing Transaction) {
         self.agent = agent
         view = AgentView(agent, tx.documents)
     }
@@ -53,24 +55,24 @@ package struct AgentChanges {
     }
 
     /// Gives a set just these members.
-    mutating func replace(_ field: AgentField, with names: [String]) {
+    mutating func replace(_ field: AgentField, with names: [Name]) {
         replace(field, with: names.map { ($0, AgentView.isMember) })
     }
 
     /// Gives a set or an object just these members.
-    package mutating func replace(_ field: AgentField, with new: [(name: String, value: [UInt8])]) {
-        let (old, kept) = (known(field), Set(new.map { Array($0.name.utf8) }))
+    package mutating func replace(_ field: AgentField, with new: [AgentView.Member]) {
+        let (old, kept) = (known(field), Set(new.map(\.name)))
         for (name, _) in view?[field] ?? [] where !kept.contains(name) {
-            list.append(.unset(field: field.name(String(decoding: name, as: UTF8.self))))
+            list.append(.unset(field: field.name(name)))
         }
-        for (name, value) in new where old[Array(name.utf8)] != value {
+        for (name, value) in new where old[name] != value {
             list.append(.set(field: field.name(name), value: value))
         }
     }
 
     /// Gives an object just the members that are not null. `name` is what messages call the object.
     package mutating func replace(
-        _ field: AgentField, with new: [(key: String, value: JSONValue)], in name: String
+        _ field: AgentField, with new: Fields, in name: String
     ) throws(NodeError) {
         let members = new.filter { $0.value != .null }
         try Self.check(members, count: members.count, name)
@@ -79,18 +81,20 @@ package struct AgentChanges {
 
     /// Changes an object by a merge patch (RFC 7396): null removes a member, objects are merged.
     package mutating func merge(
-        _ field: AgentField, with patch: [(key: String, value: JSONValue)], in name: String
+        _ field: AgentField, with patch: Fields, in name: String
     ) throws(NodeError) {
         let old = known(field)
         var count = old.count
         for (key, change) in patch {
-            let value = old[Array(key.utf8)]
+            let value = old[key]
             if change == .null {
                 guard value != nil else { continue }
                 list.append(.unset(field: field.name(key)))
                 count -= 1
             } else {
-                let new = (value.flatMap { try? JSONValue($0) } ?? .null).merging(change).encoded()
+                let stored = try JSONType.json.read(
+                    stored: value ?? JSONValue.null.encoded(), at: "\(field.name(key)) of an agent")
+                let new = stored.merging(change).encoded()
                 if value == nil { count += 1 }
                 if value != new { list.append(.set(field: field.name(key), value: new)) }
             }
@@ -98,17 +102,17 @@ package struct AgentChanges {
         try Self.check(patch, count: count, name)
     }
 
-    private func known(_ field: AgentField) -> [[UInt8]: [UInt8]] {
+    private func known(_ field: AgentField) -> [Name: [UInt8]] {
         Dictionary((view?[field] ?? []).map { ($0.name, $0.value) }) { _, last in last }
     }
 
     private static func check(
-        _ members: [(key: String, value: JSONValue)], count: Int, _ name: String
+        _ members: Fields, count: Int, _ name: String
     ) throws(NodeError) {
         guard count <= maximumMembers else {
             throw .invalid("\(name): may have at most \(maximumMembers) members; put more inside one of them")
         }
-        for (key, _) in members where !(1...Name.maximumBytes).contains(key.utf8.count) {
+        for (key, _) in members where !(1...Name.maximumBytes).contains(key.text.utf8.count) {
             throw .invalid("\(name): names of members have 1 to \(Name.maximumBytes) bytes")
         }
     }
@@ -120,8 +124,8 @@ package enum AgentCapability {
     private static let nameKeys = ["name", "capability", "task_name", "taskName", "id"]
 
     /// The name of a capability; nil if it has none.
-    package static func name(of value: JSONValue) -> String? {
-        value.string ?? nameKeys.lazy.compactMap { value[$0]?.string }.first
+    package static func name(of value: JSONValue) -> Name? {
+        (value.string ?? nameKeys.lazy.compactMap { value[$0]?.string }.first).map { Name($0) }
     }
 
     /// The value of a capability's field.
@@ -129,27 +133,26 @@ package enum AgentCapability {
         value.string == nil ? value.encoded() : AgentView.isMember
     }
 
-    /// The capabilities in a body, each name once; nil if the body has no such member.
-    package static func list(_ body: RequestBody) throws(NodeError) -> [(name: String, value: [UInt8])]? {
-        guard let value = body["capabilities"] else { return nil }
-        guard let elements = value.elements, elements.count <= AgentChanges.maximumSetMembers else {
-            throw .invalid(
-                field: "capabilities",
-                "expected an array of at most \(AgentChanges.maximumSetMembers) texts or objects, found \(value.phrase)"
-            )
-        }
-        var found: [(name: String, value: [UInt8])] = []
-        var seen: Set<[UInt8]> = []
-        for element in elements {
-            guard let name = name(of: element), (1...Name.maximumBytes).contains(name.utf8.count) else {
-                throw .invalid(
-                    field: "capabilities",
-                    "expected texts of 1 to \(Name.maximumBytes) bytes, or objects with such a text as one "
-                        + "of " + nameKeys.joined(separator: ", "))
+    /// The capabilities of a request. Of several with one name, the first is kept.
+    package static let list = JSONType<[AgentView.Member]>.list(of: element, count: 0...AgentChanges.maximumSetMembers)
+        .converting(
+            read: { all -> [AgentView.Member] in
+                var seen: Set<Name> = []
+                return all.filter { seen.insert($0.name).inserted }
+            }, write: { $0 })
+
+    private static let element = JSONType<Either<Name, JSONValue>>.either(.name, .object).converting(
+        read: { given -> AgentView.Member in
+            let value: JSONValue =
+                switch given {
+                case .first(let name): .name(name)
+                case .second(let description): description
+                }
+            guard let name = name(of: value), (1...Name.maximumBytes).contains(name.text.utf8.count) else {
+                throw NodeError.invalid(
+                    "expected a name of 1 to \(Name.maximumBytes) bytes in one of " + nameKeys.joined(separator: ", "))
             }
-            guard seen.insert(Array(name.utf8)).inserted else { continue }
-            found.append((name, stored(element)))
-        }
-        return found
-    }
+            return (name, stored(value))
+        },
+        write: { $0.value == AgentView.isMember ? .first($0.name) : .second(Encoded<JSONValue>(bytes: $0.value).json) })
 }

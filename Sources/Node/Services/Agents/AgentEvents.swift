@@ -1,16 +1,16 @@
 import JSON
 
-/// The events that an agent consumes and produces, as Soorma's SDKs describe them. An event may be named several times.
+/// The events that an agent consumes and produces, according to its definition and capabilities. An event may be named several times.
 package struct AgentEvents {
-    package private(set) var consumed: [String] = []
-    package private(set) var produced: [String] = []
+    package private(set) var consumed: [Name] = []
+    package private(set) var produced: [Name] = []
 
     package init() {}
 
     /// The events that an agent's definition states besides those of its capabilities.
     package init(statedBy definition: JSONValue) {
-        consumed = (definition["consumedEvents"]?.elements ?? []).compactMap(\.string)
-        produced = (definition["producedEvents"]?.elements ?? []).compactMap(\.string)
+        consumed = (definition["consumedEvents"]?.elements ?? []).compactMap(\.string).map { Name($0) }
+        produced = (definition["producedEvents"]?.elements ?? []).compactMap(\.string).map { Name($0) }
     }
 
     /// Adds the events of a capability.
@@ -21,13 +21,13 @@ package struct AgentEvents {
         produced += (events?.elements ?? []).compactMap { Self.name(of: $0) }
     }
 
-    /// The name of an event. SDK 0.7 sends it alone; later ones describe events by objects.
-    package static func name(of event: JSONValue) -> String? {
-        event.string ?? (event["eventName"] ?? event["event_name"])?.string
+    /// The name of an event. An event is given by its name alone, or described by an object.
+    package static func name(of event: JSONValue) -> Name? {
+        (event.string ?? (event["eventName"] ?? event["event_name"])?.string).map { Name($0) }
     }
 
-    /// An agent's name without the version that an SDK appends behind a colon.
-    package static func unversioned(_ name: String) -> String {
-        name.utf8.firstIndex(of: UInt8(ascii: ":")).map { String(name[..<$0]) } ?? name
+    /// An agent's name without the version after a colon.
+    package static func unversioned(_ name: Name) -> Name {
+        Name(bytes: name.text.utf8.prefix { $0 != UInt8(ascii: ":") })
     }
 }

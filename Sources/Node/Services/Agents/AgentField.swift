@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import JSON
 
 /// The fields of the document `agent/<id>`. Values are JSON.
 ///
@@ -10,11 +11,11 @@ import Engine
 /// | `capability/<x>` | `true`, or the capability as its agent described it |
 /// | `profile/<key>`, `extra/<key>`, `metadata/<key>` | any value |
 /// | `type`, `description` | texts of the registration |
-/// | `soorma` | what a Soorma SDK said of itself, as an object: its name, its capabilities in order, its events |
+/// | (`definition`) | the object with which an adapter has registered the agent: its name, its capabilities in order, its events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field keeps no time |
 package enum AgentField: CaseIterable, Sendable {
-    case status, type, description, soorma, registered, heartbeat, lastSeen, updated
+    case status, type, description, definition, registered, heartbeat, lastSeen, updated
     case activity, room, resource, capability, profile, extra, metadata
 
     /// The field's name, or its beginning with a slash at the end.
@@ -23,7 +24,8 @@ package enum AgentField: CaseIterable, Sendable {
         case .status: "status"
         case .type: "type"
         case .description: "description"
-        case .soorma: "soorma"
+        // The stored name is older than the neutral one.
+        case .definition: "soorma"
         case .registered: "registered"
         case .heartbeat: "heartbeat"
         case .lastSeen: "last_seen"
@@ -44,7 +46,7 @@ package enum AgentField: CaseIterable, Sendable {
     var hasMembers: Bool { word.utf8Start[prefixBytes - 1] == UInt8(ascii: "/") }
 
     /// The name of the field, or of that for one member.
-    func name(_ member: String = "") -> String { "\(word)\(member)" }
+    func name(_ member: Name = "") -> String { "\(word)\(member)" }
 
     /// The field of this name; nil for fields that this version does not know.
     init?(_ name: RawSpan) {

@@ -9,7 +9,7 @@ package enum AgentTerm: UInt8, Sendable {
     case status = 0x73, resource = 0x72, type = 0x74
     /// A capability, or a resource of that name.
     case skill = 0x6b
-    /// The name that a Soorma SDK gave the agent, and the events that it consumes and produces.
+    /// The name in the agent's definition, and the events that it consumes and produces.
     case label = 0x6c, consumed = 0x63, produced = 0x70
 }
 
@@ -42,7 +42,7 @@ struct AgentIndex: Sendable {
     var count: Int { all.count }
     var termCount: Int { terms.count }
 
-    func id(_ number: UInt32) -> [UInt8] { entries.keys[Int(number)] }
+    func id(_ number: UInt32) -> Name { Name(bytes: entries.keys[Int(number)]) }
     func aliveMs(_ number: UInt32) -> UInt64 { entries.values[Int(number)].aliveMs }
 
     // MARK: - Reading documents
@@ -51,7 +51,7 @@ struct AgentIndex: Sendable {
     mutating func refresh(_ documents: borrowing DocumentMap) {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
-        if !isEverything { for key in keys { read(key, documents) } }
+        if !isEverything { for key in keys { read(key.bytes, documents) } }
         // Numbers of agents and terms that are gone stay until most are unused.
         guard isEverything || entries.count > 2 * count + 1_024 || terms.count > 2 * usedTerms + 1_024 else { return }
         (entries, terms, all, usedTerms) = (ByteMap(), ByteMap(), OrderedNumbers(), 0)
@@ -68,8 +68,8 @@ struct AgentIndex: Sendable {
                 found.insert(UInt32(terms.index(of: key.span.bytes, default: OrderedNumbers())))
             }
             func add(_ events: AgentEvents) {
-                for event in events.consumed { add(.consumed, Array(event.utf8)) }
-                for event in events.produced { add(.produced, Array(event.utf8)) }
+                for event in events.consumed { add(.consumed, event.bytes) }
+                for event in events.produced { add(.produced, event.bytes) }
             }
             func member() -> [UInt8] { name.extracting(field.prefixBytes..<name.byteCount).array }
             switch field {
@@ -85,13 +85,13 @@ struct AgentIndex: Sendable {
                 var events = AgentEvents()
                 events.add(capability: capability)
                 add(events)
-            case .soorma:
+            case .definition:
                 guard let definition = try? JSONValue(value) else { return }
                 var events = AgentEvents(statedBy: definition)
                 for capability in definition["capabilities"]?.elements ?? [] { events.add(capability: capability) }
                 add(events)
-                guard let name = definition["name"]?.string else { return }
-                for name in [name, AgentEvents.unversioned(name)] { add(.label, Array(name.utf8)) }
+                guard let name = definition["name"]?.string.map({ Name($0) }) else { return }
+                for name in [name, AgentEvents.unversioned(name)] { add(.label, name.bytes) }
             case .registered, .heartbeat: aliveMs = max(aliveMs, value.jsonNumber ?? 0)
             case .description, .lastSeen, .updated, .activity, .room, .profile, .extra, .metadata: break
             }
@@ -122,28 +122,28 @@ struct AgentIndex: Sendable {
 
     /// Visits the agents that have all of some terms, in the order of their ids, from the first one behind `after`,
     /// until `body` returns false. Terms without a text are ignored. Costs time proportional to the rarest term.
-    func find(_ wanted: [(kind: AgentTerm, text: String?)], after: String? = nil, _ body: (UInt32) -> Bool) {
+    func find(_ wanted: [(kind: AgentTerm, text: Name?)], after: Name? = nil, _ body: (UInt32) -> Bool) {
         var numbers: [UInt32] = []
         for case (let kind, let text?) in wanted {
             guard let term = term(kind, text) else { return }
             numbers.append(term)
         }
         let rarest = numbers.min { terms.values[Int($0)].count < terms.values[Int($1)].count }
-        let start = after.map { Array($0.utf8) }
+        let start = after?.bytes
         (rarest.map { terms.values[Int($0)] } ?? all).forEach(
-            from: { number in start?.lexicographicallyPrecedes(id(number)) ?? true }
+            from: { number in start?.lexicographicallyPrecedes(entries.keys[Int(number)]) ?? true }
         ) { number in numbers.allSatisfy { $0 == rarest || has(number, $0) } ? body(number) : true }
     }
 
     /// The texts of a kind by which some agent is found.
-    func texts(of kind: AgentTerm) -> [String] {
+    func texts(of kind: AgentTerm) -> [Name] {
         zip(terms.keys, terms.values).filter { $0.first == kind.rawValue && !$1.isEmpty }
-            .map { String(decoding: $0.0.dropFirst(), as: UTF8.self) }
+            .map { Name(bytes: $0.0.dropFirst()) }
     }
 
     /// A term, to ask `has` about many agents; nil if no agent ever had it.
-    func term(_ kind: AgentTerm, _ text: String) -> UInt32? {
-        let key = [kind.rawValue] + text.utf8
+    func term(_ kind: AgentTerm, _ text: Name) -> UInt32? {
+        let key = [kind.rawValue] + text.text.utf8
         return terms.index(of: key.span.bytes).map { UInt32($0) }
     }
 

@@ -15,12 +15,12 @@ extension AgentView {
         + "@media(prefers-color-scheme:dark){body{color:#e6e8e3;background:#15191c}li{background:#2b3430}"
         + ".state,dt{color:#9aa5ad}.online{color:#6bd497}a{color:#8fc1ff}}"
 
-    func page(_ tx: borrowing Transaction, now: Instant) -> String {
-        let name = self[.profile].first { $0.name.elementsEqual("name".utf8) }.flatMap { $0.value.span.bytes.jsonText }
-        let title = Self.escaped(name.flatMap { $0.isEmpty ? nil : $0 } ?? Array(id.utf8))
-        let online = onlineStatus(tx, now: now)
-        let profile = self[.profile].map { "<dt>\(Self.escaped($0.name))</dt><dd>\(Self.shown($0.value))</dd>" }
-        let resources = self[.resource].map { "<li>\(Self.escaped($0.name))</li>" }
+    func page(_ tx: borrowing Transaction) -> String {
+        let name = self[.profile].first { $0.name == "name" }.flatMap { $0.value.span.bytes.jsonText }
+        let title = Self.escaped(name.flatMap { $0.isEmpty ? nil : $0 } ?? id.bytes)
+        let online = onlineStatus(tx)
+        let profile = self[.profile].map { "<dt>\(Self.escaped($0.name.text))</dt><dd>\(Self.shown($0.value))</dd>" }
+        let resources = self[.resource].map { "<li>\(Self.escaped($0.name.text))</li>" }
         return """
             <!doctype html>
             <html lang="en"><head><meta charset="utf-8">\
@@ -28,7 +28,7 @@ extension AgentView {
             base-uri 'none'; form-action 'none'"><meta name="viewport" content="width=device-width">\
             <meta name="referrer" content="no-referrer"><title>\(title)</title><style>\(Self.style)</style></head>\
             <body><main><h1>\(title)</h1>\
-            <p class="state">\(Self.escaped(id)) · \(Self.escaped(status)) · \
+            <p class="state">\(Self.escaped(id.text)) · \(Self.escaped(status)) · \
             <span class="\(online)">\(online)</span> · reputation \(Reputation(of: id, tx).score)</p>\
             \(profile.isEmpty ? "" : "<dl>\(profile.joined())</dl>")\
             \(resources.isEmpty ? "" : "<h2>Resources</h2><ul>\(resources.joined())</ul>")\

@@ -1,74 +1,87 @@
-import CRDT
 import Chats
 import Engine
 import JSON
 import Kit
 
-/// Manifests: `PUT` replaces one, `PATCH` changes the members that it names.
-extension Agents {
-    mutating func writeManifest(
-        _ agent: String, isPatch: Bool, _ call: Call, _ bytes: RawSpan, _ chats: inout Chats, _ tx: inout Transaction
-    ) throws(NodeError) {
-        guard (1...Name.maximumBytes).contains(agent.utf8.count) else {
-            throw .invalid("agent_id: must have 1 to \(Name.maximumBytes) bytes")
+/// The input of `PUT` and `PATCH` on a manifest. The outer nil of a field means that it is missing, the inner one null.
+struct ManifestDraft: JSONRecord {
+    var path = AgentPath(), named: Name?, status: String??
+    var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentView.Member]??
+    var profile: AgentChanges.Fields??, extra: AgentChanges.Fields = [], ignored: JSONValue?
+
+    private static let names = JSONType<[Name]??>.optional(
+        .nullable(.distinct(.name, count: 0...AgentChanges.maximumSetMembers)))
+    static let fields: [JSONField<Self>] =
+        [
+            .inline(\.path), .field("agent_id", \.named, .optional(.name), "Must be the agent of the path."),
+            .field(
+                "status", \.status, .optional(.nullable(.shortText)),
+                "Any text; `active` by default. A patch cannot remove it."),
+            .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
+            .field("available_resources", \.resources, names),
+            .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
+            .field("public_profile", \.profile, .optional(.nullable(.freeFields))), .rest(\.extra),
+        ] + JSONField.readOnly(\.ignored)
+
+    func validate() throws(NodeError) {
+        guard let named, named != path.agent else { return }
+        throw .invalid(field: "agent_id", "the path names \(path.agent.shown); leave it out, or name the same agent")
+    }
+}
+
+extension JSONField {
+    /// The fields of a manifest that the node sets, and more of that kind.
+    static func readOnly(_ ignored: Path<JSONValue?>, also more: [String] = []) -> [Self] {
+        (["last_updated", "online_status", "last_seen", "current_focus", "reputation"] + more).map {
+            field($0, ignored, .optional(.json), "Read-only. It is ignored, so that a client can send back a response.")
         }
-        let body = try RequestBody(bytes)
+    }
+}
+
+extension JSONType<AgentChanges.Fields> {
+    static let freeFields = Self.entries(of: .json, keyBytes: 1...Name.maximumBytes)
+}
+
+/// Manifests: `PUT` replaces one, `PATCH` changes the fields that it names.
+extension Agents {
+    mutating func write(_ draft: ManifestDraft, isPatch: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<
+        Manifest
+    > {
+        let agent = draft.path.agent
+        try tx.caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         if isPatch, changes.view == nil { throw .unknownAgent(agent) }
-        if let named = try body.text("agent_id"), !named.isSame(as: agent) {
-            throw .invalid(field: "agent_id", "the path names \(agent.shown); leave it out, or name the same agent")
+        if isPatch, draft.status == .some(nil) { throw .invalid(field: "status", "required, so null cannot remove it") }
+        /// Nil if a patch leaves the field as it is.
+        func value<Value>(_ given: Value??, or empty: Value) -> Value? {
+            isPatch && given == nil ? nil : (given ?? nil) ?? empty
         }
-        try read(body, isPatch: isPatch, chats: chats.chats(of: agent, tx), into: &changes)
-        let (view, reply) = try write(changes, by: tx.caller, &tx)
-        replyManifest(call, view, reply, &chats, &tx)
-    }
-
-    private static let members =
-        AgentView.ownMembers + [
-            "agent_id", "status", "current_activities", "room_participation", "available_resources", "capabilities",
-            "public_profile",
-        ]
-
-    private func read(
-        _ body: RequestBody, isPatch: Bool, chats: [String], into changes: inout AgentChanges
-    ) throws(NodeError) {
-        if isPatch, body.isNull("status") { throw .invalid(field: "status", "required, so null cannot remove it") }
-        if let status = try body.text("status") ?? (isPatch ? nil : AgentView.defaultStatus) {
-            changes.set(.status, .string(status))
-        }
-        func texts(_ name: StaticString) throws(NodeError) -> [String]? {
-            try body.texts(name, most: AgentChanges.maximumSetMembers) ?? (isPatch && !body.isNull(name) ? nil : [])
-        }
-        if let set = try texts("current_activities") { changes.replace(.activity, with: set) }
-        if let set = try texts("room_participation") {
+        if let status = value(draft.status, or: AgentView.defaultStatus) { changes.set(.status, .string(status)) }
+        if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
+        let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }
+        if let set = value(draft.rooms, or: []) {
             // A client may send back the chats that it was shown. They are written only if they were before.
-            let shown = Set(chats.map { Array($0.utf8) }).subtracting((changes.view?[.room] ?? []).map(\.name))
-            changes.replace(.room, with: set.filter { !shown.contains(Array($0.utf8)) })
+            let shown = Set(chats).subtracting(changes.view?.names(.room) ?? [])
+            changes.replace(.room, with: set.filter { !shown.contains($0) })
         }
-        if let set = try texts("available_resources") { changes.replace(.resource, with: set) }
+        if let set = value(draft.resources, or: []) { changes.replace(.resource, with: set) }
         // Capabilities belong to the registry, too, so a manifest without them leaves them as they are.
-        if let set = try AgentCapability.list(body) ?? (body.isNull("capabilities") ? [] : nil) {
-            changes.replace(.capability, with: set)
+        if let set = draft.capabilities { changes.replace(.capability, with: set ?? []) }
+        if isPatch, case let patch?? = draft.profile {
+            try changes.merge(.profile, with: patch, in: "public_profile")
+        } else if let profile = value(draft.profile, or: []) {
+            try changes.replace(.profile, with: profile, in: "public_profile")
         }
-        let (profile, extra) = (try body.object("public_profile"), body.others(Self.members))
         if isPatch {
-            if let profile {
-                try changes.merge(.profile, with: profile, in: "public_profile")
-            } else if body.isNull("public_profile") {
-                changes.replace(.profile, with: [String]())
-            }
-            try changes.merge(.extra, with: extra, in: "the manifest")
+            try changes.merge(.extra, with: draft.extra, in: "the manifest")
         } else {
-            try changes.replace(.profile, with: profile ?? [], in: "public_profile")
-            try changes.replace(.extra, with: extra, in: "the manifest")
+            try changes.replace(.extra, with: draft.extra, in: "the manifest")
         }
+        let (view, reply) = try write(changes, by: tx.caller, &tx)
+        return .with(reply, Manifest(view, chats: chats, tx))
     }
 
-    func replyManifest(
-        _ call: Call, _ view: AgentView, _ reply: Reply, _ chats: inout Chats,
-        _ tx: inout Transaction
-    ) {
-        let (chats, now) = (chats.chats(of: view.id, tx), tx.now)
-        reaction.reply(call.id, reply) { view.appendManifest(chats: chats, tx, now: now, into: &$0) }
+    static func manifest(_ view: AgentView, _ tx: inout Transaction) throws(NodeError) -> Manifest {
+        try tx.with(Chats.self) { Manifest(view, chats: $0.chats(of: view.id, $1), $1) }
     }
 }

@@ -1,72 +1,71 @@
 import CRDT
 import Engine
-import Gossip
 import JSON
 import Kit
 import Mailboxes
 import Tasks
 
+struct RegistrationDraft: JSONRecord {
+    var name: Name?, id: Name?, type: String?, capabilities: [AgentView.Member]?, status: String?, description: String?
+    var metadata: AgentChanges.Fields?, extra: AgentChanges.Fields = []
+    private var ignored: JSONValue?
+
+    static let requestSchemaName: String? = "RegistrationDraft"
+    static let fields: [JSONField<Self>] =
+        [
+            .field("name", \.name, .optional(.name), "Required, unless the request names its agent (`Hypha-Agent`)."),
+            .field("agent_id", \.id, .optional(.name), "The same as `name`."),
+            .field("agent_type", \.type, .optional(.shortText)),
+            .field("capabilities", \.capabilities, .optional(AgentCapability.list)),
+            .field("status", \.status, .optional(Agents.workStatus)),
+            .field("metadata", \.metadata, .optional(.freeFields)),
+            .field("description", \.description, .optional(.text)), .rest(\.extra),
+        ] + JSONField.readOnly(\.ignored, also: ["registered_at", "last_heartbeat", "message_count"])
+
+    func validate() throws(NodeError) {
+        guard let name, let id, name != id else { return }
+        throw .invalid(field: "agent_id", "name is \(name.shown); leave it out, or name the same agent")
+    }
+}
+
 /// The registry's view of agents: registration, heartbeats, and who is least busy.
 extension Agents {
-    private static let statuses = ["active", "idle", "busy", "offline"]
+    static let workStatus = JSONType<String>.oneOf(["active", "idle", "busy", "offline"])
     /// An agent without a sign of life for so long is offline, in milliseconds.
     private static let offlineAfterMs: UInt64 = 300_000
 
     // MARK: - Writing
 
-    private static let members =
-        AgentView.ownMembers + [
-            "name", "agent_id", "agent_type", "capabilities", "status", "metadata", "description", "registered_at",
-            "last_heartbeat", "message_count",
-        ]
-
-    mutating func register(
-        _ caller: Caller, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> (AgentView, Reply) {
-        let body = try RequestBody(bytes)
-        guard let agent = try caller.agent(or: try body.text("name"), "name") else {
+    mutating func register(_ draft: RegistrationDraft, _ tx: inout Transaction) throws(NodeError) -> Response<
+        Registration
+    > {
+        guard let agent = try tx.caller.agent(or: draft.name ?? draft.id, "name") else {
             throw .invalid(field: "name", "required, a non-empty string")
         }
         var changes = AgentChanges(of: agent, tx)
-        let isBack = changes.view.map { $0.status.isSame(as: "offline") } ?? true
-        if let status = try Self.status(body) ?? (isBack ? AgentView.defaultStatus : nil) {
+        let isBack = changes.view.map { $0.status == "offline" } ?? true
+        if let status = draft.status ?? (isBack ? AgentView.defaultStatus : nil) {
             changes.set(.status, .string(status))
         }
-        if let type = try body.text("agent_type") { changes.set(.type, .string(type)) }
-        if let description = body["description"] {
-            guard case .string = description else {
-                throw .invalid(field: "description", "expected a string, found \(description.phrase)")
-            }
-            changes.set(.description, description)
-        }
-        if let set = try AgentCapability.list(body) { changes.replace(.capability, with: set) }
-        if let metadata = try body.object("metadata") { try changes.replace(.metadata, with: metadata, in: "metadata") }
-        try changes.merge(.extra, with: body.others(Self.members), in: "the registration")
+        if let type = draft.type { changes.set(.type, .string(type)) }
+        if let description = draft.description { changes.set(.description, .string(description)) }
+        if let set = draft.capabilities { changes.replace(.capability, with: set) }
+        if let metadata = draft.metadata { try changes.replace(.metadata, with: metadata, in: "metadata") }
+        try changes.merge(.extra, with: draft.extra, in: "the registration")
         changes.set(.registered, .number(Int(tx.nowMs)))
-        let isNew = changes.view?.value(.registered) == nil
-        var (view, reply) = try write(changes, by: caller, &tx)
-        if isNew { reply.status = 201 }
-        return (view, reply)
-    }
-
-    private static func status(_ body: RequestBody) throws(NodeError) -> String? {
-        guard let status = try body.text("status") else { return nil }
-        guard statuses.contains(status) else {
-            throw .invalid(
-                field: "status",
-                "expected \(statuses.joined(separator: ", ")), found \"\(status.shown)\"; a manifest may have any")
-        }
-        return status
+        var (view, reply) = try write(changes, by: tx.caller, &tx)
+        if changes.view?.value(.registered) == nil { reply.status = 201 }
+        return .with(reply, try registration(view, &tx))
     }
 
     /// Notes a sign of life. An agent that was offline becomes active.
     package mutating func heartbeat(
-        of agent: String, by caller: Caller, _ tx: inout Transaction
+        of agent: Name, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) -> (AgentView, Reply) {
         var changes = AgentChanges(of: agent, tx)
         guard let view = changes.view else { throw .unknownAgent(agent) }
         let nowMs = tx.nowMs
-        let wasOffline = isOffline(view, tx, now: tx.now)
+        let wasOffline = isOffline(view, tx)
         if wasOffline || nowMs >= (view.number(.heartbeat) ?? 0) + Self.signsOfLifeEveryMs {
             changes.set(.heartbeat, .number(Int(nowMs)))
         }
@@ -74,95 +73,88 @@ extension Agents {
         return try write(changes, by: caller, &tx)
     }
 
-    mutating func setStatus(
-        of agent: String, by caller: Caller, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> (AgentView, Reply) {
+    mutating func setStatus(of agent: Name, to status: String, _ tx: inout Transaction) throws(NodeError) -> Response<
+        Registration
+    > {
+        try tx.caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         guard let view = changes.view else { throw .unknownAgent(agent) }
-        guard let status = try Self.status(try RequestBody(body)) else {
-            throw .invalid(field: "status", "required: \(Self.statuses.joined(separator: ", "))")
-        }
         let nowMs = tx.nowMs
         changes.set(.status, .string(status))
         // This is a sign of life, too.
         if status != "offline", nowMs >= view.aliveMs + Self.signsOfLifeEveryMs {
             changes.set(.heartbeat, .number(Int(nowMs)))
         }
-        return try write(changes, by: caller, &tx)
+        let (changed, reply) = try write(changes, by: tx.caller, &tx)
+        return .with(reply, try registration(changed, &tx))
     }
 
     // MARK: - Who is offline
 
     /// Whether an agent says that it is offline, or is connected nowhere and has given no sign of life for long.
-    package func isOffline(_ view: AgentView, _ tx: borrowing Transaction, now: Instant) -> Bool {
-        view.status.isSame(as: "offline") || isSilent(view.id, since: view.aliveMs, tx, now: now)
+    package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
+        view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx)
     }
 
     /// The same from the index, which must have been refreshed. `offline` is the term of that status.
-    private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction, now: Instant) -> Bool {
+    private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
         index.has(number, offline)
             || isSilent(
-                String(decoding: index.id(number), as: UTF8.self), since: index.aliveMs(number), tx, now: now)
+                index.id(number), since: index.aliveMs(number), tx)
     }
 
     private func isSilent(
-        _ agent: @autoclosure () -> String, since aliveMs: UInt64, _ tx: borrowing Transaction, now: Instant
+        _ agent: @autoclosure () -> Name, since aliveMs: UInt64, _ tx: borrowing Transaction
     ) -> Bool {
-        tx.cluster.nowMs(now) > aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(agent(), now: now)
+        tx.nowMs > aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(agent(), now: tx.now)
     }
 
     // MARK: - Reading
 
-    func replyRegistration(
-        _ call: Call, _ view: AgentView, _ reply: Reply, _ mailboxes: inout Mailboxes, _ tx: inout Transaction
-    ) {
-        let isOffline = isOffline(view, tx, now: tx.now)
-        let messages = mailboxes.load(of: view.id, tx).messages
-        reaction.reply(call.id, reply) { view.appendRegistration(isOffline: isOffline, messages: messages, into: &$0) }
+    func registration(_ view: AgentView, _ tx: inout Transaction) throws(NodeError) -> Registration {
+        let messages = try tx.with(Mailboxes.self) { $0.load(of: view.id, $1).messages }
+        return Registration(agent: view, isOffline: isOffline(view, tx), messages: messages)
     }
 
     /// The ids of the agents of a type, with a status and a capability, in order.
-    mutating func findRegistered(
-        _ type: String?, _ status: String?, _ capability: String?, after: String?, atMost limit: Int,
-        _ tx: borrowing Transaction, now: Instant
-    ) -> [String] {
+    mutating func findRegistered(_ query: RegistryQuery, _ tx: borrowing Transaction) -> [Name] {
         index.refresh(tx.documents)
         // Agents become offline as time passes, without a write.
-        let (offline, wantsOffline) = (index.term(.status, "offline"), status.map { $0.isSame(as: "offline") })
-        let terms = [(AgentTerm.type, type), (.status, wantsOffline == true ? nil : status)]
-        return find(terms, capability: capability, after: after, atMost: limit, tx) { number in
-            wantsOffline.map { isOffline(number, offline, tx, now: now) == $0 } ?? true
+        let (offline, wantsOffline) = (index.term(.status, "offline"), query.status.map { $0 == "offline" })
+        let terms = [(AgentTerm.type, query.type), (.status, wantsOffline == true ? nil : query.status)]
+        return find(terms, capability: query.capability, after: query.page.after, atMost: query.page.limit, tx) {
+            number in
+            wantsOffline.map { isOffline(number, offline, tx) == $0 } ?? true
         }
     }
 
     /// Shows the agent with a capability that has least to do: not busy before busy, then the fewest claimed tasks,
     /// waiting messages, and messages at all. Of agents that tie, each key chooses another one, the same at every node.
-    mutating func showLeastBusy(
-        _ call: Call, capability: String?, key: String?, _ tasks: Tasks, _ mailboxes: inout Mailboxes,
-        _ tx: inout Transaction
-    ) throws(NodeError) {
+    mutating func leastBusy(
+        capability: Name?, key: Name?, _ tasks: Tasks, _ mailboxes: inout Mailboxes, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Load {
         index.refresh(tx.documents)
-        let (now, offline, busy) = (tx.now, index.term(.status, "offline"), index.term(.status, "busy"))
-        let text = Array((key ?? capability ?? "").utf8)
+        let (offline, busy) = (index.term(.status, "offline"), index.term(.status, "busy"))
+        let text = (key ?? capability ?? "").bytes
         let seed = XXH64.hash(text.span.bytes)
-        typealias Load = (isBusy: Int, tasks: Int, waiting: Int, messages: Int, weight: UInt64)
-        var best: (id: String, load: Load)?
+        typealias Rank = (isBusy: Int, tasks: Int, waiting: Int, messages: Int, weight: UInt64)
+        var best: (id: Name, load: Rank)?
         // An agent may be found by several of them.
         var judged: Set<UInt32> = []
         let names = capability.map { tx.agents.capabilities(including: $0).map { Optional($0) } } ?? [nil]
         func judge(_ number: UInt32) -> Bool {
             guard names.count == 1 || judged.insert(number).inserted else { return true }
             let isBusy = index.has(number, busy) ? 1 : 0
-            guard isBusy <= best?.load.isBusy ?? 1, !isOffline(number, offline, tx, now: now) else { return true }
-            let bytes = index.id(number)
-            let id = String(decoding: bytes, as: UTF8.self)
+            guard isBusy <= best?.load.isBusy ?? 1, !isOffline(number, offline, tx) else { return true }
+            let id = index.id(number)
+            let bytes = id.bytes
             guard tx.may(.read, .agent, id), capability != AgentDirectory.gatewaySkill || tx.agents.isGateway(id) else {
                 return true
             }
             let mail = mailboxes.load(of: id, tx)
             // Rendezvous hashing (Thaler, Ravishankar, 1998): a new agent takes over its own keys and moves no others.
             let weight = ~XXH64.avalanche(seed ^ XXH64.hash(bytes.span.bytes))
-            let load: Load = (isBusy, tasks.claimedCount(by: bytes), mail.waiting, mail.messages, weight)
+            let load: Rank = (isBusy, tasks.claimedCount(by: id), mail.waiting, mail.messages, weight)
             if best.map({ load < $0.load }) ?? true { best = (id, load) }
             return true
         }
@@ -172,9 +164,7 @@ extension Agents {
             throw .notFound(
                 "no agent\(having) is here that is not offline; see GET /api/registry/agents, or wait for a heartbeat")
         }
-        reaction.reply(call.id) { out in
-            view.appendRegistration(
-                isOffline: false, messages: load.messages, load: (load.tasks, load.waiting), into: &out)
-        }
+        let registration = Registration(agent: view, isOffline: false, messages: load.messages)
+        return Load(registration: registration, tasks: load.tasks, waiting: load.waiting)
     }
 }

@@ -1,250 +1,222 @@
+import Engine
 import JSON
 import Kit
+import Mailboxes
+import Tasks
 
 extension Agents {
-    package static let routes: [Endpoint<AgentRequest>] = manifests + registry
+    package static let routes = manifests + registry
 
-    private static let manifestTag = Tag(name: "Agents", label: "agents")
-    private static let registryTag = Tag(name: "Registry", label: "agents")
+    private static let manifestTag = Tag("Agents")
+    private static let registryTag = Tag("Registry", label: "agents")
 
-    // MARK: - Manifests
+    static let unknown = "No agent with this id was introduced."
+    static let notYourself = "The request comes from another agent."
+    private static let full = "The limit of agents is reached."
+    private static let tooLarge = "The change is too large for one write."
 
-    private static let manifests: [Endpoint<AgentRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/manifests", tag: manifestTag,
-            summary: "Find agents by status, resource or capability",
-            about: "In the order of their ids. All conditions have to hold.",
-            parameters: [
-                .query("status", .text(), "Only agents with this status."),
-                .query("resource", .text(), "Only agents that have this available resource."),
-                .query("capability", .text(), "Only agents that have this capability, or a resource of that name."),
-                .query("after", .text(), "Only agents whose ids follow this one: the next page."), limit,
-            ],
-            answers: [.ok("Manifests.", .array(.named("Manifest")))],
-            make: { _, query, _ in
-                .manifests(
-                    status: query["status"], resource: query["resource"], capability: query["capability"],
-                    after: query["after"], limit: try query.page().limit)
-            }),
-        Endpoint(
-            method: .put, path: "/api/manifests/{agent_id}", tag: manifestTag,
-            summary: "Introduce an agent, or replace its manifest",
+    private static let manifests: [Route<Self>] = [
+        Route(
+            .get, "/api/manifests", "Find agents by status, resource or capability",
+            about: "Ordered by id. All conditions must hold.", tag: manifestTag, needs: [.read(.agent)]
+        ) { (agents, query: ManifestQuery, tx) in
+            agents.index.refresh(tx.documents)
+            let found = agents.find(
+                [(.status, query.status), (.resource, query.resource)], capability: query.capability,
+                after: query.page.after, atMost: query.page.limit, tx)
+            return try agents.list(found, &tx, manifest)
+        },
+        Route(
+            .put, "/api/manifests/{agent_id}", "Introduce an agent, or replace its manifest",
             about: """
-                Members that the body does not name are removed, except capabilities; without a status it is `active`. \
-                Only fields that differ are written, so what another node changes at the same time in others stays. A \
-                new agent is published as `AgentIntroduced` on the topic `AgentLifecycle`, another status as \
-                `AgentStatusUpdated` on `AgentStatusUpdates`.
+                Fields that the body omits are removed, except `capabilities`. Only fields that differ are written, so \
+                concurrent changes of other fields at other nodes are kept. A new agent is published as \
+                `AgentIntroduced` on the topic `AgentLifecycle`, a new status as `AgentStatusUpdated` on \
+                `AgentStatusUpdates`.
                 """,
-            parameters: [agentID],
-            body: Operation.Content(schema: .object([.orNull("status", status)] + draft, names: 1...1_024)),
-            answers: [
-                .ok("The manifest, replaced.", .named("Manifest")),
-                .created("The manifest of an agent that is new.", .named("Manifest")), notYourself,
-                .refusal(413, "Too much for one write."), full,
-            ],
-            make: { path, _, _ in .introduce(path["agent_id"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/api/manifests/{agent_id}", tag: manifestTag, summary: "An agent's manifest",
-            parameters: [agentID], answers: [.ok("The manifest.", .named("Manifest")), unknown],
-            make: { path, _, _ in .manifest(path["agent_id"] ?? "") }),
-        Endpoint(
-            method: .patch, path: "/api/manifests/{agent_id}", tag: manifestTag, summary: "Change parts of a manifest",
-            about: "A merge patch (RFC 7396): null removes, objects are merged, an array takes the place of the set.",
-            parameters: [agentID],
-            body: Operation.Content(schema: .object([.maybe("status", status)] + draft, names: 1...1_024)),
-            answers: [
-                .ok("The manifest, changed.", .named("Manifest")), notYourself, unknown,
-                .refusal(413, "Too much for one write."),
-            ],
-            make: { path, _, _ in .patch(path["agent_id"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/manifests/{agent_id}", tag: manifestTag, summary: "Retire an agent",
+            tag: manifestTag, needs: [.act(as: "{agent_id}")],
+            statuses: [
+                200: "The replaced manifest.", 201: "The manifest of a new agent.", 403: notYourself, 413: tooLarge,
+                507: full,
+            ]
+        ) { try $0.write($1, isPatch: false, &$2) },
+        Route(
+            .get, "/api/manifests/{agent_id}", "Get an agent's manifest", tag: manifestTag,
+            needs: [.read(.agent, "{agent_id}")], statuses: [404: unknown]
+        ) { (_, path: AgentPath, tx) in .ok(try manifest(AgentView(existing: path.agent, tx), &tx)) },
+        Route(
+            .patch, "/api/manifests/{agent_id}", "Change parts of a manifest",
+            about: "A merge patch (RFC 7396): null removes a field, objects are merged, and an array replaces the set.",
+            tag: manifestTag, needs: [.act(as: "{agent_id}")],
+            statuses: [200: "The changed manifest.", 403: notYourself, 404: unknown, 413: tooLarge]
+        ) { try $0.write($1, isPatch: true, &$2) },
+        Route(
+            .delete, "/api/manifests/{agent_id}", "Retire an agent",
             about: """
                 The agent leaves its chats and gives back its turns and tasks, and its sessions end at every node. \
                 Published as `AgentRetired` on `AgentLifecycle`.
                 """,
-            parameters: [agentID], answers: [.noContent("It is gone."), notYourself, unknown],
-            make: { path, _, _ in .retire(path["agent_id"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/agents/{agent_id}", tag: manifestTag, summary: "An agent's public profile",
-            about: "A page for browsers (`Accept: text/html`), JSON for programs.", parameters: [agentID],
-            answers: [.ok("The profile.", .named("Profile")), unknown],
-            make: { path, _, head in .profile(path["agent_id"] ?? "", asPage: head.wantsPage) }),
+            tag: manifestTag, needs: [.act(as: "{agent_id}")], statuses: [403: notYourself, 404: unknown]
+        ) { (agents, path: AgentPath, tx) in try agents.retireOwn(path.agent, &tx) },
+        Route(
+            .get, "/agents/{agent_id}", "Get an agent's public profile",
+            about: "A page for browsers (`Accept: text/html`), and JSON for other clients.", tag: manifestTag,
+            needs: [.read(.agent, "{agent_id}")], statuses: [404: unknown]
+        ) { (_, request: ProfileRequest, tx) -> Response<Profile> in
+            let view = try AgentView(existing: request.path.agent, tx)
+            guard request.accept.contains("text/html") else { return .ok(Profile(view, tx)) }
+            return Response.ok(HTMLPage(bytes: Array(view.page(tx).utf8))).widened()
+        },
     ]
 
-    // MARK: - The registry
-
-    private static let registry: [Endpoint<AgentRequest>] = [
-        Endpoint(
-            method: .post, path: "/api/registry/agents", tag: registryTag, summary: "Register an agent",
+    private static let registry: [Route<Self>] = [
+        Route(
+            .post, "/api/registry/agents", "Register an agent",
             about: """
-                If the agent is registered already, what the body names is replaced, and the rest stays. Capabilities \
-                are texts, or objects that name themselves (`name`) and are kept as they are.
+                If the agent is already registered, the fields in the body are replaced and the others are kept. A \
+                capability is a name, or an object with a `name`, which is stored as it is.
                 """,
-            body: Operation.Content(schema: .named("RegistrationDraft")),
-            answers: [
-                .ok("Registered again.", .named("Registration")), .created("Registered.", .named("Registration")),
-                notYourself, full,
-            ],
-            make: { _, _, _ in .register }),
-        Endpoint(
-            method: .get, path: "/api/registry/agents", tag: registryTag,
-            summary: "Find agents by type, status and capability",
-            about: "In the order of their names. All conditions have to hold.",
-            parameters: [
-                .query("type", .text(), "Only agents of this type."),
-                .query(
-                    "status", .text(),
-                    "Only agents with this status; agents without a sign of life count as `offline`."),
-                capability, .query("after", .text(), "Only agents whose names follow this one: the next page."), limit,
-            ],
-            answers: [.ok("Registrations.", .array(.named("Registration")))],
-            make: { _, query, _ in
-                .registered(
-                    type: query["type"], status: query["status"], capability: query["capability"],
-                    after: query["after"], limit: try query.page().limit)
-            }),
-        Endpoint(
-            method: .get, path: "/api/registry/agents/{name}", tag: registryTag, summary: "One agent's registration",
-            parameters: [name], answers: [.ok("The registration.", .named("Registration")), unknown],
-            make: { path, _, _ in .registration(path["name"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/registry/agents/{name}", tag: registryTag, summary: "Retire an agent",
-            about: "The same as deleting its manifest.", parameters: [name],
-            answers: [.noContent("It is gone."), notYourself, unknown],
-            make: { path, _, _ in .retire(path["name"] ?? "") }),
-        Endpoint(
-            method: .post, path: "/api/registry/agents/{name}/heartbeat", tag: registryTag, summary: "A sign of life",
+            tag: registryTag, needs: [],
+            statuses: [200: "Registered again.", 201: "Registered.", 403: notYourself, 507: full]
+        ) { try $0.register($1, &$2) },
+        Route(
+            .get, "/api/registry/agents", "Find agents by type, status and capability",
+            about: "Ordered by name. All conditions must hold.", tag: registryTag, needs: [.read(.agent)]
+        ) { (agents, query: RegistryQuery, tx) in
+            let found = agents.findRegistered(query, tx)
+            return try agents.list(found, &tx, agents.registration)
+        },
+        Route(
+            .get, "/api/registry/agents/{name}", "Get an agent's registration", tag: registryTag,
+            needs: [.read(.agent, "{name}")], statuses: [404: unknown]
+        ) { (agents, path: NamePath, tx) in .ok(try agents.registration(AgentView(existing: path.agent, tx), &tx)) },
+        Route(
+            .delete, "/api/registry/agents/{name}", "Retire an agent", about: "The same as deleting its manifest.",
+            tag: registryTag, needs: [.act(as: "{name}")], statuses: [403: notYourself, 404: unknown]
+        ) { (agents, path: NamePath, tx) in try agents.retireOwn(path.agent, &tx) },
+        Route(
+            .post, "/api/registry/agents/{name}/heartbeat", "Send a heartbeat",
             about: """
-                An agent that was offline is active again. Heartbeats are written every 10 s at most, so send one \
+                An agent that was offline becomes active. At most one heartbeat is written every 10 s, so send one \
                 every 10 s to 100 s.
                 """,
-            parameters: [name], answers: [.ok("The registration.", .named("Registration")), notYourself, unknown],
-            make: { path, _, _ in .heartbeat(path["name"] ?? "") }),
-        Endpoint(
-            method: .post, path: "/api/registry/agents/{name}/status", tag: registryTag, summary: "Say how an agent is",
-            parameters: [name],
-            body: Operation.Content(schema: .object([.required("status", workStatus)], isOpen: false)),
-            answers: [.ok("The registration.", .named("Registration")), notYourself, unknown],
-            make: { path, _, _ in .setStatus(path["name"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/api/capabilities", tag: registryTag, summary: "What agents can do, and who can do it",
-            about: "In the order of the names. An agent can do what its capabilities include, too.",
-            parameters: [.query("after", .text(), "Only those whose names follow this one: the next page."), limit],
-            answers: [.ok("The capabilities.", .array(.named("Capability")))],
-            make: { _, query, _ in .capabilities(after: query["after"], limit: try query.page().limit) }),
-        Endpoint(
-            method: .put, path: "/api/capabilities/{name}", tag: registryTag,
-            summary: "Say which capabilities one includes",
-            about: "These, and no others: whoever can do it is found for them, too.",
-            parameters: [.path("name", .name, "The capability.")],
-            body: Operation.Content(schema: .object([.required("includes", newSet)], isOpen: false)),
-            answers: [
-                .ok("The capability.", .named("Capability")),
-                .refusal(507, "There are as many with relations as may be."),
-            ], make: { path, _, _ in .relate(path["name"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/api/registry/least-busy", tag: registryTag, summary: "The agent that has least to do",
+            tag: registryTag, needs: [.act(as: "{name}")],
+            statuses: [200: "The registration.", 403: notYourself, 404: unknown]
+        ) { (agents, path: NamePath, tx) in
+            try tx.caller.check(is: path.agent)
+            let (view, reply) = try agents.heartbeat(of: path.agent, by: tx.caller, &tx)
+            return .with(reply, try agents.registration(view, &tx))
+        },
+        Route(
+            .post, "/api/registry/agents/{name}/status", "Set an agent's status", tag: registryTag,
+            needs: [.act(as: "{name}")], statuses: [200: "The registration.", 403: notYourself, 404: unknown]
+        ) { (agents, change: StatusChange, tx) in try agents.setStatus(of: change.path.agent, to: change.status, &tx) },
+        Route(
+            .get, "/api/capabilities", "List capabilities and their agents",
+            about: "Ordered by name. An agent also has the capabilities that its own include.", tag: registryTag,
+            needs: [.read(.agent)]
+        ) { try $0.listCapabilities($1, $2) },
+        Route(
+            .put, "/api/capabilities/{name}", "Set the capabilities that one includes",
+            about: "Replaces the list. Agents with this capability are also found for the included ones.",
+            tag: registryTag, needs: [.write(.cluster, "registry")],
+            statuses: [200: "The capability.", 507: "The limit of relations is reached."]
+        ) { try $0.relate($1, &$2) },
+        Route(
+            .get, "/api/registry/least-busy", "Find the least busy agent",
             about: """
-                Of those that are not offline: not busy before busy, then the fewest claimed tasks, waiting direct \
-                messages, and direct messages at all. Of several that tie, rendezvous hashing of `key` chooses.
+                Among the agents that are not offline: not busy before busy, then the fewest claimed tasks, waiting \
+                direct messages, and direct messages in all. Rendezvous hashing of `key` breaks a tie.
                 """,
-            parameters: [
-                capability,
-                .query(
-                    "key", .text(), "What the agent is wanted for: different keys spread over the agents that tie."),
-            ],
-            answers: [
-                .ok("The agent, and what it has to do.", .named("Load")),
-                .refusal(404, "No agent is there that could."),
-            ],
-            make: { _, query, _ in .leastBusy(capability: query["capability"], key: query["key"]) }),
+            tag: registryTag, needs: [.read(.agent)],
+            statuses: [200: "The agent and its load.", 404: "No agent qualifies."]
+        ) { (agents, query: LeastBusyQuery, tx) -> Response<Load> in
+            try tx.with(Tasks.self) { tasks, tx in
+                try tx.with(Mailboxes.self) { mailboxes, tx in
+                    .ok(try agents.leastBusy(capability: query.capability, key: query.key, tasks, &mailboxes, tx))
+                }
+            }
+        },
     ]
 
-    // MARK: - Shared
+    private func retireOwn(_ agent: Name, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        try tx.caller.check(is: agent)
+        return .noContent(stamp: try retire(agent, by: tx.caller, &tx))
+    }
+}
 
-    static let agentID = Operation.Parameter.path(
-        "agent_id", .name, "The agent's id, 1 to 1,024 bytes; a slash comes as `%2F`.")
-    static let unknown = Operation.Answer.refusal(404, "No agent of this id was introduced.")
-    static let notYourself = Operation.Answer.refusal(403, "The request comes from another agent.")
-    private static let full = Operation.Answer.refusal(507, "There are as many agents as may be.")
-    private static let name = Operation.Parameter.path(
-        "name", .name, "The agent's name, which is its id; a slash comes as `%2F`.")
-    private static let capability = Operation.Parameter.query(
-        "capability", .text(), "Only agents that have this capability, or a manifest's resource of that name.")
-    private static let limit = Operation.Parameter.query(
-        "limit", .integer(1...Int.max), "At most so many, 100 by default, 1,000 ever.")
+struct AgentPath: JSONRecord {
+    var agent: Name = ""
 
-    // MARK: - Schemas
-
-    private static let set = Schema.array(.text())
-    private static let capabilities = Schema.array(.any)
-    private static let newSet = Schema.array(.name, length: 0...1_000)
-    private static let newCapabilities = Schema.array(
-        .anyOf([.name, .object([.required("name", .name)])]), length: 0...1_000)
-    private static let status = Schema.text(length: 1...1_024, about: "Any text, `active` by default.")
-    private static let workStatus = Schema.text(choices: ["active", "idle", "busy", "offline"])
-
-    /// What both a whole manifest and a patch may hold. An `agent_id` among it has to be the one of the path.
-    private static let draft: [Schema.Property] = [
-        .orNull("current_activities", newSet), .orNull("room_participation", newSet),
-        .orNull("available_resources", newSet), .orNull("capabilities", newCapabilities),
-        .orNull("public_profile", .object([], names: 1...1_024)),
+    static let fields: [JSONField<Self>] = [
+        .required("agent_id", \.agent, .name, "The agent's id; encode a slash as `%2F`.")
     ]
+}
 
-    private static let registration: [Schema.Property] = [
-        .required("name", .text()), .required("agent_type", .optional(.text())),
-        .required("capabilities", capabilities),
-        .required("status", .text(about: "`offline` after 300 s without a heartbeat or a session.")),
-        .maybe("description", .text()), .required("metadata", .object([])), .required("registered_at", .time),
-        .required("last_heartbeat", .time),
-        .required(
-            "message_count", .integer(0...Int.max, about: "Direct messages sent and received that this node knows.")),
-    ]
+private struct NamePath: JSONRecord {
+    var agent: Name = ""
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "Manifest",
-            schema: .object([
-                .required("agent_id", .text()), .required("status", .text()), .required("current_activities", set),
-                .required("room_participation", set), .required("available_resources", set),
-                .required("capabilities", capabilities), .required("public_profile", .object([])),
-                .required(
-                    "online_status",
-                    .text(choices: ["online", "offline"], about: "Whether it is connected to any node.")),
-                .required("last_seen", .optional(.time)),
-                .required("current_focus", .optional(.text(about: "The dialogue that it attends to."))),
-                .required("reputation", .integer(about: "What speaks for it, less what speaks against it.")),
-                .required("last_updated", .time),
-            ])),
-        NamedSchema(
-            name: "Capability",
-            schema: .object([
-                .required("name", .text()), .required("description", .optional(.text())), .required("includes", set),
-                .required("included_in", set),
-                .required("agents", set, "Who can do it: the first 100."),
-            ])),
-        NamedSchema(
-            name: "Profile",
-            schema: .object([
-                .required("agent_id", .text()), .required("status", .text()),
-                .required("online_status", .text(choices: ["online", "offline"])),
-                .required("available_resources", set), .required("public_profile", .object([])),
-                .required("reputation", .integer()),
-            ])),
-        NamedSchema(
-            name: "RegistrationDraft",
-            schema: .object(
-                [
-                    .orNull("name", .name, "Required, unless the request names its agent (`Hypha-Agent`)."),
-                    .orNull("agent_type", .name), .orNull("capabilities", newCapabilities),
-                    .orNull("status", workStatus), .orNull("metadata", .object([], names: 1...1_024)),
-                    .orNull("description", .text()),
-                ], names: 1...1_024)),
-        NamedSchema(name: "Registration", schema: .object(registration)),
-        NamedSchema(
-            name: "Load",
-            schema: .object(
-                registration + [.required("claimed_tasks", .count), .required("waiting_messages", .count)])),
+    static let fields: [JSONField<Self>] = [
+        .required("name", \.agent, .name, "The agent's id; encode a slash as `%2F`.")
     ]
+}
+
+private struct ProfileRequest: JSONRecord {
+    var path = AgentPath(), accept = ""
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path), .field("Accept", \.accept, .text, "`text/html` selects the page.").inHeader,
+    ]
+}
+
+private struct StatusChange: JSONRecord {
+    var path = NamePath(), status = ""
+
+    static let fields: [JSONField<Self>] = [.inline(\.path), .required("status", \.status, Agents.workStatus)]
+}
+
+struct AgentsPage: JSONRecord {
+    var after: Name?, limit = Paging.defaultLimit
+
+    static let fields: [JSONField<Self>] = [
+        .field("after", \.after, .optional(.anyName), "Only names that follow this one: the next page."),
+        .field("limit", \.limit, .integer(1...Int.max), "The most entries; never more than \(Agents.maximumListed)."),
+    ]
+}
+
+private struct ManifestQuery: JSONRecord {
+    var status: Name?, resource: Name?, capability: Name?, page = AgentsPage()
+
+    static let fields: [JSONField<Self>] = [
+        .field("status", \.status, .optional(.anyName), "Only agents with this status."),
+        .field("resource", \.resource, .optional(.anyName), "Only agents with this available resource."),
+        .capability(\.capability), .inline(\.page),
+    ]
+}
+
+struct RegistryQuery: JSONRecord {
+    var type: Name?, status: Name?, capability: Name?, page = AgentsPage()
+
+    static let fields: [JSONField<Self>] = [
+        .field("type", \.type, .optional(.anyName), "Only agents of this type."),
+        .field(
+            "status", \.status, .optional(.anyName), "Only agents with this status. Silent agents count as `offline`."),
+        .capability(\.capability), .inline(\.page),
+    ]
+}
+
+private struct LeastBusyQuery: JSONRecord {
+    var capability: Name?, key: Name?
+
+    static let fields: [JSONField<Self>] = [
+        .capability(\.capability),
+        .field(
+            "key", \.key, .optional(.anyName), "Names the work. Different keys are spread over the agents that tie."),
+    ]
+}
+
+extension JSONField {
+    fileprivate static func capability(_ path: Path<Name?>) -> Self {
+        field("capability", path, .optional(.anyName), "Only agents with this capability, or a resource of that name.")
+    }
 }

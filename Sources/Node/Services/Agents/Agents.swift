@@ -1,17 +1,12 @@
 import CRDT
 import Chats
 import Engine
-import Gossip
 import JSON
 import Kit
-import Mailboxes
-import Tasks
 
 /// Agents (docs/guides/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which is shown
 /// as a manifest, as a registration and as a public profile.
 package struct Agents: Service {
-    package typealias Request = AgentRequest
-
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
         reports: [Report("AgentLifecycle", on: .agent), Report("AgentStatusUpdates", on: .agent)])
@@ -26,79 +21,16 @@ package struct Agents: Service {
     /// Agents not introduced because there are too many.
     private var refused = 0
     /// Agents that retired, and whose sessions at this node have to end.
-    private var retired: [String] = []
+    private var retired: [Name] = []
 
     package init() {}
-
-    package mutating func answer(
-        _ request: AgentRequest, _ call: Call, _ body: RawSpan, _ chats: inout Chats, _ tasks: Tasks,
-        _ mailboxes: inout Mailboxes, _ tx: inout Transaction
-    ) throws(NodeError) {
-        if request.traits.kind == .write { try tx.cluster.checkWritable() }
-        if let agent = request.changedAgent { try tx.caller.check(is: agent) }
-        switch request {
-        case .manifests(let status, let resource, let capability, let after, let limit):
-            index.refresh(tx.documents)
-            let found = find(
-                [(.status, status), (.resource, resource)], capability: capability, after: after, atMost: limit, tx)
-            let now = tx.now
-            reaction.reply(call.id, list: found, atMost: Paging.maximumBulkBytes, within: tx.meter) { id, out in
-                guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return false }
-                tx.meter.charge(steps: view.steps)
-                view.appendManifest(chats: chats.chats(of: id, tx), tx, now: now, into: &out)
-                return true
-            }
-        case .introduce(let agent):
-            try writeManifest(agent, isPatch: false, call, body, &chats, &tx)
-        case .patch(let agent): try writeManifest(agent, isPatch: true, call, body, &chats, &tx)
-        case .manifest(let agent):
-            replyManifest(call, try tx.agent(agent), Reply(status: 200), &chats, &tx)
-        case .profile(let agent, let asPage):
-            let (view, now) = (try tx.agent(agent), tx.now)
-            reaction.reply(call.id, Reply(status: 200, content: asPage ? .page : .json)) { out in
-                if asPage {
-                    out += view.page(tx, now: now).utf8
-                } else {
-                    view.appendProfile(tx, now: now, into: &out)
-                }
-            }
-        case .retire(let agent): try retire(agent, call, &chats, &tx)
-        case .register:
-            let (view, reply) = try register(tx.caller, body, &tx)
-            replyRegistration(call, view, reply, &mailboxes, &tx)
-        case .registered(let type, let status, let capability, let after, let limit):
-            let now = tx.now
-            let found = findRegistered(type, status, capability, after: after, atMost: limit, tx, now: now)
-            reaction.reply(call.id, list: found, atMost: Paging.maximumBulkBytes, within: tx.meter) { id, out in
-                guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return false }
-                tx.meter.charge(steps: view.steps)
-                let messages = mailboxes.load(of: id, tx).messages
-                view.appendRegistration(isOffline: isOffline(view, tx, now: now), messages: messages, into: &out)
-                return true
-            }
-        case .registration(let agent):
-            replyRegistration(call, try tx.agent(agent), Reply(status: 200), &mailboxes, &tx)
-        case .leastBusy(let capability, let key):
-            try showLeastBusy(call, capability: capability, key: key, tasks, &mailboxes, &tx)
-        case .capabilities(let after, let limit):
-            try listCapabilities(call, after: after, limit: limit, &tx)
-        case .relate(let name): try relate(name, call, body, &tx)
-        case .heartbeat(let agent):
-            let (view, reply) = try heartbeat(of: agent, by: tx.caller, &tx)
-            replyRegistration(call, view, reply, &mailboxes, &tx)
-        case .setStatus(let agent):
-            let (view, reply) = try setStatus(of: agent, by: tx.caller, body, &tx)
-            replyRegistration(call, view, reply, &mailboxes, &tx)
-        }
-    }
 
     // MARK: - Following the log
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        case .document(.agent, let key):
-            index.stale.note(key)
-            let agent = String(decoding: key, as: UTF8.self)
+        case .document(.agent, let agent):
+            index.stale.note(agent)
             if tx.clients.sessions.hasAgents, !tx.agents.exists(agent) { retired.append(agent) }
         case .everything: index.stale.noteEverything()
         case .document, .event: break
@@ -109,7 +41,7 @@ package struct Agents: Service {
         switch occurrence {
         case .closed(_, let agent?): writeLastSeen(agent, &tx)
         // Every node notices, and one of them writes it.
-        case .departed(let agent) where tx.cluster.coordinator(of: Array(agent.utf8), preferred: nil) == tx.cluster.me:
+        case .departed(let agent) where tx.cluster.coordinator(of: agent.text, preferred: nil) == tx.cluster.me:
             writeLastSeen(agent, &tx)
         default: break
         }
@@ -118,12 +50,10 @@ package struct Agents: Service {
     package mutating func advance(_ tx: inout Transaction) {
         if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
         for agent in retired where !tx.agents.exists(agent) {
+            // The client of an adapter removes its agent while its stream is open. It ends the stream itself, and would
+            // reconnect if the node did.
             for session in tx.clients.sessions.ids(of: agent) {
-                // A Soorma SDK removes its agent while its stream is open, ends the stream itself, and would connect
-                // again.
-                guard let state = tx.clients.sessions[session], state.form != .soormaStream,
-                    state.agent?.isSame(as: agent) ?? false
-                else { continue }
+                guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
                 tx.clients.end(session, code: 1_000, "the agent retired")
             }
         }
@@ -137,7 +67,7 @@ package struct Agents: Service {
     }
 
     /// Writes when an agent was last seen, if it has no other session at any node.
-    private func writeLastSeen(_ agent: String, _ tx: inout Transaction) {
+    private func writeLastSeen(_ agent: Name, _ tx: inout Transaction) {
         let name = DocumentKind.agent.name(agent)
         guard !tx.cluster.isCatchingUp, !tx.clients.presence.isOnline(agent, now: tx.now), tx.documents.exists(name),
             (try? tx.cluster.checkWritable()) != nil
@@ -162,9 +92,9 @@ package struct Agents: Service {
             guard !list.isEmpty else { return (old, Reply(status: 200)) }
             try tx.checkSize(of: name, after: list, atMost: Self.maximumBytes, "an agent")
             let reply = Reply(status: 200, stamp: try tx.put(name, list))
-            let view = try tx.agent(agent)
+            let view = try AgentView(existing: agent, tx)
             if !view.status.isSame(as: old.status) {
-                try tx.publishStatus(of: view, before: old.status, by: caller)
+                try view.publishStatus(before: old.status, by: caller, &tx)
             }
             return (view, reply)
         }
@@ -177,11 +107,10 @@ package struct Agents: Service {
                     + "/api/manifests/{agent_id}")
         }
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
-        let view = try tx.agent(agent)
-        var manifest: [UInt8] = []
+        let view = try AgentView(existing: agent, tx)
         // A new agent is in no chat.
-        view.appendManifest(chats: [], tx, now: tx.now, into: &manifest)
-        var fields: [(key: String, value: JSONValue)] = [("agentId", .string(agent))]
+        let manifest = Manifest(view, chats: [], tx).encoded()
+        var fields: [(key: String, value: JSONValue)] = [("agentId", .name(agent))]
         // In the event the manifest lies two levels deeper. An event that is refused would hide the new agent.
         if manifest.count <= Self.maximumPublishedBytes, let manifest = try? JSONValue(manifest),
             manifest.isNested(atMost: JSONScanner.maximumDepth - 2)
@@ -189,7 +118,7 @@ package struct Agents: Service {
             fields.append(("manifest", manifest))
         }
         try tx.publish(
-            topic: "AgentLifecycle", "AgentIntroduced", source: caller.agent ?? agent, fields)
+            topic: "AgentLifecycle", "AgentIntroduced", source: caller.agent ?? agent, JSONValue.object(fields))
         return (view, reply)
     }
 
@@ -198,80 +127,81 @@ package struct Agents: Service {
 
     /// Removes an agent: it leaves its chats, and nothing of it stays but what it has said. Its turns and tasks are
     /// released by their services, which follow its document.
-    package func retire(
-        _ agent: String, _ call: Call, _ chats: inout Chats, _ tx: inout Transaction
-    ) throws(NodeError) {
+    @discardableResult
+    package func retire(_ agent: Name, by caller: Caller, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp
+    {
         try tx.agents.check(agent)
-        try chats.retire(agent, &tx)
+        try tx.with(Chats.self) { try $0.retire(agent, &$1) }
         let attention = DocumentKind.attention.name(agent)
         if tx.documents.exists(attention) { try tx.put(attention, [.remove]) }
         let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])
-        let by = tx.caller.agent
         try tx.publish(
-            topic: "AgentLifecycle", "AgentRetired", source: by ?? agent,
-            [("agentId", .string(agent)), ("by", .optional(by))])
-        reaction.reply(call.id, Reply(status: 204, stamp: stamp))
+            topic: "AgentLifecycle", "AgentRetired", source: caller.agent ?? agent,
+            ["agentId": .name(agent), "by": .optional(caller.agent?.text)] as JSONValue)
+        return stamp
     }
 
     // MARK: - Finding
 
-    /// The ids of the agents that Soorma's registry may mean, in order. An agent that no SDK registered is called by
-    /// its id.
+    /// The ids of the agents whose definitions may have this name and these events, in order. The name of an agent
+    /// without a definition is its id.
     package mutating func find(
-        name: String?, consumed: String?, produced: String?, _ tx: borrowing Transaction
-    ) -> [String] {
+        name: Name?, consumed: Name?, produced: Name?, _ tx: borrowing Transaction
+    ) -> [Name] {
         index.refresh(tx.documents)
-        var found: [String] = []
+        var found: [Name] = []
         index.find([(.label, name), (.consumed, consumed), (.produced, produced)]) { number in
-            found.append(String(decoding: index.id(number), as: UTF8.self))
+            found.append(index.id(number))
             return true
         }
-        guard let name, !found.contains(where: { $0.isSame(as: name) }) else { return found }
-        return (found + [name]).sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) }
+        guard let name, !found.contains(name) else { return found }
+        return (found + [name]).sorted()
     }
 
     /// The most agents of one list.
-    private static let maximumListed = 1_000
+    static let maximumListed = 1_000
 
     /// The ids of the agents that have all of some terms, in order. The index must have been refreshed.
     func find(
-        _ terms: [(AgentTerm, String?)], after: String?, atMost limit: Int,
+        _ terms: [(AgentTerm, Name?)], after: Name?, atMost limit: Int,
         where isWanted: (UInt32) -> Bool = { _ in true }
-    ) -> [String] {
+    ) -> [Name] {
         let limit = min(limit, Self.maximumListed)
-        var found: [String] = []
+        var found: [Name] = []
         index.find(terms, after: after) { number in
-            if isWanted(number) { found.append(String(decoding: index.id(number), as: UTF8.self)) }
+            if isWanted(number) { found.append(index.id(number)) }
             return found.count < limit
         }
         return found
     }
+
+    /// A list of those of the agents that the caller may read.
+    func list<Item>(
+        _ ids: [Name], _ tx: inout Transaction, _ item: (AgentView, inout Transaction) throws -> Item
+    ) throws(NodeError) -> Response<[Item]> {
+        try .list(ids, tx.meter, atMost: Paging.maximumBulkBytes) { id in
+            guard tx.may(.read, .agent, id), let view = AgentView(id, tx.documents) else { return nil }
+            tx.meter.charge(steps: view.steps)
+            return try item(view, &tx)
+        }
+    }
 }
 
-extension Engine {
-    /// An agent's document, read; refuses agents that were never introduced.
-    func agent(_ id: String) throws(NodeError) -> AgentView {
-        guard let view = AgentView(id, documents) else { throw .unknownAgent(id) }
-        return view
-    }
-
-    /// Publishes what an agent's status is now, and what the agent attends to.
-    mutating func publishStatus(
-        of view: AgentView, before: String, by caller: Caller, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        try publish(
-            topic: "AgentStatusUpdates", "AgentStatusUpdated", source: caller.agent ?? view.id,
-            [
-                ("agentId", .string(view.id)), ("newStatus", .string(view.status)), ("oldStatus", .string(before)),
-                ("currentFocus", .optional(AttentionQueue.focus(of: view.id, self))),
-            ])
+extension AgentView {
+    /// Publishes the agent's status and focus.
+    func publishStatus(before: String, by caller: Caller, _ tx: inout Transaction) throws(NodeError) {
+        let data: JSONValue = [
+            "agentId": .name(id), "newStatus": .string(status), "oldStatus": .string(before),
+            "currentFocus": .optional(AttentionQueue.focus(of: id, tx)?.text),
+        ]
+        try tx.publish(topic: "AgentStatusUpdates", "AgentStatusUpdated", source: caller.agent ?? id, data)
     }
 }
 
 extension Caller {
     /// Refuses agents that want to change what belongs to another agent.
-    func check(is agent: String) throws(NodeError) {
-        guard let caller = self.agent, !caller.isSame(as: agent) else { return }
+    func check(is agent: Name) throws(NodeError) {
+        guard let caller = self.agent, caller != agent else { return }
         throw NodeError(
             status: 403,
             message:

@@ -1,76 +1,108 @@
+import Engine
 import JSON
 import Kit
 
 extension Attention {
-    private static let tag = Tag(name: "Attention", label: "attention")
-    private static let dialogueID = Operation.Parameter.path(
-        "dialogue_id", .name, "The dialogue's id, for example a chat's; 1 to 1,024 bytes.")
-    private static let queue = Schema.named("Attention")
+    private static let tag = Tag("Attention")
+    private static let owner = [Need.act(as: "{agent_id}")]
 
-    package static let routes: [Endpoint<AttentionRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/agents/{agent_id}/attention", tag: tag,
-            summary: "An agent's dialogues, the most urgent first", parameters: [Agents.agentID],
-            answers: [.ok("Its queue and its focus.", queue), Agents.notYourself, Agents.unknown],
-            make: { path, _, _ in .queue(agent: path["agent_id"] ?? "") }),
-        Endpoint(
-            method: .put, path: "/api/agents/{agent_id}/attention/{dialogue_id}", tag: tag,
-            summary: "Add a dialogue, or say how much it matters",
-            about: "Members that the body does not name stay as they are; null stands for the default.",
-            parameters: [Agents.agentID, dialogueID], body: Operation.Content(schema: .named("DialogueDraft")),
-            answers: [
-                .ok("The queue.", queue), .created("The queue with the new dialogue.", queue), Agents.notYourself,
-                Agents.unknown, .refusal(409, "The agent has 1,000 dialogues already."),
-            ],
-            make: { path, _, _ in .set(agent: path["agent_id"] ?? "", dialogue: path["dialogue_id"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/agents/{agent_id}/attention/{dialogue_id}", tag: tag,
-            summary: "Drop a dialogue", parameters: [Agents.agentID, dialogueID],
-            answers: [.noContent("It is gone."), Agents.notYourself, .refusal(404, "No such agent or dialogue.")],
-            make: { path, _, _ in .drop(agent: path["agent_id"] ?? "", dialogue: path["dialogue_id"] ?? "") }),
-        Endpoint(
-            method: .post, path: "/api/agents/{agent_id}/attention/next", tag: tag,
-            summary: "Turn to the most urgent of the other dialogues",
+    package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/agents/{agent_id}/attention", "List an agent's dialogues, the most urgent first", tag: tag,
+            needs: owner, statuses: [200: "Its queue and its focus.", 403: Agents.notYourself, 404: Agents.unknown]
+        ) { (_, path: AgentPath, tx) in
+            try check(path.agent, tx)
+            return .ok(try show(path.agent, &tx))
+        },
+        Route(
+            .put, "/api/agents/{agent_id}/attention/{dialogue_id}", "Add or change a dialogue",
+            about: "Fields that the body omits are kept; null stands for the default.", tag: tag, needs: owner,
+            statuses: [
+                200: "The queue.", 201: "The queue with the new dialogue.", 403: Agents.notYourself,
+                404: Agents.unknown,
+                409: "The agent has 1,000 dialogues already.",
+            ]
+        ) { (_, draft: DialogueDraft, tx) in try set(draft, &tx) },
+        Route(
+            .delete, "/api/agents/{agent_id}/attention/{dialogue_id}", "Drop a dialogue", tag: tag, needs: owner,
+            statuses: [403: Agents.notYourself, 404: "No such agent or dialogue."]
+        ) { (_, path: DialoguePath, tx) -> Response<NoContent> in
+            .noContent(stamp: try drop(path.dialogue, of: path.agent, &tx))
+        },
+        Route(
+            .post, "/api/agents/{agent_id}/attention/next", "Turn to the most urgent of the other dialogues",
             about: """
-                Keeps the `state` of the dialogue that the agent leaves, and gives back that of the next. Published as \
+                Saves the `state` of the dialogue that the agent leaves, and returns that of the next one. Published as \
                 `AgentStatusUpdated` with `currentFocus`.
                 """,
-            parameters: [Agents.agentID],
-            body: Operation.Content(schema: .object([.maybe("state", .any)], isOpen: false), isRequired: false),
-            answers: [
-                .ok("The dialogue with its state, and the queue.", queue), Agents.notYourself, Agents.unknown,
-                .refusal(409, "There is no dialogue whose state could be kept."),
-            ],
-            make: { path, _, _ in .next(agent: path["agent_id"] ?? "") }),
+            tag: tag, needs: owner,
+            statuses: [
+                200: "The dialogue with its state, and the queue.", 403: Agents.notYourself, 404: Agents.unknown,
+                409: "There is no dialogue whose state could be saved.",
+            ]
+        ) { (_, next: NextDialogue, tx) in
+            let stamp = try turnToNext(of: next.path.agent, state: next.state, &tx)
+            return .ok(try show(next.path.agent, showsFocus: true, &tx), stamp: stamp)
+        },
     ]
+}
 
-    private static let importance = Schema.number(0...10, about: "0 to 10, 5 by default.")
-    private static let relation = Schema.number(0...1, about: "0 to 1, 0.5 by default.")
+struct DialoguePath: JSONRecord {
+    private var path = AgentPath()
+    var dialogue: Name = ""
+    var agent: Name { path.agent }
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "DialogueDraft",
-            schema: .object(
-                [
-                    .orNull("importance", importance), .orNull("relation", relation), .orNull("deadline", .moment),
-                    .orNull("last_interaction", .moment), .maybe("state", .any),
-                ], isOpen: false)),
-        NamedSchema(
-            name: "Dialogue",
-            schema: .object([
-                .required("dialogue_id", .text()), .required("priority", .number(0...10)),
-                .required("last_interaction", .time), .required("importance", importance),
-                .required("deadline", .optional(.time)), .required("relation", relation),
-                .maybe("unread", .integer(0...Int.max, about: "Of a chat: messages that the agent has not read.")),
-                .maybe("state", .any),
-            ])),
-        NamedSchema(
-            name: "Attention",
-            schema: .object([
-                .required("agent_id", .text()), .required("current_focus", .optional(.text())),
-                .maybe("dialogue", .optional(.named("Dialogue"))),
-                .required("attention_queue", .array(.named("Dialogue"))),
-                .required("last_updated", .optional(.time)),
-            ])),
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path), .required("dialogue_id", \.dialogue, .name, "The dialogue's id, for example that of a chat."),
+    ]
+}
+
+struct DialogueDraft: JSONRecord {
+    var path = DialoguePath(), importance: Double??, relation: Double??, deadlineMs: UInt64??, lastMs: UInt64?
+    var state: JSONValue?
+
+    static let requestSchemaName: String? = "DialogueDraft"
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path), .field("importance", \.importance, .optional(.nullable(.number(0...10))), "5 by default."),
+        .field("relation", \.relation, .optional(.nullable(.number(0...1))), "0.5 by default."),
+        .field("deadline", \.deadlineMs, .optional(.nullable(.time))),
+        .field("last_interaction", \.lastMs, .optional(.time)),
+        .field("state", \.state, .optional(.json)),
+    ]
+}
+
+private struct NextDialogue: JSONRecord {
+    var path = AgentPath(), state: JSONValue?
+
+    static let fields: [JSONField<Self>] = [.inline(\.path), .field("state", \.state, .optional(.json))]
+}
+
+struct DialogueView: JSONView {
+    let dialogue: AttentionQueue.Dialogue, priority: Double, showsState: Bool, unread: Int?
+
+    static let schemaName: String? = "Dialogue"
+    static let fields: [JSONField<Self>] = [
+        .computed("dialogue_id", \.dialogue.id, .anyName),
+        // More digits would only be noise.
+        .computed("priority", { Double(Int($0.priority * 1_000 + 0.5)) / 1_000 }, .number(0...10)),
+        .computed("last_interaction", \.dialogue.lastMs, .time),
+        .computed("importance", \.dialogue.importance, .number(0...10)),
+        .computed("deadline", \.dialogue.deadlineMs, .optional(.time)),
+        .computed("relation", \.dialogue.relation, .number(0...1)),
+        .computed("unread", \.unread, .optional(.count), "For a chat: the messages that the agent has not read.")
+            .omittingNull,
+        .computed("state", { $0.showsState ? $0.dialogue.state : nil }, .optional(.json)),
+    ]
+}
+
+struct AttentionView: JSONView {
+    let agent: Name, queue: AttentionQueue, focused: DialogueView??, dialogues: [DialogueView]
+
+    static let schemaName: String? = "Attention"
+    static let fields: [JSONField<Self>] = [
+        .computed("agent_id", \.agent, .anyName), .computed("current_focus", \.queue.focus?.id, .optional(.anyName)),
+        .computed("dialogue", \.focused, .optional(.nullable(.record))),
+        .computed("attention_queue", \.dialogues, .record),
+        .computed("last_updated", \.queue.updatedMs, .optional(.time)),
     ]
 }

@@ -8,14 +8,14 @@ extension DocumentKind {
     static let attention = DocumentKind(rawValue: "attention")
 }
 
-/// What one agent attends to: the document `attention/<agent>`, read. Its field `focus` is the id of a dialogue as JSON
-/// text, each `dialogue/<id>` a JSON object.
-struct AttentionQueue {
+/// What one agent attends to: the document `attention/<agent>`, read. Its field `focus` is the id of a dialogue, and each
+/// `dialogue/<id>` is a `Dialogue`.
+struct AttentionQueue: Sendable {
     /// The most dialogues of one agent.
     static let maximum = 1_000
 
-    struct Dialogue: Equatable {
-        let id: String
+    struct Dialogue: JSONRecord, Equatable {
+        var id: Name = ""
         /// 0 to 10.
         var importance = 5.0
         /// Milliseconds since the Unix epoch.
@@ -27,29 +27,18 @@ struct AttentionQueue {
         /// Whatever the agent needs to go on with it.
         var state = JSONValue.null
 
-        init(_ id: String) { self.id = id }
+        static let fields: [JSONField<Self>] = [
+            .field("importance", \.importance, .number(0...10)), .field("relation", \.relation, .number(0...1)),
+            .field("last_interaction", \.lastMs, .count),
+            .field("deadline", \.deadlineMs, .optional(.count)).omittingNull,
+            .field("state", \.state, .json).omittingNull,
+        ]
 
-        /// Reads a field's value. Members that are missing or odd have their defaults.
-        init(_ id: String, _ value: JSONValue) {
-            self.id = id
-            func number(_ name: String) -> Double? { value[name]?.double }
-            importance = min(max(number("importance") ?? 5, 0), 10)
-            deadlineMs = number("deadline").flatMap { UInt64(exactly: $0) }
-            relation = min(max(number("relation") ?? 0.5, 0), 1)
-            lastMs = number("last_interaction").flatMap { UInt64(exactly: $0) } ?? 0
-            state = value["state"] ?? .null
-        }
+        init() {}
 
-        /// The change that writes the dialogue.
-        var change: DocumentMap.Change {
-            var members: [(key: String, value: JSONValue)] = [
-                ("importance", .number("\(importance)")), ("relation", .number("\(relation)")),
-                ("last_interaction", .number(Int(lastMs))),
-            ]
-            if let deadlineMs { members.append(("deadline", .number(Int(deadlineMs)))) }
-            if state != .null { members.append(("state", state)) }
-            return .set(field: AttentionQueue.dialoguePrefix + id, value: JSONValue.object(members).encoded())
-        }
+        init(_ id: Name) { self.id = id }
+
+        var change: DocumentMap.Change { AttentionQueue.table[id].set(self) }
 
         /// How urgent it is to attend to it, 0 to 10: 4 for importance, 3 for the deadline, which counts from a day
         /// before it on, 2 for the relation, 1 for waiting an hour.
@@ -76,32 +65,35 @@ struct AttentionQueue {
     /// When something of it was last written, in milliseconds since the Unix epoch; nil if never.
     private(set) var updatedMs: UInt64?
 
-    static let focusField = "focus"
-    static let dialoguePrefix = "dialogue/"
+    static let focusField = Stored(.attention, "focus", .name)
+    static let table = Table<Dialogue>(.attention, "dialogue", .record)
 
-    init(of agent: String, _ tx: borrowing Transaction) {
-        for field in tx.documents.fields(of: DocumentKind.attention.name(agent)) {
-            updatedMs = max(updatedMs ?? 0, field.wallMs)
-            guard field.name.utf8.starts(with: Self.dialoguePrefix.utf8), let value = try? JSONValue(field.value) else {
-                continue
-            }
-            dialogues.append(Dialogue(field.name.dropping(bytes: Self.dialoguePrefix.utf8.count), value))
+    init(of agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        let fields = tx.documents.fields(of: DocumentKind.attention.name(agent))
+        updatedMs = fields.map(\.wallMs).max()
+        for entry in try Self.table.entries(in: fields) {
+            dialogues.append(entry.value)
+            dialogues[dialogues.count - 1].id = entry.key
         }
-        focus = Self.focus(of: agent, tx).flatMap { self[$0] }
+        focus = try Self.focusField.value(in: fields).flatMap { self[$0] }
     }
 
     /// The id of the dialogue that an agent attends to; nil for none.
-    static func focus(of agent: String, _ tx: borrowing Transaction) -> String? {
-        let name = DocumentKind.attention.name(agent)
-        // One side of a partition may have dropped the dialogue that the other side turned to.
-        guard let focus = tx.documents.value(of: focusField, in: name).flatMap({ $0.span.bytes.jsonText }),
-            case let id = String(decoding: focus, as: UTF8.self),
-            tx.documents.value(of: dialoguePrefix + id, in: name) != nil
-        else { return nil }
-        return id
+    static func focus(of agent: Name, _ tx: borrowing Transaction) -> Name? {
+        do throws(NodeError) {
+            // One side of a partition may have dropped the dialogue that the other side turned to.
+            return try focusField.value(of: agent, tx).flatMap { has($0, agent, tx) ? $0 : nil }
+        } catch {
+            tx.report(error, while: "reading the focus of \(agent.shown)")
+            return nil
+        }
     }
 
-    subscript(id: String) -> Dialogue? { dialogues.first { $0.id.isSame(as: id) } }
+    static func has(_ dialogue: Name, _ agent: Name, _ tx: borrowing Transaction) -> Bool {
+        tx.documents.value(of: table[dialogue].name, in: DocumentKind.attention.name(agent)) != nil
+    }
+
+    subscript(id: Name) -> Dialogue? { dialogues.first { $0.id == id } }
 
     /// The dialogues with their priorities, the most urgent first: of those that tie the one that waits longest, then
     /// by id.

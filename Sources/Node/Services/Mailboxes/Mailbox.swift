@@ -5,7 +5,7 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// An agent's mailbox, by the agent's name as canonical JSON text (`Mailbox`).
+    /// An agent's `Mailbox`. The key is the agent's name as canonical JSON text, which is how events store it.
     static let mailbox = DocumentKind(rawValue: "mailbox")
 }
 
@@ -32,6 +32,11 @@ struct Mailbox: Sendable {
         let priority: UInt8
         /// Other nodes have accepted the same message. If one of the copies was taken, so was this one.
         var hasCopies: Bool
+
+        static func hash(_ agent: Name) -> UInt64 {
+            let bytes = agent.bytes
+            return XXH64.hash(bytes.span.bytes)
+        }
     }
 
     /// Messages from this packed time on belong to the mailbox; nil if it is not open.
@@ -52,7 +57,7 @@ struct Mailbox: Sendable {
     static let droppedPrefix = "d/"
 
     /// Reads the document.
-    mutating func read(_ agent: [UInt8], _ documents: DocumentMap) {
+    mutating func read(_ agent: Name, _ documents: DocumentMap) {
         (opened, coordinator, dropped, settled) = (nil, nil, 0, [:])
         let name = DocumentKind.mailbox.name(agent)
         guard documents.exists(name) else { return }
@@ -62,12 +67,12 @@ struct Mailbox: Sendable {
             var cursor = ByteCursor(value)
             if field.name == Self.coordinatorField {
                 coordinator = try? cursor.replica(value)
-            } else if field.name.hasPrefix(Self.openedPrefix) {
+            } else if field.name.dropping(prefix: Self.openedPrefix) != nil {
                 opened = min(opened ?? .max, (try? cursor.u64(value)) ?? .max)
-            } else if field.name.hasPrefix(Self.droppedPrefix) {
+            } else if field.name.dropping(prefix: Self.droppedPrefix) != nil {
                 dropped += Int(truncatingIfNeeded: min((try? cursor.varint(value)) ?? 0, 1 << 40))
-            } else if field.name.hasPrefix(Self.settledPrefix), let part = try? Settled(value),
-                let log = ReplicaID(text: String(field.name.dropFirst(Self.settledPrefix.count).prefix { $0 != "/" }))
+            } else if let rest = field.name.dropping(prefix: Self.settledPrefix), let part = try? Settled(value),
+                let log = ReplicaID(text: String(rest.prefix { $0 != "/" }))
             {
                 settled[log, default: Settled()].merge(part)
             }
@@ -94,7 +99,8 @@ struct Mailbox: Sendable {
     func isSettled(_ entry: Entry, _ tx: borrowing Transaction) -> Bool {
         func isSettled(_ position: Int) -> Bool {
             let name = tx.events.name(ofEntryAt: position)
-            return settled[name.log]?.isSettled(name.sequence) == true || tx.isExpired(name.log, name.sequence)
+            return settled[name.log]?.isSettled(name.sequence) == true
+                || Receipts.isExpired(name.log, name.sequence, tx)
         }
         return isSettled(entry.position)
             || entry.hasCopies && tx.events.copies(of: entry.position).contains(where: isSettled)
@@ -114,22 +120,21 @@ extension Mailbox.Entry {
             priority: (try? MessageDraft.priority(fields[.priority], json)) ?? MessageDraft.defaultPriority,
             hasCopies: hasCopies)
     }
+
+    /// The order of stamps. It falls back to positions if the log has forgotten a stamp.
+    func isBefore(_ other: Self, _ tx: borrowing Transaction) -> Bool {
+        guard time == other.time, min(position, other.position) >= tx.events.firstRemembered else {
+            return (time, position) < (other.time, other.position)
+        }
+        return tx.events.stamp(at: position) < tx.events.stamp(at: other.position)
+    }
 }
 
 extension [Mailbox.Entry] {
     /// Inserts a message by its stamp: nearly always at the end.
     mutating func insert(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         var at = count
-        while at > 0, tx.isBefore(entry, self[at - 1]) { at -= 1 }
+        while at > 0, entry.isBefore(self[at - 1], tx) { at -= 1 }
         insert(entry, at: at)
-    }
-}
-
-extension Engine {
-    func isBefore(_ a: Mailbox.Entry, _ b: Mailbox.Entry) -> Bool {
-        guard a.time == b.time, min(a.position, b.position) >= cluster.log.remembered else {
-            return (a.time, a.position) < (b.time, b.position)
-        }
-        return cluster.log.stamp(at: a.position) < cluster.log.stamp(at: b.position)
     }
 }

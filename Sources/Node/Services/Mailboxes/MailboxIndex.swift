@@ -14,7 +14,8 @@ struct MailboxIndex: Sendable {
     /// The most agents that are known, those without a mailbox included.
     private static let maximumAgents = 2 * maximum
     /// The receiver that means everybody.
-    static let everybody = Array("\(MessageDraft.everybody)".utf8)
+    static let everybody = Name("\(MessageDraft.everybody)")
+    private static let everybodyBytes = everybody.bytes
 
     private var boxes = ByteMap<Mailbox>()
     /// The newest broadcasts, by rising stamp.
@@ -26,7 +27,7 @@ struct MailboxIndex: Sendable {
     /// Documents to read before their mailboxes are used.
     private var stale = StaleDocuments()
     /// Agents for whom more messages wait than may.
-    private var overfull: Set<[UInt8]> = []
+    private var overfull: Set<Name> = []
     private var directCount = 0
 
     /// Mailboxes that are open, as far as their documents were read.
@@ -62,7 +63,7 @@ struct MailboxIndex: Sendable {
     }
 
     /// A mailbox was written in this input: what is decided next must know it.
-    mutating func note(_ agent: [UInt8]) { stale.note(agent) }
+    mutating func note(_ agent: Name) { stale.note(agent) }
 
     /// Reads everything again if the state was replaced.
     mutating func rebuild(_ tx: borrowing Transaction) {
@@ -70,7 +71,7 @@ struct MailboxIndex: Sendable {
         stale = StaleDocuments()
         // Documents first: messages that were taken are not filed.
         for agent in tx.keys(of: .mailbox) { read(agent, tx) }
-        for position in tx.positions(of: .message) { file(position, tx) }
+        for position in tx.events.index.positions(of: .message) { file(position, tx) }
     }
 
     /// Files a message; or notes that there are other copies of one that is filed.
@@ -93,7 +94,7 @@ struct MailboxIndex: Sendable {
                 byType[Int(entry.type.rawValue)] += 1
                 if let place = place(of: from) { boxes.values[place].sent += 1 }
             }
-            guard !to.isEqual(to: Self.everybody) else { return broadcast(entry, tx) }
+            guard !to.isEqual(to: Self.everybodyBytes) else { return broadcast(entry, tx) }
             guard let place = place(of: to) else { return unfiled += 1 }
             if !isCopy { boxes.values[place].received += 1 }
             if !boxes.values[place].isSettled(entry, tx) { add(entry, at: place, tx) }
@@ -110,7 +111,9 @@ struct MailboxIndex: Sendable {
     private mutating func add(_ entry: Mailbox.Entry, at place: Int, _ tx: borrowing Transaction) {
         boxes.values[place].direct.insert(entry, tx)
         directCount += 1
-        if boxes.values[place].direct.count > tx.settings.mailboxSize { overfull.insert(boxes.keys[place]) }
+        if boxes.values[place].direct.count > tx.settings.mailboxSize {
+            overfull.insert(Name(bytes: boxes.keys[place]))
+        }
         if boxes.values[place].direct.count > tx.settings.mailboxSlack {
             remove(at: place) { !tx.events.holds($0.position) }
             let excess = max(0, boxes.values[place].direct.count - tx.settings.mailboxSlack)
@@ -118,14 +121,14 @@ struct MailboxIndex: Sendable {
             directCount -= excess
             forgotten += excess
         }
-        if directCount > 2 * tx.cluster.log.heldEntries + 4_096 { forgetDropped(tx) }
+        if directCount > 2 * tx.events.heldCount + 4_096 { forgetDropped(tx) }
     }
 
     private mutating func replace(_ entry: Mailbox.Entry, _ receiver: RawSpan) {
         func replace(in list: inout [Mailbox.Entry]) {
             if let at = list.lastIndex(where: { $0.position == entry.position }) { list[at] = entry }
         }
-        if receiver.isEqual(to: Self.everybody) {
+        if receiver.isEqual(to: Self.everybodyBytes) {
             replace(in: &broadcasts)
         } else if let place = boxes.index(of: receiver) {
             replace(in: &boxes.values[place].direct)
@@ -145,8 +148,9 @@ struct MailboxIndex: Sendable {
     }
 
     /// Reads the document of a mailbox, and forgets the messages that were taken.
-    private mutating func read(_ agent: [UInt8], _ tx: borrowing Transaction) {
-        guard let place = place(of: agent.span.bytes) else { return }
+    private mutating func read(_ agent: Name, _ tx: borrowing Transaction) {
+        let key = agent.bytes
+        guard let place = place(of: key.span.bytes) else { return }
         let earlier = boxes.values[place]
         openCount -= earlier.opened == nil ? 0 : 1
         boxes.values[place].read(agent, tx.documents)
@@ -155,16 +159,16 @@ struct MailboxIndex: Sendable {
         remove(at: place) { !tx.events.holds($0.position) || mailbox.isSettled($0, tx) }
         if boxes.values[place].direct.count <= tx.settings.mailboxSize { overfull.remove(agent) }
         // During a rebuild, `end` is zero and all messages are filed afterwards.
-        if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: agent, at: place, tx) }
+        if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: key, at: place, tx) }
     }
 
     /// Adds an agent's waiting messages that are missing from the index.
-    private mutating func fileAgain(for agent: [UInt8], at place: Int, _ tx: borrowing Transaction) {
-        let (filed, name) = (Set(boxes.values[place].direct.map(\.position)), XXH64.hash(agent.span.bytes))
+    private mutating func fileAgain(for key: [UInt8], at place: Int, _ tx: borrowing Transaction) {
+        let (filed, name) = (Set(boxes.values[place].direct.map(\.position)), XXH64.hash(key.span.bytes))
         let opened = boxes.values[place].opened ?? .max
         var entries: [Mailbox.Entry] = []
-        for position in tx.events.index.positions(from: 0, .message, address: agent.span.bytes).reversed()
-        where position < end && !filed.contains(position) && tx.cluster.log.record(at: position).time >= opened {
+        for position in tx.events.index.positions(from: 0, .message, address: key.span.bytes).reversed()
+        where position < end && !filed.contains(position) && tx.events.stamp(at: position).time >= opened {
             tx.events.read(at: position, for: .node) { json in
                 guard let fields = try? MessageFields(json),
                     let entry = Mailbox.Entry(
@@ -191,19 +195,20 @@ struct MailboxIndex: Sendable {
     // MARK: - Reading
 
     /// An agent's mailbox as its document says; nil if nothing is known of the agent.
-    mutating func mailbox(of agent: [UInt8], _ tx: borrowing Transaction) -> Mailbox? {
+    mutating func mailbox(of agent: Name, _ tx: borrowing Transaction) -> Mailbox? {
         if stale.remove(agent) { read(agent, tx) }
-        return boxes.index(of: agent.span.bytes).map { boxes.values[$0] }
+        let key = agent.bytes
+        return boxes.index(of: key.span.bytes).map { boxes.values[$0] }
     }
 
     /// The messages that wait for an agent, by rising stamp, copies included.
-    mutating func waiting(for agent: [UInt8], _ tx: borrowing Transaction) -> [Mailbox.Entry] {
+    mutating func waiting(for agent: Name, _ tx: borrowing Transaction) -> [Mailbox.Entry] {
         guard let mailbox = mailbox(of: agent, tx) else { return [] }
-        let name = XXH64.hash(agent.span.bytes)
+        let name = Mailbox.Entry.hash(agent)
         let direct = mailbox.waiting(mailbox.direct, tx)
         let others = mailbox.waiting(broadcasts, tx).filter { $0.sender != name }
         if others.isEmpty { return direct }
-        return (direct + others).sorted { tx.isBefore($0, $1) }
+        return (direct + others).sorted { $0.isBefore($1, tx) }
     }
 
     /// Reads all documents that have changed.
@@ -213,9 +218,9 @@ struct MailboxIndex: Sendable {
     }
 
     /// Agents for whom more messages wait than may, in order. Each is named once.
-    mutating func takeOverfull() -> [[UInt8]] {
+    mutating func takeOverfull() -> [Name] {
         defer { overfull.removeAll() }
-        return overfull.sorted { $0.lexicographicallyPrecedes($1) }
+        return overfull.sorted()
     }
 
     /// Messages that wait in open mailboxes, copies included, and each broadcast once. Documents must have been read.
@@ -226,12 +231,12 @@ struct MailboxIndex: Sendable {
     }
 
     /// The agents that have sent and received most.
-    func busiest(_ most: Int) -> [(agent: [UInt8], sent: Int, received: Int)] {
-        zip(boxes.keys, boxes.values).map { (agent: $0, sent: $1.sent, received: $1.received) }
+    func busiest(_ most: Int) -> [(agent: Name, sent: Int, received: Int)] {
+        zip(boxes.keys, boxes.values).map { (agent: Name(bytes: $0), sent: $1.sent, received: $1.received) }
             .filter { $0.sent + $0.received > 0 }
             .sorted { a, b in
                 let (left, right) = (a.sent + a.received, b.sent + b.received)
-                return left != right ? left > right : a.agent.lexicographicallyPrecedes(b.agent)
+                return left != right ? left > right : a.agent < b.agent
             }
             .prefix(most).map { $0 }
     }

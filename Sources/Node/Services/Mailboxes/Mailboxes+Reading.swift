@@ -9,25 +9,19 @@ extension Mailboxes {
     /// The most agents that the statistics name.
     private static let maximumBusiest = 1_000
 
-    /// The messages that an agent may take now, of one type or of all.
-    mutating func peek(_ agent: String, type: String?, _ tx: borrowing Transaction) throws(NodeError) -> [Int] {
-        let (agent, type) = (try Self.agent(agent), try Self.type(type))
-        return Self.inOrder(index.waiting(for: agent, tx), type, tx).map(\.position)
+    /// The messages that an agent can take now, in that order.
+    mutating func peek(_ query: MailboxQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Int] {
+        Self.inOrder(index.waiting(for: try Self.key(of: query.agent), tx), query.type, tx).map(\.position)
     }
 
     /// The newest messages, or the first ones after `since`, in the order of their stamps.
-    func history(
-        agent: String?, run: String?, since: String?, limit: Int, _ tx: borrowing Transaction
-    ) throws(NodeError) -> ArraySlice<Int> {
-        let run = run.map { JSONText.canonical($0) }
-        let name = try agent.map { agent throws(NodeError) in
-            let text = try Self.agent(agent)
-            return XXH64.hash(text.span.bytes)
-        }
-        let since = try since.map { text throws(NodeError) in try Self.stamp(of: text, tx) }
+    func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Int] {
+        let run = query.run?.canonical
+        let name = try query.agent.map(Self.key).map(Mailbox.Entry.hash)
+        let since = try query.since.map { text throws(NodeError) in try Self.stamp(of: text, tx) }
         let history = index.history(tx)
         var found: [Int] = []
-        for offset in 0..<history.count where found.count < limit {
+        for offset in 0..<history.count where found.count < query.limit {
             // Without `since`, the search begins with the newest message.
             let entry = history[since == nil ? history.endIndex - 1 - offset : history.startIndex + offset]
             guard name == nil || name == entry.sender || name == entry.receiver,
@@ -39,7 +33,7 @@ extension Mailboxes {
             if tx.events.isReadable(entry.position, for: tx.caller) { found.append(entry.position) }
         }
         if since == nil { found.reverse() }
-        return found[...]
+        return found
     }
 
     /// Whether a message belongs to a run, given as canonical text.
@@ -63,46 +57,40 @@ extension Mailboxes {
     }
 
     /// The messages with a correlation id, in the order of their stamps.
-    static func conversation(_ correlation: String, limit: Int, _ tx: borrowing Transaction) -> [Int] {
-        let text = JSONText.canonical(correlation)
-        return tx.newest(tx.events.index.candidates(trace: text.span.bytes), before: nil, most: limit) { view, json in
+    static func conversation(_ correlation: Name, limit: Int, _ tx: borrowing Transaction) -> [Int] {
+        let text = correlation.canonical
+        return tx.events.page(tx.events.index.candidates(trace: text.span.bytes), before: nil, most: limit) {
+            view, json in
             view.kind == .message && json.extracting(view.correlation).isEqual(to: text)
-        }.reversed()
+        }.positions.reversed()
     }
 
-    /// How many messages there were, and how many wait.
-    mutating func statistics(_ tx: borrowing Transaction) -> JSONValue {
+    mutating func statistics(_ tx: borrowing Transaction) -> MessageCounts {
         index.refresh(tx)
-        let types = MessageType.allCases.filter { index.byType[Int($0.rawValue)] > 0 }
-        let agents = index.busiest(Self.maximumBusiest).filter { agent, _, _ in
-            tx.caller.may(.read, .agent, agent.span.bytes)
-        }.map { agent, sent, received in
-            (
-                key: JSONText.text(canonical: agent.span.bytes) ?? "",
-                value: JSONValue.object([("sent", .number(sent)), ("received", .number(received))])
-            )
+        let agents = index.busiest(Self.maximumBusiest).compactMap {
+            key, sent, received -> (Name, MessageCounts.Traffic)? in
+            let key = key.bytes
+            guard tx.caller.may(.read, .agent, key.span.bytes), let agent = Name(canonical: key.span.bytes) else {
+                return nil
+            }
+            return (agent, MessageCounts.Traffic(sent: sent, received: received))
         }
-        return .object([
-            ("messages", .number(index.byType.reduce(0, +))),
-            ("by_type", .object(types.map { ("\($0.word)", .number(index.byType[Int($0.rawValue)])) })),
-            ("by_agent", .object(agents)), ("mailboxes", .number(index.openCount)),
-            ("waiting", .number(index.countWaiting(tx))), ("dropped", .number(index.droppedCount)),
-        ])
+        return MessageCounts(
+            byType: zip(MessageType.allCases, index.byType).filter { $1 > 0 }.map { ("\($0.word)", $1) },
+            byAgent: agents,
+            mailboxes: index.openCount, waiting: index.countWaiting(tx), dropped: index.droppedCount)
     }
 
-    /// Appends an array of messages, as many as an answer may hold.
-    static func append(
-        _ positions: some Sequence<Int>, for reader: Caller, _ tx: borrowing Transaction, into out: inout [UInt8]
-    ) {
-        let start = out.count
-        out.append(UInt8(ascii: "["))
-        for position in positions {
-            guard out.count - start < Paging.maximumBytes else { break }
-            tx.events.read(at: position, for: reader) { json in
-                if out.count > start + 1 { out.append(UInt8(ascii: ",")) }
-                return out.append(copying: json)
-            }
+    /// The messages that the caller may read, up to the size limit of a response.
+    ///
+    /// Unlike `Response.list`, the meter does not cut it, because a take would lose the remaining messages.
+    static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Response<Messages> {
+        var (messages, bytes) = (Messages(), 0)
+        for position in positions where bytes < Paging.maximumBytes {
+            guard let json = tx.events.read(at: position, for: tx.caller, { $0.array }) else { continue }
+            messages.append(Encoded(bytes: json))
+            bytes += json.count
         }
-        out.append(UInt8(ascii: "]"))
+        return .ok(messages)
     }
 }

@@ -1,143 +1,199 @@
+import Engine
 import JSON
 import Kit
 
 extension Mailboxes {
-    private static let tag = Tag(name: "Direct messages", label: "bus", asksWho: false)
+    private static let tag = Tag("Direct messages", label: "bus", readsAgent: false)
+    private static let owner = [Need.act(as: "{agent}")]
 
-    private static let mailbox = Operation.Parameter.path(
-        "agent", .name, "The agent whose mailbox it is; slashes may come unencoded.")
-    private static let agent = Operation.Parameter.query(
-        "agent", .name, "The agent whose mailbox it is.", isRequired: true)
-    private static let type = Operation.Parameter.query("type", .text(choices: types), "Only messages of this type.")
-    private static let types = MessageType.allCases.map { "\($0.word)" }
-    private static let message = Schema.named("Message")
-    private static let messages = Operation.Answer.ok("The messages.", .array(message))
-
-    package static let routes: [Endpoint<MailboxesRequest>] = [
-        Endpoint(
-            method: .post, path: "/api/bus/messages", tag: tag, summary: "Send a message",
+    package static let routes: [Route<Self>] = [
+        Route(
+            .post, "/api/bus/messages", "Send a message",
             about: """
-                To one agent, or with the receiver `broadcast` to all that have a mailbox. It waits at every node \
-                until it is taken at one. With an `id` of your own it may be sent again.
+                To one agent, or with the receiver `broadcast` to all agents that have a mailbox. The message waits at \
+                every node until it is taken at one. With your own `id`, the request is safe to repeat.
                 """,
-            body: Operation.Content(schema: .named("NewMessage")),
-            answers: [
-                .created("The message.", message), .ok("The same id again: the message as first stored.", message),
-                .refusal(409, "The id is stored with another content, or `ack` asks for more nodes than there are."),
-                .refusal(507, "There are as many mailboxes as there may be, or the disk is full."),
-            ], make: { _, _, _ in .postMessage }),
-        Endpoint(
-            method: .post, path: "/api/bus/mailbox/{agent...}/take", tag: tag, summary: "Take messages",
+            tag: tag, needs: [], traits: RequestTraits(.write, needsState: false),
+            statuses: [
+                201: "The message.", 200: "The id is known: the message as it was first stored.",
+                409: "The id is stored with other content, or `ack` asks for more nodes than there are.",
+                507: "The limit of mailboxes is reached, or the disk is full.",
+            ], rawBody: NewMessage.self
+        ) { (mailboxes, _: NoInput, body, tx) in
+            let (status, event) = try mailboxes.post(body, &tx)
+            return .with(Reply(status: status), Encoded<Message>(bytes: event))
+        },
+        Route(
+            .post, "/api/bus/mailbox/{agent...}/take", "Take messages",
             about: """
-                They are now the client's alone. Highest priority first, then the oldest; an answer ends at 8 MiB. With `wait_ms`, an \
-                empty mailbox answers once a message comes, or after that time.
+                No other client gets them. The highest priority comes first, then the oldest; a response ends at 8 MiB. \
+                With `wait_ms`, an empty mailbox responds when a message arrives or the time is up.
                 """,
-            parameters: [
-                mailbox, type,
-                .query(
-                    "max", .integer(1...Int.max), "At most so many; \(defaultTake) by default, never more than 1,000."),
-                .waiting(),
+            tag: tag, needs: owner, traits: .end,
+            statuses: [
+                200: "The messages.", 503: "The mailbox's coordinator does not respond. Nothing was taken; try again.",
             ],
-            answers: [
-                messages, .refusal(503, "The mailbox's owner does not answer; nothing was taken, take again."),
-            ],
-            make: { path, query, _ in
-                .take(
-                    agent: path["agent"] ?? "", type: query["type"], most: try query.number("max") ?? defaultTake,
-                    waitMs: try query.waitMs())
-            }),
-        Endpoint(
-            method: .delete, path: "/api/bus/mailbox/{agent...}", tag: tag, summary: "Close a mailbox",
-            about: "Whatever waits in it is gone.", parameters: [mailbox],
-            answers: [.noContent("It is closed."), .refusal(404, "There is none.")],
-            make: { path, _, _ in .closeMailbox(agent: path["agent"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/api/bus/peek", tag: tag, summary: "What would be taken", about: "It stays there.",
-            parameters: [
-                agent, type,
-                .query("max", .integer(1...Int.max), "At most so many; \(Paging.defaultLimit) by default."),
-            ], answers: [messages],
-            make: { _, query, _ in
-                let most = try query.number("max") ?? Paging.defaultLimit
-                return .peek(agent: try query.mailbox(), type: query["type"], most: most)
-            }),
-        Endpoint(
-            method: .get, path: "/api/bus/count", tag: tag, summary: "How many messages wait",
-            parameters: [agent, type],
-            answers: [
-                .ok(
-                    "How many wait, and how many were dropped as the mailbox was full.",
-                    .object([
-                        .required("agent", .text()), .required("count", .count), .required("dropped", .count),
-                    ]))
-            ], make: { _, query, _ in .count(agent: try query.mailbox(), type: query["type"]) }),
-        Endpoint(
-            method: .get, path: "/api/bus/history", tag: tag, summary: "Messages, taken ones included",
-            about:
-                """
-                The oldest first: the newest `limit` of them, or the first ones after `since`; of those that are kept for it \
-                (`--mailbox-history`).
+            coordinated: coordination()
+        ) { (mailboxes, take: Take, tx) in try mailboxes.take(take, &tx) },
+        Route(
+            .delete, "/api/bus/mailbox/{agent...}", "Close a mailbox", about: "Its waiting messages are discarded.",
+            tag: tag, needs: owner, statuses: [204: "The mailbox is closed.", 404: "The agent has no mailbox."]
+        ) { (mailboxes, path: MailboxPath, tx) in try mailboxes.close(path.agent, &tx) },
+        Route(
+            .get, "/api/bus/peek", "List waiting messages", about: "They stay in the mailbox.", tag: tag, needs: owner
+        ) {
+            (mailboxes, peek: Peek, tx) in messages(try mailboxes.peek(peek.query, tx).prefix(peek.most), tx)
+        },
+        Route(.get, "/api/bus/count", "Count waiting messages", tag: tag, needs: owner) {
+            (mailboxes, query: MailboxQuery, tx) in
+            let count = try mailboxes.peek(query, tx).count
+            let dropped = mailboxes.index.mailbox(of: try key(of: query.agent), tx)?.dropped ?? 0
+            return .ok(WaitingCount(agent: query.agent, count: count, dropped: dropped))
+        },
+        Route(
+            .get, "/api/bus/history", "List messages, including taken ones",
+            about: """
+                The newest `limit` messages, or the first ones after `since`, oldest first. `--mailbox-history` limits \
+                how many are kept.
                 """,
-            parameters: [
-                .query("agent", .name, "Only those that it sent or received."),
-                .query("run_id", .text(), "Only those of this run."),
-                .query("since", .text(), "Only those after this: a message's id, its `stamp`, or a time."),
-                .limit(default: Paging.defaultLimit),
-            ], answers: [messages],
-            make: { _, query, _ in
-                .history(
-                    agent: query["agent"], run: query["run_id"], since: query["since"], limit: try query.page().limit)
-            }),
-        Endpoint(
-            method: .get, path: "/api/bus/conversation/{correlation_id...}", tag: tag,
-            summary: "The messages with a correlation id", about: "The oldest first. Slashes may come unencoded.",
-            parameters: [
-                .path("correlation_id", .wanted, "The correlation id."), .limit(default: Paging.maximumLimit),
-            ], answers: [messages],
-            make: { path, query, _ in
-                .conversation(path["correlation_id"] ?? "", limit: try query.page(default: Paging.maximumLimit).limit)
-            }),
-        Endpoint(
-            method: .get, path: "/api/bus/stats", tag: tag, summary: "How many messages there were, and wait",
-            about: "As this node has read; of agents the 1,000 busiest.",
-            answers: [.ok("The counts.", .named("MessageCounts"))], make: { _, _, _ in .stats }),
+            tag: tag, needs: owner
+        ) { (mailboxes, query: HistoryQuery, tx) in messages(try mailboxes.history(query, tx), tx) },
+        Route(
+            .get, "/api/bus/conversation/{correlation_id...}", "List the messages with a correlation id",
+            about: "Oldest first. Slashes need no encoding.", tag: tag, needs: []
+        ) { (_, query: ConversationQuery, tx) in messages(conversation(query.correlation, limit: query.limit, tx), tx)
+        },
+        Route(
+            .get, "/api/bus/stats", "Get message statistics",
+            about: "As far as this node has read. `by_agent` has the 1,000 busiest agents.", tag: tag,
+            needs: [.read(.cluster, "status")]
+        ) { (mailboxes, _: NoInput, tx) in .ok(mailboxes.statistics(tx)) },
     ]
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "NewMessage",
-            schema: .object([
-                .required("sender", .name), .required("receiver", .name, "An agent, or `broadcast`."),
-                .required("message_type", .text(choices: types)), .required("content", .any),
-                .maybe("id", .uuid, "Your own, else one is made."), .maybe("run_id", .optional(.name)),
-                .maybe("correlation_id", .optional(.name)), .maybe("metadata", .optional(.object([]))),
-                .maybe("priority", .optional(.integer(0...10)), "10 comes first; 5 by default."),
-            ])),
-        NamedSchema(
-            name: "Message",
-            schema: .object(
-                [
-                    .required("id", .uuid), .required("sender", .text()), .required("receiver", .text()),
-                    .required("message_type", .text(choices: types)), .required("content", .any),
-                    .maybe("run_id", .text()), .maybe("correlation_id", .text()), .required("metadata", .object([])),
-                    .required("priority", .integer(0...10)),
-                ] + Schema.accepted)),
-        NamedSchema(
-            name: "MessageCounts",
-            schema: .object([
-                .required("messages", .count), .required("by_type", .map(.count)),
-                .required("by_agent", .map(.object([.required("sent", .count), .required("received", .count)]))),
-                .required("mailboxes", .count), .required("waiting", .count), .required("dropped", .count),
-            ])),
+    package static let commands: [Command<Self>] = [
+        Command(
+            "send", reply: .silent, needs: [], traits: RequestTraits(.write, needsState: false),
+            raw: { try $0.send($1, &$2) }),
+        Command("take", reply: .data("taken"), needs: [], traits: .end, coordinated: coordination()) {
+            (mailboxes, take: TakeCommand, tx) in try mailboxes.take(take, &tx)
+        },
     ]
 }
 
-extension Query {
-    /// The agent whose mailbox is asked for.
-    fileprivate func mailbox() throws(BadQuery) -> String {
-        guard let agent = self["agent"], !agent.isEmpty else {
-            throw BadQuery(message: "Validation error: query parameter agent: required, the agent whose mailbox it is")
+// MARK: - Requests
+
+private struct MailboxPath: JSONRecord {
+    var agent: Name = ""
+
+    static let fields: [JSONField<Self>] = [
+        .required("agent", \.agent, .name, "The mailbox's agent. Slashes need no encoding.")
+    ]
+}
+
+private struct Take: TakeInput {
+    var path = MailboxPath(), type: MessageType?, most = Paging.defaultLimit, waitMs = 0
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.path), .messageType("type", \.type).inQuery,
+        .field("max", \.most, .integer(1...Int.max), "The most messages; never more than a mailbox holds.").inQuery,
+        .waitMs(\.waitMs).inQuery,
+    ]
+
+    func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name { try Mailboxes.key(of: path.agent) }
+}
+
+private struct TakeCommand: TakeInput {
+    var type: MessageType?, limit: Int?
+    var most: Int { limit ?? Paging.defaultLimit }
+    var waitMs: Int { 0 }
+
+    static let fields: [JSONField<Self>] = [
+        .field("max", \.limit, .optional(.integer(1...Int.max))), .messageType("message_type", \.type),
+    ]
+
+    func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name {
+        guard let agent = tx.call.session.flatMap({ tx.clients.sessions[$0]?.agent }) else {
+            throw NodeError(
+                status: 400,
+                message: "say first whose mailbox it is: connect with ?agent=NAME, or send {\"type\":\"identify\","
+                    + "\"agent\":NAME}")
         }
-        return agent
+        guard limit ?? 1 <= tx.settings.mailboxSize else {
+            throw .invalid(field: "max", "expected a whole number from 1 to \(tx.settings.mailboxSize)")
+        }
+        return try Mailboxes.key(of: agent)
     }
+}
+
+struct MailboxQuery: JSONRecord {
+    var agent: Name = "", type: MessageType?
+
+    static let fields: [JSONField<Self>] = [
+        .required("agent", \.agent, .name, "The mailbox's agent."), .messageType("type", \.type),
+    ]
+}
+
+private struct Peek: JSONRecord {
+    var query = MailboxQuery(), most = Paging.defaultLimit
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.query), .field("max", \.most, .integer(1...Int.max), "The most messages."),
+    ]
+}
+
+struct HistoryQuery: JSONRecord {
+    var agent: Name?, run: Name?, since: String?, limit = Paging.defaultLimit
+
+    static let fields: [JSONField<Self>] = [
+        .field("agent", \.agent, .optional(.name), "Only messages that this agent has sent or received."),
+        .field("run_id", \.run, .optional(.anyName), "Only messages of this run."),
+        .field("since", \.since, .optional(.text), "Only later messages: a message's id, its `stamp`, or a time."),
+        .limit(\.limit),
+    ]
+}
+
+private struct ConversationQuery: JSONRecord {
+    var correlation: Name = "", limit = Paging.maximumLimit
+
+    static let fields: [JSONField<Self>] = [
+        .required("correlation_id", \.correlation, .anyName, "The correlation id."), .limit(\.limit),
+    ]
+}
+
+extension JSONField {
+    fileprivate static func messageType(_ name: String, _ path: Path<MessageType?>) -> Self {
+        field(name, path, .optional(MessageType.jsonType), "Only messages of this type.")
+    }
+}
+
+// MARK: - Responses
+
+private struct WaitingCount: JSONView {
+    let agent: Name, count: Int, dropped: Int
+
+    static let fields: [JSONField<Self>] = [
+        .computed("agent", \.agent, .anyName), .computed("count", \.count, .count),
+        .computed("dropped", \.dropped, .count, "Messages that were dropped because the mailbox was full."),
+    ]
+}
+
+struct MessageCounts: JSONView {
+    struct Traffic: JSONView {
+        let sent: Int, received: Int
+
+        static let fields: [JSONField<Self>] = [
+            .computed("sent", \.sent, .count), .computed("received", \.received, .count),
+        ]
+    }
+
+    let byType: [(key: Name, value: Int)], byAgent: [(key: Name, value: Traffic)]
+    let mailboxes: Int, waiting: Int, dropped: Int
+
+    static let schemaName: String? = "MessageCounts"
+    static let fields: [JSONField<Self>] = [
+        .computed("messages", { $0.byType.reduce(0) { $0 + $1.value } }, .count),
+        .computed("by_type", \.byType, .entries(of: .count)), .computed("by_agent", \.byAgent, .entries(of: .record)),
+        .computed("mailboxes", \.mailboxes, .count), .computed("waiting", \.waiting, .count),
+        .computed("dropped", \.dropped, .count),
+    ]
 }

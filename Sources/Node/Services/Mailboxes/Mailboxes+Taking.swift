@@ -4,356 +4,193 @@ import Gossip
 import JSON
 import Kit
 
-/// A client that waits for messages.
-struct PendingReceive: Sendable {
-    enum Client: Hashable, Sendable {
-        case request(RequestID)
-        /// `take` on `/ws`, with its `ref` as JSON if it had one.
-        case session(SessionID, ref: [UInt8]?)
-    }
-
-    let client: Client
-    let wanted: WantedMessages
+/// The input of a take, over HTTP or on `/ws`.
+protocol TakeInput: JSONRecord {
+    var type: MessageType? { get }
+    var most: Int { get }
+    var waitMs: Int { get }
+    /// The key of the mailbox. It is called only at the node that has received the request.
+    func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name
 }
-
-/// Clients that wait because another node is the coordinator of the mailbox. The answer names the messages that are
-/// reserved for the client; this node may have to read some of them still.
-typealias PendingReceives = PendingQuestions<PendingReceive, [EntryName]>
 
 /// Taking from a mailbox, at any node.
 ///
-/// The mailbox's coordinator reserves messages for a client; the client's node notes in the mailbox's document that
-/// they are taken, and answers. So the node that answers has the taking in its log before the client has the messages,
-/// and messages that are reserved for a client or a node that is gone wait again. As long as all nodes agree on the
-/// coordinator, nobody gets a message twice; a partition may have two coordinators, and both may give it out.
+/// The mailbox's coordinator reserves messages for a client. The client's node records in the mailbox's document that
+/// they are taken, and responds. So that node has the write in its log before the client has the messages, and messages
+/// that were reserved for a lost client or node become available again. As long as all nodes agree on the coordinator, no
+/// message is taken twice. During a partition there may be two coordinators, and both may hand out the same message.
 extension Mailboxes {
-    /// What the coordinator finds in a mailbox for a client.
+    /// The part of a take that only the receiving node knows (`Coordinator.attachment`).
+    private struct Context: JSONRecord {
+        var agent: Name = ""
+        /// For each log, the last entry that retention has dropped at that node. The coordinator may still hold it.
+        var dropped: [EntryName] = []
+
+        static let fields: [JSONField<Self>] = [
+            .required("agent", \.agent, .name), .required("dropped", \.dropped, entryNames),
+        ]
+
+        init() {}
+
+        /// Nil unless the request has a coordinator.
+        static func of(_ tx: borrowing Transaction) throws(NodeError) -> Context? {
+            guard let json = tx.call.attachment as? JSONValue else { return nil }
+            return try Context(json: json, .stored)
+        }
+    }
+
+    /// Entries as sequence numbers by log: `{"<log>": [3, 4]}`.
+    private static let entryNames = JSONType<[Name: [UInt64]]>.map(of: .list(of: .integer(1...1 << 62 - 1))).converting(
+        read: { logs -> [EntryName] in
+            try logs.flatMap { text, sequences in
+                let log = try JSONType<ReplicaID>.replica.read(.name(text))
+                return sequences.map { EntryName(log: log, sequence: $0) }
+            }
+        }, write: { Dictionary(grouping: $0) { Name($0.log.description) }.mapValues { $0.map(\.sequence) } })
+
+    /// The messages that the coordinator finds for a client.
     private struct Selection {
-        /// Everything that waits, copies included.
+        /// All waiting messages, copies included.
         let waiting: [Mailbox.Entry]
         let chosen: [Mailbox.Entry]
-        /// More than the mailbox may hold.
+        /// The oldest messages of a mailbox that holds too many.
         let excess: [Mailbox.Entry]
     }
 
-    // MARK: - Asking
+    static func coordination<Input: TakeInput>() -> Coordination<Self, Input, Messages> {
+        Coordination(by: { try $0.locate($1, &$2) }, confirm: { try $0.confirm($1, $2, &$3) })
+    }
 
-    /// Gives a client messages: now if this node is the coordinator and not stale, else once that has reserved some.
-    mutating func take(
-        _ wanted: WantedMessages, for client: PendingReceive.Client, by reader: Caller, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        try open(wanted.agent, &tx)
-        guard index.mailbox(of: wanted.agent, tx) != nil else {
+    /// Returns nil at the receiving node if the client has to wait, and at a peer that is not ready.
+    private mutating func locate(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Coordinator? {
+        var context = Context()
+        if let known = try Context.of(tx) { context.agent = known.agent } else { context.agent = try input.mailbox(tx) }
+        let (agent, subject) = (context.agent, "the mailbox of \(context.agent.shown)")
+        if case .peer = tx.call.client {
+            guard tx.cluster.canDecide, index.mailbox(of: agent, tx) != nil else { return nil }
+            return Coordinator(coordinator(of: agent, tx), of: subject)
+        }
+        // A mailbox that is closed while the client waits stays closed.
+        if tx.now == tx.call.startedAt { try open(agent, &tx) }
+        guard !mustWait(input, for: agent, tx) else { return nil }
+        guard index.mailbox(of: agent, tx) != nil else {
             throw NodeError(
                 status: 507,
                 message: "too many agents are known here; take at another node, or after a restart of this one")
         }
-        guard coordinator(of: wanted.agent, tx) != tx.cluster.me || tx.cluster.isStale else {
-            let found = select(wanted, tx, now: tx.now)
-            let messages = Self.json(of: found.chosen, for: reader, tx)
-            settle(wanted.agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
-            return give(messages, to: client, &tx)
+        let node = coordinator(of: agent, tx)
+        guard node != tx.cluster.me || tx.cluster.isStale else {
+            return Coordinator(node, of: subject, attachment: context.json)
         }
-        guard receives.hasRoom else {
-            throw NodeError(
-                status: 503,
-                message: "\(receives.count) clients wait for messages here already; retry later or at another node")
-        }
-        counters.asked += 1
-        let question = receives.add(
-            PendingReceive(client: client, wanted: wanted), now: tx.now,
-            deadline: tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs),
-            firstNumber: tx.dice.next())
-        ask(question, &tx)
-    }
-
-    /// Asks the coordinator, or reserves messages here if this node has become it.
-    private mutating func ask(
-        _ question: PendingReceives.Question, _ tx: inout Transaction
-    ) {
-        let wanted = question.content.wanted
-        let coordinator = coordinator(of: wanted.agent, tx)
-        receives.noteAsked(coordinator, tx.cluster.name(of: coordinator), question.number, now: tx.now)
-        // Tried again in a moment.
-        guard tx.cluster.canDecide else { return }
-        guard coordinator != tx.cluster.me else {
-            let found = select(wanted, tx, now: tx.now)
-            receives.note(found.chosen.map { tx.events.name(ofEntryAt: $0.position) }, to: question.number)
-            return settle(wanted.agent, found.waiting, taken: [], dropped: found.excess, &tx)
-        }
-        // The coordinator must know what this node knows of the mailbox, and what was written here.
+        // The coordinator must have read this node's writes, and the messages that wait here.
         var read = VersionVector()
-        read.advance(tx.cluster.myLog, to: tx.ownHead)
-        for entry in index.waiting(for: wanted.agent, tx) {
-            let name = tx.events.name(ofEntryAt: entry.position)
-            read.advance(name.log, to: name.sequence)
-        }
-        // Retention may have dropped messages here that the coordinator still holds.
-        var dropped = VersionVector()
-        for slot in 0..<tx.cluster.log.slotCount where tx.cluster.log.floor(of: slot) > 1 {
-            dropped.advance(tx.cluster.log.replica(in: slot), to: tx.cluster.log.floor(of: slot) - 1)
-        }
-        let frame = MailboxFrame.ask(question.number, wanted, read: read, dropped: dropped)
-        tx.cluster.send(MailboxFrame.type, to: coordinator) { frame.encode(into: &$0) }
+        read.advance(tx.cluster.myLog, to: tx.events.head(of: tx.cluster.myLog))
+        for name in Self.names(of: index.waiting(for: agent, tx), tx) { read.advance(name.log, to: name.sequence) }
+        context.dropped = tx.events.lastDropped
+        return Coordinator(node, of: subject, attachment: context.json, after: read)
     }
 
-    /// Goes on with clients that wait: asks again, gives them what is reserved and has been read, and gives up.
-    mutating func advanceReceives(_ tx: inout Transaction) {
-        guard receives.needsWork(tx.now) else { return }
-        for question in receives.due(tx.now) { ask(question, &tx) }
-        for question in receives.answered where tx.cluster.canDecide {
-            guard let entries = question.answer, entries.allSatisfy({ tx.cluster.log.hasRead($0.log, $0.sequence) })
-            else { continue }
-            guard let reader = Self.reader(of: question.content.wanted, question.content.client, tx) else {
-                continue
-            }
-            finish(question, entries, for: reader, &tx)
+    /// Takes messages for a client of this node, or reserves them for a client of a peer.
+    mutating func take(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Response<Messages> {
+        guard let context = try Context.of(tx) else { return Self.wait(input, for: try input.mailbox(tx)) }
+        let agent = context.agent
+        if case .peer(let peer, let number) = tx.call.client {
+            return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
         }
-        for question in receives.late(tx.now) {
-            counters.timeouts += 1
-            let agent = String(decoding: question.content.wanted.agent.prefix(64), as: UTF8.self)
-            giveUp(
-                question,
-                "the mailbox of \(agent) is kept by \(question.askedName), which did not answer within "
-                    + "\(tx.settings.ackTimeoutMs) ms; nothing was taken. Take again in a moment: if it is gone, "
-                    + "another node follows it",
-                &tx)
+        // When the core repeats a forwarded request, it also runs it here if `locate` no longer names a coordinator. The
+        // handler cannot wait then, but `confirm` can.
+        guard coordinator(of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
+            return .proposed([:])
         }
+        let found = select(input.most, of: input.type, for: agent, tx)
+        return try hand(found, of: agent, &tx)
     }
 
-    /// The current rights of a client that waits; nil if it has lost its access to the mailbox. Messages that were taken
-    /// for such a client would be lost.
-    private static func reader(
-        of wanted: WantedMessages, _ client: PendingReceive.Client, _ tx: borrowing Transaction
-    ) -> Caller? {
-        let caller: Caller
-        switch client {
-        case .request(let id): caller = tx.caller(of: id)
-        case .session(let session, _): caller = tx.clients.caller(of: session)
+    private mutating func reserve(
+        _ input: some TakeInput, _ context: Context, for request: Reservations.Request, _ tx: inout Transaction
+    ) -> Response<Messages> {
+        let agent = context.agent
+        var entries = reservations.entries(of: agent, for: request) ?? []
+        if entries.isEmpty {
+            var dropped = VersionVector()
+            for entry in context.dropped { dropped.advance(entry.log, to: entry.sequence) }
+            let found = select(input.most, of: input.type, for: agent, except: dropped, tx)
+            entries = Self.names(of: found.chosen, tx)
+            // This also tells all nodes who the coordinator is.
+            settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
         }
-        let agent = wanted.agent
-        return caller.may(.act, .agent, agent.span.bytes) ? caller : nil
+        if !entries.isEmpty {
+            // Twice the time for which the peer waits.
+            let until = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs * 2)
+            reservations.add(
+                Reservations.Reservation(request: request, entries: entries, until: until), of: agent, now: tx.now)
+        }
+        return .proposed((try? JSONValue(Self.entryNames.encoded(entries))) ?? [:])
     }
 
-    /// Takes what is reserved for a client.
-    private mutating func finish(
-        _ question: PendingReceives.Question, _ entries: [EntryName], for reader: Caller, _ tx: inout Transaction
-    ) {
-        let (agent, client) = (question.content.wanted.agent, question.content.client)
-        let (waiting, reserved) = (index.waiting(for: agent, tx), Set(entries))
-        // Messages that somebody else has taken meanwhile, or that the log has dropped, are not given out.
-        let chosen = Self.inOrder(waiting, nil, tx).filter {
-            reserved.contains(tx.events.name(ofEntryAt: $0.position))
+    /// Takes the messages that the coordinator has reserved, once this node has read them.
+    private mutating func confirm(
+        _ input: some TakeInput, _ proposal: JSONValue, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Messages>? {
+        let reserved = Set(try Self.entryNames.read(proposal))
+        guard let agent = try Context.of(tx)?.agent, tx.cluster.canDecide,
+            reserved.allSatisfy({ tx.events.hasRead($0) })
+        else { return nil }
+        // A wait withdraws the reservation, and ends at once if the client has closed its side or has no time left.
+        guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return Self.wait(input, for: agent) }
+        let waiting = index.waiting(for: agent, tx)
+        // This leaves out messages that another client has taken meanwhile, or that the log has dropped.
+        let chosen = Self.inOrder(waiting, nil, tx).filter { reserved.contains(tx.events.name(ofEntryAt: $0.position)) }
+        guard chosen.isEmpty else {
+            return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, &tx)
         }
-        guard entries.isEmpty || !chosen.isEmpty else {
-            // After a partition, the coordinator did not know that they were taken. It is asked for others.
-            release(question, &tx)
-            return receives.note(nil, to: question.number)
+        // After a partition, the coordinator may not know yet that they were taken.
+        guard tx.now < tx.call.startedAt.advanced(milliseconds: UInt64(input.waitMs) + tx.settings.ackTimeoutMs) else {
+            throw .unavailable(
+                "the coordinator of the mailbox of \(agent.shown) offers only messages that are gone; nothing was taken. "
+                    + "Take again in a moment")
         }
-        receives.remove(question.number)
-        if chosen.isEmpty, case .request(let id) = client, let (_, due) = self.waiting[id], due > tx.now,
-            (try? waits.add(id, for: agent, until: due)) != nil
-        {
-            // Somebody else who waited was first.
-            return
-        }
-        if case .request(let id) = client { self.waiting[id] = nil }
-        let messages = Self.json(of: chosen, for: reader, tx)
-        settle(agent, waiting, taken: chosen, dropped: [], &tx)
-        give(messages, to: client, &tx)
-        if case .request(let id) = client { tx.complete(id, isWritten: !chosen.isEmpty) }
+        return .restart
     }
 
-    /// The messages for a client. They are copied before they are settled: that write may make the log drop its oldest
-    /// entries.
-    private static func json(of messages: [Mailbox.Entry], for reader: Caller, _ tx: borrowing Transaction) -> [UInt8] {
-        var json: [UInt8] = []
-        append(messages.map(\.position), for: reader, tx, into: &json)
-        return json
+    /// Marks the chosen messages as taken, and responds with them.
+    private mutating func hand(
+        _ found: Selection, of agent: Name, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Messages> {
+        // Messages would be lost if they were taken for a client that has lost its access while it waited.
+        let key = agent.bytes
+        guard tx.caller.may(.act, .agent, key.span.bytes) else {
+            throw .forbidden("the grant `act agent \(agent.shown)` is needed to take these messages; nothing was taken")
+        }
+        // They are copied first, because the write may make the log drop its oldest entries.
+        let messages = Self.messages(found.chosen.map(\.position), tx)
+        settle(agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
+        return messages
     }
 
-    private func give(
-        _ messages: [UInt8], to client: PendingReceive.Client, _ tx: inout Transaction
-    ) {
-        switch client {
-        case .request(let id): reaction.reply(id) { $0 += messages }
-        case .session(let session, let ref):
-            tx.clients.send("taken", to: session, ref: ref) { out in
-                out.append(key: "data")
-                out += messages
-            }
-        }
-    }
-
-    private mutating func giveUp(
-        _ question: PendingReceives.Question, _ message: String, _ tx: inout Transaction
-    ) {
-        receives.remove(question.number)
-        release(question, &tx)
-        switch question.content.client {
-        case .request(let id): tx.refuseDeferred(id, NodeError(status: 503, message: message))
-        case .session(let session, let ref):
-            tx.clients.send("error", to: session, ref: ref) { out in
-                out.append(key: "message")
-                out.append(json: message)
-            }
-        }
-    }
-
-    /// This node leaves or takes a new id: all clients that wait are told.
-    mutating func giveUpAll(_ why: String, _ tx: inout Transaction) {
-        for (id, _) in waits.takeAll() {
-            let error = NodeError(status: 503, message: "\(why), and nothing was taken; take again at another node")
-            tx.refuseDeferred(id, error)
-        }
-        waiting = [:]
-        for question in receives.all() {
-            giveUp(question, "\(why), and nothing was taken; take again at another node", &tx)
-        }
-    }
-
-    /// Clients are gone: what is reserved for them waits again.
-    mutating func abandon(
-        _ tx: inout Transaction, where isGone: (PendingReceive.Client) -> Bool
-    ) {
-        for question in receives.all(where: { isGone($0.content.client) }) {
-            receives.remove(question.number)
-            release(question, &tx)
-        }
-    }
-
-    /// Tells the coordinator that nothing of what it has reserved was taken.
-    private func release(
-        _ question: PendingReceives.Question, _ tx: inout Transaction
-    ) {
-        guard let coordinator = question.asked, coordinator != tx.cluster.me else { return }
-        let frame = MailboxFrame.release(question.number, agent: question.content.wanted.agent)
-        tx.cluster.send(MailboxFrame.type, to: coordinator) { frame.encode(into: &$0) }
+    private static func names(of messages: [Mailbox.Entry], _ tx: borrowing Transaction) -> [EntryName] {
+        messages.map { tx.events.name(ofEntryAt: $0.position) }
     }
 
     // MARK: - Waiting
 
-    /// Whether anything waits that a client wants.
-    mutating func hasMessages(_ wanted: WantedMessages, _ tx: borrowing Transaction) -> Bool {
-        !Self.inOrder(index.waiting(for: wanted.agent, tx), wanted.type, tx).isEmpty
+    /// Whether a long poll must not take now: there is no message for it, or its client may be gone.
+    private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
+        guard input.waitMs > 0 else { return false }
+        return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), input.type, tx).isEmpty
     }
 
-    /// Lets a client wait until a message comes.
-    mutating func wait(
-        for wanted: WantedMessages, ms: Int, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        try open(wanted.agent, &tx)
-        let due = tx.now.advanced(milliseconds: UInt64(ms))
-        try waits.add(call.id, for: wanted.agent, until: due)
-        waiting[call.id] = (wanted, due)
+    private static func wait(_ input: some TakeInput, for agent: Name) -> Response<Messages> {
+        .wait(for: arrival(for: agent), arrival(for: MailboxIndex.everybody), ms: input.waitMs, else: .ok([]))
     }
 
-    /// Gives messages that have come to clients that wait, and tells those whose time is up that there are none.
-    /// Returns the agents whose clients were left for the next turn.
-    mutating func answerWaits(
-        for receivers: [[UInt8]], _ tx: inout Transaction
-    ) -> [[UInt8]] {
-        let slice = tx.meter.slice(steps: Meter.stepsPerUnit / 2)
-        var left: [[UInt8]] = []
-        let isForAll = receivers.contains(MailboxIndex.everybody)
-        let agents = isForAll ? waits.subjects.sorted { $0.lexicographicallyPrecedes($1) } : receivers
-        for agent in agents {
-            for id in waits.requests(for: agent) {
-                guard !tx.meter.isOver(slice) else {
-                    left.append(agent)
-                    break
-                }
-                guard let (wanted, _) = waiting[id], hasMessages(wanted, tx),
-                    let reader = Self.reader(of: wanted, .request(id), tx)
-                else { continue }
-                endWait(id, &tx) { (mailboxes, tx) throws(NodeError) in
-                    try mailboxes.take(wanted, for: .request(id), by: reader, &tx)
-                }
-            }
-        }
-        while let (id, _) = waits.nextLate(tx.now, tx.meter) {
-            endWait(id, &tx) { _, _, reaction in reaction.reply(id, .array([])) }
-        }
-        return left
-    }
-
-    private mutating func endWait(
-        _ id: RequestID, _ tx: inout Transaction,
-        _ answer: (inout Mailboxes, inout Engine, inout Reaction) throws(NodeError) -> Void
-    ) {
-        waits.remove(id)
-        let before = tx.ownHead
-        do throws(NodeError) { try answer(&self, &tx) } catch {
-            waiting[id] = nil
-            return tx.refuseDeferred(id, error)
-        }
-        // Where another node decides, the answer comes later.
-        guard case .reply(id, _, _)? = reaction.effects.last else { return }
-        waiting[id] = nil
-        tx.complete(id, isWritten: tx.ownHead > before)
-    }
-
-    // MARK: - Frames
-
-    mutating func receive(
-        _ bytes: [UInt8], from peer: ReplicaID, _ tx: inout Transaction
-    ) {
-        let frame: MailboxFrame?
-        do throws(DecodeError) { frame = try MailboxFrame(bytes.span.bytes) } catch {
-            counters.badFrames += 1
-            return tx.log(.warning, "a bad mailbox frame of \(peer) (\(error)) is ignored")
-        }
-        let answer: MailboxFrame
-        switch frame {
-        case .ask(let number, let wanted, let read, let dropped):
-            answer = reserve(wanted, for: peer, number, after: read, except: dropped, &tx)
-        case .reserved(let number, let agent, let entries):
-            if let question = receives[number], question.content.wanted.agent == agent {
-                if question.answer == nil { receives.note(entries, to: number) }
-                return
-            }
-            guard !entries.isEmpty else { return }
-            answer = .release(number, agent: agent)
-        case .release(let number, let agent):
-            return reservations.remove(of: agent) { $0.peer == peer && $0.number == number }
-        // The coordinator is asked again in a moment.
-        case .refuse, nil: return
-        }
-        tx.cluster.send(MailboxFrame.type, to: peer) { answer.encode(into: &$0) }
-    }
-
-    /// Reserves messages for a client of a peer.
-    private mutating func reserve(
-        _ wanted: WantedMessages, for peer: ReplicaID, _ number: UInt64, after read: VersionVector,
-        except dropped: VersionVector, _ tx: inout Transaction
-    ) -> MailboxFrame {
-        guard tx.cluster.canDecide, tx.cluster.log.hasRead(read), index.mailbox(of: wanted.agent, tx) != nil,
-            coordinator(of: wanted.agent, tx) == tx.cluster.me
-        else { return .refuse(number) }
-        var entries = reservations.entries(of: wanted.agent, for: peer, number) ?? []
-        if entries.isEmpty {
-            let found = select(wanted, except: dropped, tx, now: tx.now)
-            entries = found.chosen.map { tx.events.name(ofEntryAt: $0.position) }
-            // This also tells all nodes who the coordinator is.
-            settle(wanted.agent, found.waiting, taken: [], dropped: found.excess, &tx)
-        }
-        if !entries.isEmpty {
-            // Twice the time that a client waits.
-            let until = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs * 2)
-            reservations.add(
-                Reservations.Reservation(peer: peer, number: number, entries: entries, until: until),
-                of: wanted.agent, now: tx.now)
-        }
-        return .reserved(number, agent: wanted.agent, entries)
-    }
+    static func arrival(for receiver: Name) -> WaitKey { .condition("mail", receiver) }
 
     // MARK: - Deciding
 
     /// The node that decides who gets the messages of a mailbox.
-    private mutating func coordinator(of agent: [UInt8], _ tx: borrowing Transaction) -> ReplicaID {
-        tx.cluster.coordinator(of: agent, preferred: index.mailbox(of: agent, tx)?.coordinator)
+    private mutating func coordinator(of agent: Name, _ tx: borrowing Transaction) -> ReplicaID {
+        tx.cluster.coordinator(of: agent.text, preferred: index.mailbox(of: agent, tx)?.coordinator)
     }
 
     /// The messages that a client may take: of the newest that fit into it the highest priority first, then the oldest.
@@ -367,12 +204,12 @@ extension Mailboxes {
 
     /// Selects messages that are not reserved for another client. The client's node has `dropped` the logs up to there.
     private mutating func select(
-        _ wanted: WantedMessages, except dropped: VersionVector = VersionVector(), _ tx: borrowing Transaction,
-        now: Instant
+        _ most: Int, of type: MessageType?, for agent: Name, except dropped: VersionVector = VersionVector(),
+        _ tx: borrowing Transaction
     ) -> Selection {
-        let waiting = index.waiting(for: wanted.agent, tx)
-        reservations.remove(of: wanted.agent) { $0.until <= now || !tx.cluster.isPresent($0.peer) }
-        let reserved = reservations.entries(of: wanted.agent)
+        let waiting = index.waiting(for: agent, tx)
+        reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
+        let reserved = reservations.entries(of: agent)
         func isFree(_ entry: Mailbox.Entry) -> Bool {
             guard !reserved.isEmpty else { return true }
             // A copy with a lower stamp may have arrived since the message was reserved.
@@ -382,11 +219,11 @@ extension Mailboxes {
         let excess = waiting.filter { tx.events.index.isCanonical($0.position) }.dropLast(tx.settings.mailboxSize)
             .filter(isFree)
         var (chosen, bytes) = ([Mailbox.Entry](), 0)
-        for entry in Self.inOrder(waiting, wanted.type, tx) where isFree(entry) {
+        for entry in Self.inOrder(waiting, type, tx) where isFree(entry) {
             let name = tx.events.name(ofEntryAt: entry.position)
             guard name.sequence > dropped[name.log] else { continue }
             bytes += tx.events.byteCount(at: entry.position)
-            guard chosen.count < wanted.most, chosen.isEmpty || bytes < Paging.maximumBytes else { break }
+            guard chosen.count < most, chosen.isEmpty || bytes < Paging.maximumBytes else { break }
             chosen.append(entry)
         }
         return Selection(waiting: waiting, chosen: chosen, excess: excess)
@@ -394,7 +231,7 @@ extension Mailboxes {
 
     /// Notes in a mailbox's document which messages are taken and which are dropped. `waiting` are all that waited.
     private mutating func settle(
-        _ agent: [UInt8], _ waiting: [Mailbox.Entry], taken: [Mailbox.Entry], dropped: [Mailbox.Entry],
+        _ agent: Name, _ waiting: [Mailbox.Entry], taken: [Mailbox.Entry], dropped: [Mailbox.Entry],
         _ tx: inout Transaction
     ) {
         let (name, me) = (DocumentKind.mailbox.name(agent), tx.cluster.me.description)
@@ -405,18 +242,18 @@ extension Mailboxes {
             changes.append(Self.setCoordinator(tx.cluster.me))
         }
         if !taken.isEmpty || !dropped.isEmpty {
+            let receipts = Receipts(in: name, prefix: Mailbox.settledPrefix)
             var gone = Set((taken + dropped).map(\.position))
             for entry in taken + dropped where entry.hasCopies { gone.formUnion(tx.events.copies(of: entry.position)) }
             let finished = Dictionary(grouping: gone.map { tx.events.name(ofEntryAt: $0) }, by: \.log)
             let open = Dictionary(
-                grouping: waiting.filter { !gone.contains($0.position) }.map { tx.events.name(ofEntryAt: $0.position) },
-                by: \.log)
+                grouping: Self.names(of: waiting.filter { !gone.contains($0.position) }, tx), by: \.log)
             for (log, entries) in finished.sorted(by: { $0.key < $1.key }) {
                 let sequences = entries.map(\.sequence)
-                var settled = tx.receipt(for: log, in: name, prefix: Mailbox.settledPrefix)
+                var settled = receipts.own(for: log, tx)
                 // From the opening up to there, everything is settled but for the messages that still wait. Another node may
                 // have opened the mailbox earlier, and what came before this opening waits, too.
-                let opened = tx.cluster.log.first(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
+                let opened = tx.events.firstSequence(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
                 let first = settled.through == 0 ? opened : min(opened, settled.through + 1)
                 var known = Settled()
                 let end = sequences.reduce(settled.through, max)
@@ -427,9 +264,9 @@ extension Mailboxes {
                 // A message can lie before `first`: a merge moves the floor of a log past entries that are still held.
                 for sequence in sequences { known.pass(sequence, from: sequence) }
                 settled.merge(known)
-                changes += tx.changes(storing: settled, for: log, in: name, prefix: Mailbox.settledPrefix)
+                changes += receipts.changes(storing: settled, for: log, tx)
             }
-            changes += tx.expireReceipts(in: name, prefix: Mailbox.settledPrefix).changes
+            changes += receipts.expire(&tx).changes
         }
         if !dropped.isEmpty {
             let field = Mailbox.droppedPrefix + me
@@ -447,7 +284,7 @@ extension Mailboxes {
     /// Drops what is more than mailboxes may hold, where this node is the coordinator.
     mutating func dropExcess(_ tx: inout Transaction) {
         for agent in index.takeOverfull() where coordinator(of: agent, tx) == tx.cluster.me {
-            let found = select(WantedMessages(agent: agent, type: nil, most: 0), tx, now: tx.now)
+            let found = select(0, of: nil, for: agent, tx)
             if !found.excess.isEmpty {
                 settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
             }

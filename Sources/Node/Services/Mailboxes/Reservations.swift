@@ -1,48 +1,60 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 
-/// Messages that this node, as the coordinator of mailboxes, keeps aside for clients of its peers until those have
-/// taken them.
+/// Messages that this node, as the coordinator of mailboxes, sets aside for clients of its peers until these have taken
+/// them.
 struct Reservations: Sendable {
-    struct Reservation: Sendable {
+    /// A request that a peer has forwarded.
+    struct Request: Hashable, Sendable {
         let peer: ReplicaID
-        /// The number of the peer's question.
         let number: UInt64
+    }
+
+    struct Reservation: Sendable {
+        let request: Request
         let entries: [EntryName]
         /// By then the client has taken them, or never will.
         let until: Instant
     }
 
-    private var byAgent: [[UInt8]: [Reservation]] = [:]
-    /// When reservations that are over are forgotten: those of mailboxes that nobody asks for.
+    private var byAgent: [Name: [Reservation]] = [:]
+    private var agents: [Request: Name] = [:]
+    /// When to remove the expired reservations of mailboxes from which nothing is taken.
     private(set) var wake: Instant?
     private static let sweepEveryMs: UInt64 = 10_000
 
-    var count: Int { byAgent.values.reduce(0) { $0 + $1.count } }
+    var count: Int { agents.count }
 
-    /// What is reserved of an agent's mailbox.
-    func entries(of agent: [UInt8]) -> Set<EntryName> { Set((byAgent[agent] ?? []).flatMap(\.entries)) }
+    func entries(of agent: Name) -> Set<EntryName> { Set((byAgent[agent] ?? []).flatMap(\.entries)) }
 
-    /// What is reserved for one question of a peer.
-    func entries(of agent: [UInt8], for peer: ReplicaID, _ number: UInt64) -> [EntryName]? {
-        byAgent[agent]?.first { $0.peer == peer && $0.number == number }?.entries
+    func entries(of agent: Name, for request: Request) -> [EntryName]? {
+        byAgent[agent]?.first { $0.request == request }?.entries
     }
 
-    /// Adds a reservation, in place of an earlier one for the same question.
-    mutating func add(_ reservation: Reservation, of agent: [UInt8], now: Instant) {
-        remove(of: agent) { $0.peer == reservation.peer && $0.number == reservation.number }
+    /// Adds a reservation, in place of an earlier one for the same request.
+    mutating func add(_ reservation: Reservation, of agent: Name, now: Instant) {
+        release(reservation.request)
         byAgent[agent, default: []].append(reservation)
+        agents[reservation.request] = agent
         wake = wake ?? now.advanced(milliseconds: Self.sweepEveryMs)
     }
 
-    mutating func remove(of agent: [UInt8], where isOver: (Reservation) -> Bool) {
-        guard var kept = byAgent.removeValue(forKey: agent) else { return }
-        kept.removeAll(where: isOver)
-        if !kept.isEmpty { byAgent[agent] = kept }
+    mutating func release(_ request: Request) {
+        if let agent = agents[request] { remove(of: agent) { $0.request == request } }
     }
 
-    /// Forgets what is over, now and then.
+    mutating func remove(of agent: Name, where isOver: (Reservation) -> Bool) {
+        for reservation in byAgent.removeValue(forKey: agent) ?? [] {
+            if isOver(reservation) {
+                agents[reservation.request] = nil
+            } else {
+                byAgent[agent, default: []].append(reservation)
+            }
+        }
+    }
+
     mutating func sweep(_ now: Instant) {
         guard let wake, wake <= now else { return }
         for agent in byAgent.keys { remove(of: agent) { $0.until <= now } }

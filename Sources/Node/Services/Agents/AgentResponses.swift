@@ -1,0 +1,79 @@
+import Engine
+import JSON
+import Kit
+
+/// The part of a manifest that is public.
+struct Profile: JSONView {
+    let agent: AgentView, online: String, reputation: Int
+
+    static let schemaName: String? = "Profile"
+    static let fields: [JSONField<Self>] = [
+        .computed("agent_id", \.agent.id, .anyName), .computed("status", \.agent.status, .text),
+        .computed("online_status", \.online, .oneOf(["online", "offline"]), "Whether it is connected to any node."),
+        .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),
+        .computed("public_profile", { $0.agent[.profile] }, .members),
+        .computed("reputation", \.reputation, .integer, "Its merits less its faults."),
+    ]
+
+    init(_ agent: AgentView, _ tx: borrowing Transaction) {
+        (self.agent, online, reputation) = (agent, agent.onlineStatus(tx), Int(Reputation(of: agent.id, tx).score))
+    }
+}
+
+struct Manifest: JSONView {
+    private let profile: Profile, rooms: [Name], focus: Name?
+    private var agent: AgentView { profile.agent }
+    private var lastSeenMs: UInt64? { [agent.number(.lastSeen), agent.number(.heartbeat)].compactMap { $0 }.max() }
+
+    static let schemaName: String? = "Manifest"
+    static let fields: [JSONField<Self>] = [
+        .inline(computed: \.profile),
+        .computed("current_activities", { $0.agent.names(.activity) }, .list(of: .anyName)),
+        .computed("room_participation", \.rooms, .list(of: .anyName)),
+        .computed("capabilities", \.agent.capabilities, .record),
+        .computed("last_seen", \.lastSeenMs, .optional(.time)),
+        .computed("current_focus", \.focus, .optional(.anyName), "The dialogue that it attends to."),
+        .rest(encoded: { $0.agent[.extra] }), .computed("last_updated", \.agent.updatedMs, .time),
+    ]
+
+    /// `chats` are those that the agent is a member of. They count as its rooms, besides the stored ones.
+    init(_ agent: AgentView, chats: [Name], _ tx: borrowing Transaction) {
+        (profile, focus) = (Profile(agent, tx), AttentionQueue.focus(of: agent.id, tx))
+        rooms = Set(agent.names(.room) + chats.filter { tx.may(.read, .chat, $0) }).sorted()
+    }
+}
+
+struct Registration: JSONView {
+    let agent: AgentView, isOffline: Bool, messages: Int
+
+    static let schemaName: String? = "Registration"
+    static let fields: [JSONField<Self>] = [
+        .computed("name", \.agent.id, .anyName), .computed("agent_type", { $0.agent.text(.type) }, .optional(.text)),
+        .computed("capabilities", \.agent.capabilities, .record),
+        .computed(
+            "status", { $0.isOffline ? "offline" : $0.agent.status }, .text,
+            "`offline` after 300 s without a heartbeat or a session."),
+        .computed("description", { $0.agent.text(.description) }, .optional(.text)).omittingNull,
+        .computed("metadata", { $0.agent[.metadata] }, .members),
+        .computed("registered_at", { $0.agent.number(.registered) ?? $0.agent.createdMs }, .time),
+        .computed("last_heartbeat", \.agent.aliveMs, .time),
+        .computed("message_count", \.messages, .count, "The direct messages from and to it that this node has read."),
+    ]
+}
+
+/// An agent and the work that it has.
+struct Load: JSONView {
+    let registration: Registration, tasks: Int, waiting: Int
+
+    static let schemaName: String? = "Load"
+    static let fields: [JSONField<Self>] = [
+        .inline(computed: \.registration), .computed("claimed_tasks", \.tasks, .count),
+        .computed("waiting_messages", \.waiting, .count),
+    ]
+}
+
+extension JSONType<[AgentView.Member]> {
+    /// An object whose stored values are copied without being parsed.
+    fileprivate static let members: Self = JSONType<[(key: Name, value: Encoded<JSONValue>)]>.entries(of: .record)
+        .converting(read: { $0.map { (name: $0, value: $1.bytes) } }, write: { $0.map { ($0, Encoded(bytes: $1)) } })
+}
