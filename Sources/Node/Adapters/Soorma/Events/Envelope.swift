@@ -4,57 +4,56 @@ import JSON
 import Queues
 import Soorma
 
-/// Soorma's form of an event: CloudEvents 1.0 with further members, in snake case. It is stored as a bus event that
-/// keeps these members as they are.
-enum Envelope {
-    /// Members that clients may also write in camel case.
-    private static let snakeCase: [String: String] = [
-        "correlationId": "correlation_id", "responseEvent": "response_event", "responseTopic": "response_topic",
-        "responseSchemaName": "response_schema_name", "traceId": "trace_id", "parentEventId": "parent_event_id",
-        "payloadSchemaName": "payload_schema_name", "tenantId": "tenant_id", "userId": "user_id",
-        "sessionId": "session_id", "goalId": "goal_id", "planId": "plan_id",
-    ]
-    /// Members that have to be strings, besides those that every bus event has.
-    private static let texts: [StaticString] = [
+/// Soorma's form of an event: CloudEvents 1.0 with further fields, in snake case. It is stored as a bus event that keeps
+/// the fields as they were sent, so this record only validates them.
+struct Envelope: JSONRecord {
+    struct Body: JSONRecord {
+        var event = Envelope()
+        static let fields: [JSONField<Self>] = [.required("event", \.event, .record)]
+    }
+
+    private var id: Name?, topic = SoormaTopic.businessFacts, data: JSONValue?
+    private var name: Name = "", text = "", others: [(key: Name, value: JSONValue)] = []
+
+    static let requestSchemaName: String? = "SoormaEvent"
+    static let fields: [JSONField<Self>] =
+        [
+            .field("id", \.id, .optional(.name), "Preferably a UUID that the publisher chooses."),
+            .required("topic", \.topic, .choice), .required("type", \.name, .name), .required("source", \.name, .name),
+            .field("data", \.data, .optional(.object)), .rest(\.others),
+        ] + names.map { .field($0, \.name, .name) } + texts.map { .field($0, \.text, .text) }
+
+    private static let names = ["correlation_id", "response_event", "response_topic"]
+    private static let texts = [
         "subject", "specversion", "time", "trace_id", "parent_event_id", "response_schema_name", "payload_schema_name",
         "tenant_id", "user_id", "session_id", "goal_id", "plan_id",
     ]
-    /// Members that only the service writes. `given_id` keeps the id of a client if it is no UUID.
+    /// The names of fields by their spelling in camel case, which clients may also use.
+    private static let snakeCase = Dictionary(
+        uniqueKeysWithValues: (names + texts).map { (JSONValue.camelCase($0), $0) })
+    /// Fields that only the service writes. `given_id` keeps a client's id that is not a UUID.
     private static let reserved = ["platform_tenant_id", "platformTenantId", "given_id"]
 
-    /// Reads the body of a publication. Returns the bus event, and the id that the client gave it.
-    static func read(_ bytes: RawSpan) throws(NodeError) -> (event: [UInt8], id: String?) {
-        guard let given = try RequestBody(bytes).object("event") else {
+    /// Reads a `Body`. Returns the bus event, and the id that the client gave it.
+    static func read(_ bytes: RawSpan) throws(NodeError) -> (event: [UInt8], id: Name?) {
+        guard case .object(let given)? = try JSONValue(request: bytes)["event"] else {
             throw .invalid(field: "event", "required, an event as in {\"event\": {\"type\": …, \"topic\": …}}")
         }
-        var members = given.filter { $0.value != .null && !reserved.contains($0.key) }
+        var fields = given.filter { $0.value != .null && !reserved.contains($0.key) }
             .map { (key: snakeCase[$0.key] ?? $0.key, value: $0.value) }
-        let event = try RequestBody(members: members)
-        for name in texts { _ = try event.anyText(name) }
-        guard let topic = event["topic"]?.string, SoormaTopic(rawValue: topic) != nil else {
-            let found = event["topic"].map { "found \($0.string.map { "\"\($0.shown)\"" } ?? $0.phrase), " } ?? ""
-            throw .invalid(field: "event.topic", "\(found)expected one of \(SoormaTopic.all)")
-        }
-        if let data = event["data"] {
-            guard case .object = data else { throw .invalid(field: "event.data", "expected an object") }
-        }
-        guard let at = members.firstIndex(where: { $0.key == "id" }) else {
-            return (JSONValue.object(members).encoded(), nil)
-        }
-        guard let id = members[at].value.string, (1...1_024).contains(id.utf8.count) else {
-            throw .invalid(field: "event.id", "expected a string of 1 to 1024 bytes, best a UUID")
-        }
-        if UUID(id) == nil {
+        let id: Name?
+        do { id = try Envelope(json: .object(fields)).id } catch { throw error.located(at: "event") }
+        if let id, UUID(id.text) == nil, let at = fields.firstIndex(where: { $0.key == "id" }) {
             // Equal ids have to give equal events, whatever they look like.
-            let name = Array(id.utf8)
+            let name = id.bytes
             let computed = UUID(computed: XXH64.hash(name.span.bytes), XXH64.hash(name.span.bytes, seed: 1))
-            members[at].value = .string(computed.text)
-            members.append(("given_id", .string(id)))
+            fields[at].value = .string(computed.text)
+            fields.append(("given_id", .name(id)))
         }
-        return (JSONValue.object(members).encoded(), id)
+        return (JSONValue.object(fields).encoded(), id)
     }
 
-    /// Appends a bus event as an envelope. Members that Soorma requires and the event lacks are made from others.
+    /// Appends a bus event as an envelope. Fields that Soorma requires and the event lacks are made from others.
     static func append(_ json: RawSpan, _ fields: BusFields, into out: inout [UInt8]) {
         func extra(_ name: StaticString) -> JSONScanner.Value? {
             fields.extras.first { JSONText.matches($0.key, name, json) }?.value

@@ -27,7 +27,7 @@ struct Evidence: Equatable, Sendable {
 
     /// A hash of canonical text; never 0.
     static func hash(_ text: RawSpan) -> UInt64 { max(1, XXH64.hash(text)) }
-    static func hash(_ text: String) -> UInt64 { hash(JSONText.canonical(text).span.bytes) }
+    static func hash(_ name: Name) -> UInt64 { hash(name.canonical.span.bytes) }
 }
 
 /// The events that one client was sent and may not be done with. SDKs acknowledge nothing.

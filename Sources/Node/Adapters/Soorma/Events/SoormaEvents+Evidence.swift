@@ -11,7 +11,7 @@ import Soorma
 extension SoormaEvents {
     /// An agent has published an event on one of Soorma's topics, or has asked the memory service for something.
     struct Publication: Sendable {
-        let agent: [UInt8]
+        let agent: Name
         /// The node at which it did.
         let node: ReplicaID
         let isRequest: Bool
@@ -21,13 +21,13 @@ extension SoormaEvents {
     /// The agents that made the last requests, by the hash of the correlation id.
     struct Requesters: Sendable {
         private static let most = 65_536
-        private var agents: [UInt64: (name: [UInt8], node: ReplicaID)] = [:]
+        private var agents: [UInt64: (name: Name, node: ReplicaID)] = [:]
         private var order = ChunkedQueue<UInt64>()
 
         var count: Int { agents.count }
-        subscript(correlation: UInt64) -> (name: [UInt8], node: ReplicaID)? { agents[correlation] }
+        subscript(correlation: UInt64) -> (name: Name, node: ReplicaID)? { agents[correlation] }
 
-        mutating func note(_ correlation: UInt64, _ name: [UInt8], at node: ReplicaID) {
+        mutating func note(_ correlation: UInt64, _ name: Name, at node: ReplicaID) {
             guard correlation != 0, agents.updateValue((name, node), forKey: correlation) == nil else { return }
             order.append(correlation)
             guard order.count > Self.most else { return }
@@ -76,11 +76,11 @@ extension SoormaEvents {
     func publication(_ event: AppliedEvent, _ tx: borrowing Transaction) -> Publication? {
         // The log may have dropped it since.
         guard tx.events.holds(event.position) else { return nil }
-        let node = tx.writer(of: tx.events.stamp(at: event.position))
+        let node = tx.cluster.node(of: tx.events.stamp(at: event.position).replica)
         return tx.events.read(at: event.position, for: .node) { json in
             let view = event.view
             guard let topic = SoormaTopic(json.extracting(view.address)),
-                let agent = JSONText.text(canonical: json.extracting(view.agent)).map({ Array($0.utf8) })
+                let agent = Name(canonical: json.extracting(view.agent))
             else { return nil }
             var evidence = Evidence(type: Evidence.hash(json.extracting(view.typeText)))
             evidence.isRemote = node != tx.cluster.me
@@ -101,14 +101,14 @@ extension SoormaEvents {
 
     /// An agent has asked the memory service what it keeps under a correlation id: the agent that made the request with
     /// that id has got an answer.
-    package mutating func noteLookup(_ correlation: String) {
+    package mutating func noteLookup(_ correlation: Name) {
         let hash = Evidence.hash(correlation)
         guard !streams.isEmpty, let (name, node) = requesters[hash] else { return }
         published.append(
             Publication(agent: name, node: node, isRequest: false, evidence: Evidence(correlation: hash)))
     }
 
-    mutating func follow(_ publication: Publication, _ queues: inout Queues, _ reaction: inout Reaction) {
+    mutating func follow(_ publication: Publication, _ queues: inout Queues, _ tx: inout Transaction) {
         let evidence = publication.evidence
         if publication.isRequest { requesters.note(evidence.correlation, publication.agent, at: publication.node) }
         var clients = evidence.isRemote ? [] : sessions[publication.agent]?.sorted() ?? []
@@ -119,20 +119,20 @@ extension SoormaEvents {
         for session in clients {
             let done = streams[session]?.inFlight.note(evidence, now: tx.now) ?? []
             counters.proven += done.count
-            finish(done, of: session, &queues)
+            finish(done, of: session, &queues, &tx)
         }
         guard evidence.correlation != 0 else { return }
         let answer = InFlightEvents.Event.answer(to: evidence.correlation, evidence.type)
         for session in awaiting[answer]?.sorted() ?? [] {
             let done = streams[session]?.inFlight.answered(answer) ?? []
             counters.proven += done.count
-            finish(done, of: session, &queues)
+            finish(done, of: session, &queues, &tx)
         }
     }
 
     /// The task that has a sub-task with this correlation id, and that task's data, as hashes.
     private func task(of correlation: RawSpan, _ tx: borrowing Transaction) -> (task: UInt64, data: UInt64)? {
-        guard let id = JSONText.text(canonical: correlation), let key = taskContexts.newest(Array(id.utf8)),
+        guard let id = Name(canonical: correlation), let key = taskContexts.newest(id),
             let task = Tenancy.parts(key).last
         else { return nil }
         let data = tx.documents.value(of: "data", in: DocumentKind.taskContext.name(key))
@@ -154,18 +154,16 @@ extension SoormaEvents: ConsumerAdapter {
         let hash = Evidence.hash(correlation)
         var affinity = Affinity(key: task(of: correlation, tx)?.task ?? hash)
         if let topic = SoormaTopic(json.extracting(event.address)), let (name, node) = requesters[hash],
-            Self.group(String(decoding: name, as: UTF8.self), topic) == group
+            Self.group(name, topic) == group
         {
             affinity.preferredNode = node
         }
         return affinity
     }
 
-    package mutating func deliver(
-        _ event: AssignedEvent, _ tx: inout Transaction
-    ) -> DeliveryResult {
+    package mutating func deliver(_ event: AssignedEvent, _ tx: inout Transaction) -> DeliveryResult {
         // A copy of an event that was under way may have waited for longer than the log keeps it.
-        guard let position = tx.position(of: event.key) else { return .isDone }
+        guard let position = tx.events.position(of: event.key) else { return .isDone }
         // An id that was published at two nodes at once is sent once.
         if let other = recentIDs[event.group, default: RecentIDs()].note(event.id, event.key) {
             let isUnderWay = streams.values.contains { $0.inFlight.contains(other, of: event.group) }
@@ -175,24 +173,25 @@ extension SoormaEvents: ConsumerAdapter {
         let session = event.session
         // Only the coordinator has changed.
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
-        let start = reaction.bytes.count
-        reaction.bytes.append(constant: "event: message\ndata: ")
-        let sent = tx.events.read(at: position, for: .node) { json -> InFlightEvents.Event? in
-            guard let fields = try? BusFields(json, isStored: true) else { return nil }
-            Envelope.append(json, fields, into: &reaction.bytes)
-            return InFlightEvents.Event(event, fields, json)
+        var sent: InFlightEvents.Event?
+        let frame = tx.clients.frame { out, log in
+            sent = log.read(at: position, for: .node) { json -> InFlightEvents.Event? in
+                guard let fields = try? BusFields(json, isStored: true) else { return nil }
+                let start = out.count
+                out.append(constant: "event: message\ndata: ")
+                Envelope.append(json, fields, into: &out)
+                EventFrame.escapeSeparators(from: start, into: &out)
+                out.append(constant: "\n\n")
+                return InFlightEvents.Event(event, fields, json)
+            }
         }
         guard let sent else { return .isDone }
-        EventFrame.escapeSeparators(from: start, into: &reaction.bytes)
-        reaction.bytes.append(constant: "\n\n")
-        reaction.effects.append(.send(session, start..<reaction.bytes.count))
+        tx.clients.send(frame, to: session)
         counters.delivered += 1
         if let answer = sent.answer { awaiting[answer, default: []].insert(session) }
-        if streams[session]?.inFlight.sent(sent, now: tx.now) == true {
-            reaction.effects.append(.notify(session))
-        }
-        let owed = streams[session]?.owedBytes ?? 0
-        streams[session]?.owedBytes = owed + reaction.bytes.count - start
-        return owed + reaction.bytes.count - start > Self.maximumOwedBytes ? .isFull : .sent
+        if streams[session]?.inFlight.sent(sent, now: tx.now) == true { tx.clients.notifyWhenEmptied(session) }
+        let owed = (streams[session]?.owedBytes ?? 0) + frame.byteCount
+        streams[session]?.owedBytes = owed
+        return owed > Self.maximumOwedBytes ? .isFull : .sent
     }
 }

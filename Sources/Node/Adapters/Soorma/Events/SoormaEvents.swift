@@ -13,10 +13,8 @@ import Soorma
 /// which events they are done with (`InFlightEvents`). `apply` and `notice` only collect what has happened; `advance`
 /// does all the work, that of the queue groups included.
 package struct SoormaEvents: Service {
-    package typealias Request = SoormaEventsRequest
-
     /// The names of its queue groups begin so.
-    package static let groupPrefix = "soorma/"
+    static let groupPrefix = "soorma/"
     /// A client is given no more events while it has not taken so many bytes.
     static let maximumOwedBytes = 1 << 20
     /// How often clients are told that their stream lives, in milliseconds.
@@ -27,7 +25,7 @@ package struct SoormaEvents: Service {
 
     struct Stream: Sendable {
         /// The agent name whose queue groups the client consumes.
-        let name: String
+        let name: Name
         let topics: [SoormaTopic]
         /// The client's name for its connection.
         let connection: UUID
@@ -51,8 +49,8 @@ package struct SoormaEvents: Service {
     }
 
     var streams: [SessionID: Stream] = [:]
-    /// The streams of each agent name, by its bytes.
-    var sessions: [[UInt8]: Set<SessionID>] = [:]
+    /// The streams of each agent name.
+    var sessions: [Name: Set<SessionID>] = [:]
     /// Streams that were sent an event with this answer (`InFlightEvents.Event.answer`).
     var awaiting: [UInt64: Set<SessionID>] = [:]
     var requesters = Requesters()
@@ -76,48 +74,43 @@ package struct SoormaEvents: Service {
 
     package init() {}
 
-    package mutating func answer(
-        _ request: SoormaEventsRequest, _ call: Call, _ body: RawSpan, _ queues: inout Queues, _ tx: inout Transaction
-    ) throws(NodeError) {
-        switch request {
-        case .publish:
-            let (event, given) = try Envelope.read(body)
-            let (status, stored) = try tx.posting.post(event.span.bytes)
-            counters.published += 1
-            let id = given ?? EventView(reaction.bytes.span.bytes.extracting(stored))?.id.text ?? ""
-            reaction.reply(
-                call.id,
-                .object([
-                    ("success", .bool(true)), ("event_id", .string(id)),
-                    ("message", .string(status == 201 ? "published" : "published before")),
-                ]))
-        case .stream(let patterns, let agentID, let agentName):
-            try tx.checkOpen()
-            // SDKs do not repeat what their handlers publish here, so it must not be refused.
-            try tx.cluster.checkWritable()
-            let stream = Stream(
-                name: agentName ?? agentID, topics: SoormaTopic.matching(patterns), connection: tx.newID())
+    mutating func publish(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Published {
+        let (event, given) = try Envelope.read(body)
+        let (status, stored) = try tx.posting.post(event.span.bytes)
+        counters.published += 1
+        return Published(id: given ?? Name(EventView(stored.span.bytes)?.id.text ?? ""), isNew: status == 201)
+    }
+
+    mutating func openStream(_ query: StreamQuery, _ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {
+        try tx.check([.act(as: Tenancy.agent(of: query.agent))] + (query.name.isEmpty ? [] : [.act(as: query.name)]))
+        guard let request = tx.call.request else { throw .invalid("a stream needs an HTTP connection of its own") }
+        try tx.clients.checkOpen()
+        // SDKs do not repeat what their handlers publish here, so it must not be refused.
+        try tx.cluster.checkWritable()
+        let stream = Stream(
+            name: query.name.isEmpty ? query.agent : query.name, topics: SoormaTopic.matching(query.patterns),
+            connection: tx.newID())
+        try tx.with(Queues.self) { queues, tx in
             try open(stream, &queues, &tx)
-            let session = SessionID(call.id.rawValue)
-            reaction.effects.append(.stream(call.id))
-            tx.opened(session, .soormaStream, agent: agentID)
+            let session = try tx.clients.openStream(request, .adapterStream, agent: query.agent)
             streams[session] = stream
-            sessions[Array(stream.name.utf8), default: []].insert(session)
+            sessions[stream.name, default: []].insert(session)
             join(session, stream, &queues, &tx)
-            send("connected", to: session, [("topics", .texts(patterns)), ("agent_id", .string(agentID))])
-            heartbeatDue = heartbeatDue ?? tx.now.advanced(milliseconds: Self.heartbeatMs)
+            send("connected", to: session, [("topics", .texts(query.patterns)), ("agent_id", .name(query.agent))], &tx)
         }
+        heartbeatDue = heartbeatDue ?? tx.now.advanced(milliseconds: Self.heartbeatMs)
+        return .sent
     }
 
     // MARK: - Queue groups
 
     /// The queue group of an agent name and a topic. Names that cannot stand in one are hashed.
-    static func group(_ name: String, _ topic: SoormaTopic) -> String {
+    static func group(_ name: Name, _ topic: SoormaTopic) -> String {
         let plain = "\(groupPrefix)\(name)/\(topic.rawValue)"
-        if GroupName.isValid(plain), !name.hasPrefix("~") { return plain }
+        if GroupName.isValid(plain), name.text.dropping(prefix: "~") == nil { return plain }
         var hash: [UInt8] = []
-        hash.append(hex: XXH64.hash(Array(name.utf8).span.bytes), digits: 16)
-        return "\(groupPrefix)~\(String(decoding: hash, as: UTF8.self))/\(topic.rawValue)"
+        hash.append(hex: XXH64.hash(name.bytes.span.bytes), digits: 16)
+        return "\(groupPrefix)~\(Name(bytes: hash))/\(topic.rawValue)"
     }
 
     private static func options(_ topic: SoormaTopic) -> GroupOptions.Overrides {
@@ -132,11 +125,9 @@ package struct SoormaEvents: Service {
     }
 
     /// Finds or creates the groups of a stream. All grants are checked first, so a refused stream creates no group.
-    private func open(
-        _ stream: Stream, _ queues: inout Queues, _ tx: inout Transaction
-    ) throws(NodeError) {
+    private func open(_ stream: Stream, _ queues: inout Queues, _ tx: inout Transaction) throws(NodeError) {
         for topic in stream.topics {
-            try tx.check([.write(.group, Self.group(stream.name, topic)), .read(.topic, topic.rawValue)])
+            try tx.check([.write(.group, Name(Self.group(stream.name, topic))), .read(.topic, Name(topic.rawValue))])
         }
         for topic in stream.topics {
             let filter = try Filter(scope: nil, topic: topic.rawValue)
@@ -144,9 +135,7 @@ package struct SoormaEvents: Service {
         }
     }
 
-    private func join(
-        _ session: SessionID, _ stream: Stream, _ queues: inout Queues, _ tx: inout Transaction
-    ) {
+    private func join(_ session: SessionID, _ stream: Stream, _ queues: inout Queues, _ tx: inout Transaction) {
         for topic in stream.topics {
             queues.join(session, Self.group(stream.name, topic), Self.options(topic), .byAdapter, &tx)
         }
@@ -159,10 +148,7 @@ package struct SoormaEvents: Service {
                 continue
             }
             do throws(NodeError) {
-                let caller = tx.clients.sessions[session]?.caller ?? .nobody
-                try tx.acting(as: caller) { (tx) throws(NodeError) in
-                    try open(stream, &queues, &tx)
-                }
+                try tx.acting(as: tx.clients.sessions[session]?.caller ?? .nobody) { try open(stream, &queues, &$0) }
                 join(session, stream, &queues, &tx)
             } catch {
                 tx.clients.end(session, code: 1_006, "connect again")
@@ -181,10 +167,8 @@ package struct SoormaEvents: Service {
         case .event(let event) where event.isLive:
             if !streams.isEmpty, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
             if let publication = publication(event, tx) { published.append(publication) }
-        case .document(.agent, let key) where !streams.isEmpty:
-            let agent = String(decoding: key, as: UTF8.self)
-            for session in tx.clients.sessions.ids(of: agent)
-            where tx.clients.sessions[session]?.agent?.isSame(as: agent) ?? false {
+        case .document(.agent, let agent) where !streams.isEmpty:
+            for session in tx.clients.sessions.ids(of: agent) where tx.clients.sessions[session]?.agent == agent {
                 streams[session]?.isStopping = !tx.agents.exists(agent)
             }
         case .event, .document, .everything: break
@@ -196,15 +180,20 @@ package struct SoormaEvents: Service {
     }
 
     /// Does what has become due, and lets the queue groups do so: their events for SDKs are sent here.
-    package mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
+    package mutating func advance(_ tx: inout Transaction) {
+        try? tx.with(Queues.self) { advance(&$0, &$1) }
+    }
+
+    private mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
+        if queues.temporaryPrefix == nil { queues.temporaryPrefix = Self.groupPrefix }
         areGroupsUsed = queues.count > 0
         if areGroupsUsed, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
-        for publication in published { follow(publication, &queues) }
+        for publication in published { follow(publication, &queues, &tx) }
         published.removeAll(keepingCapacity: true)
         for occurrence in noticed { follow(occurrence, &queues, &tx) }
         noticed.removeAll(keepingCapacity: true)
         if let due = heartbeatDue, due <= tx.now {
-            for session in streams.keys.sorted() { send("heartbeat", to: session) }
+            for session in streams.keys.sorted() { send("heartbeat", to: session, [], &tx) }
             heartbeatDue = streams.isEmpty ? nil : tx.now.advanced(milliseconds: Self.heartbeatMs)
         }
         if let due = presumeDue, due <= tx.now { presume(&queues, &tx) }
@@ -216,14 +205,12 @@ package struct SoormaEvents: Service {
             rejoin(&queues, &tx)
             queues.advance(&self, &tx)
         }
-        if isLeaving, !hasEventsInFlight { tx.postponeLeaving(to: tx.now, reaction) }
+        if isLeaving, !hasEventsInFlight { tx.clients.postponeLeaving(to: tx.now) }
     }
 
     private var hasEventsInFlight: Bool { streams.values.contains { $0.inFlight.count > 0 } }
 
-    private mutating func follow(
-        _ occurrence: Occurrence, _ queues: inout Queues, _ tx: inout Transaction
-    ) {
+    private mutating func follow(_ occurrence: Occurrence, _ queues: inout Queues, _ tx: inout Transaction) {
         switch occurrence {
         case .closed(let session, _): close(session, &queues, &tx)
         case .emptied(let session): emptied(session, &queues, &tx)
@@ -233,10 +220,10 @@ package struct SoormaEvents: Service {
             isLeaving = true
             for session in streams.keys.sorted() { queues.setFull(session, true, &tx) }
             let end = tx.now.advanced(milliseconds: Self.finishMs)
-            if hasEventsInFlight { tx.postponeLeaving(to: end, reaction) }
+            if hasEventsInFlight { tx.clients.postponeLeaving(to: end) }
         case .stopping:
             for session in streams.keys.sorted() where tx.clients.sessions[session] != nil {
-                send("disconnected", to: session, [("reason", .string("this node is leaving the cluster"))])
+                send("disconnected", to: session, [("reason", .string("this node is leaving the cluster"))], &tx)
                 close(session, &queues, &tx)
                 // An SDK whose stream ends properly connects again at once, for ever. After a lost connection it waits.
                 tx.clients.end(session, code: 1_006, "connect again")
@@ -247,17 +234,14 @@ package struct SoormaEvents: Service {
     }
 
     /// A stream has ended. Events that its client is not done with go to other clients.
-    private mutating func close(
-        _ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction
-    ) {
+    private mutating func close(_ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction) {
         guard let stream = streams.removeValue(forKey: session) else { return }
-        let name = Array(stream.name.utf8)
-        sessions[name]?.remove(session)
-        if sessions[name]?.isEmpty ?? false { sessions[name] = nil }
+        sessions[stream.name]?.remove(session)
+        if sessions[stream.name]?.isEmpty ?? false { sessions[stream.name] = nil }
         let done = stream.isStopping ? stream.inFlight.delivered : []
         counters.returned += stream.inFlight.count - done.count
         for event in stream.inFlight.all { forget(event, of: session) }
-        finish(done, of: session, &queues)
+        finish(done, of: session, &queues, &tx)
         for event in stream.inFlight.all.dropFirst(done.count) {
             let copy = recentIDs[event.group]?.giveBack(event.key)
             guard let copy, streams[copy.session] != nil else {
@@ -269,14 +253,12 @@ package struct SoormaEvents: Service {
     }
 
     /// All that a client was sent before the last `notify` has left this process.
-    private mutating func emptied(
-        _ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction
-    ) {
+    private mutating func emptied(_ session: SessionID, _ queues: inout Queues, _ tx: inout Transaction) {
         guard let (done, notifiesAgain) = streams[session]?.inFlight.emptied() else { return }
         if let due = streams[session]?.inFlight.wake { presumeDue = min(presumeDue ?? due, due) }
         counters.presumed += done.count
-        finish(done, of: session, &queues)
-        guard !notifiesAgain else { return reaction.effects.append(.notify(session)) }
+        finish(done, of: session, &queues, &tx)
+        guard !notifiesAgain else { return tx.clients.notifyWhenEmptied(session) }
         let wasFull = streams[session]?.owedBytes ?? 0 > Self.maximumOwedBytes
         streams[session]?.owedBytes = 0
         if wasFull, !isLeaving { queues.setFull(session, false, &tx) }
@@ -286,23 +268,23 @@ package struct SoormaEvents: Service {
     private mutating func presume(_ queues: inout Queues, _ tx: inout Transaction) {
         presumeDue = nil
         for session in streams.keys.sorted() {
-            streams[session]?.inFlight.listeningSince = tx.awakeSince
+            streams[session]?.inFlight.listeningSince = tx.cluster.awakeSince
             let done = streams[session]?.inFlight.expire(now: tx.now) ?? []
             if let due = streams[session]?.inFlight.wake { presumeDue = min(presumeDue ?? due, due) }
             counters.presumed += done.count
-            finish(done, of: session, &queues)
+            finish(done, of: session, &queues, &tx)
         }
     }
 
     /// A client is done with events.
     mutating func finish(
-        _ events: [InFlightEvents.Event], of session: SessionID, _ queues: inout Queues, _ reaction: inout Reaction
+        _ events: [InFlightEvents.Event], of session: SessionID, _ queues: inout Queues, _ tx: inout Transaction
     ) {
         for event in events {
             forget(event, of: session)
-            queues.ack(event.key, of: event.group, by: session)
+            queues.ack(event.key, of: event.group, by: session, &tx)
             guard let copy = recentIDs[event.group]?.copies.removeValue(forKey: event.key) else { continue }
-            queues.ack(copy.key, of: event.group, by: copy.session)
+            queues.ack(copy.key, of: event.group, by: copy.session, &tx)
         }
     }
 
@@ -314,18 +296,18 @@ package struct SoormaEvents: Service {
 
     /// Sends a frame about the stream itself.
     private func send(
-        _ event: StaticString, to session: SessionID, _ reaction: inout Reaction,
-        _ members: [(key: String, value: JSONValue)] = []
+        _ event: StaticString, to session: SessionID, _ fields: [(key: String, value: JSONValue)],
+        _ tx: inout Transaction
     ) {
         guard let stream = streams[session] else { return }
-        let start = reaction.bytes.count
-        reaction.bytes.append(constant: "event: ")
-        reaction.bytes.append(constant: event)
-        reaction.bytes.append(constant: "\ndata: ")
-        reaction.bytes += JSONValue.object([("connection_id", .string(stream.connection.text))] + members).encoded()
-        EventFrame.escapeSeparators(from: start, into: &reaction.bytes)
-        reaction.bytes.append(constant: "\n\n")
-        reaction.effects.append(.send(session, start..<reaction.bytes.count))
+        let frame = tx.clients.frame { out, _ in
+            let start = out.count
+            out += "event: \(event)\ndata: ".utf8
+            JSONValue.object([("connection_id", .string(stream.connection.text))] + fields).write(into: &out)
+            EventFrame.escapeSeparators(from: start, into: &out)
+            out.append(constant: "\n\n")
+        }
+        tx.clients.send(frame, to: session)
     }
 
     /// When `advance` is due.

@@ -1,5 +1,6 @@
 import CRDT
 import JSON
+import Kit
 
 /// Tasks for workers of Soorma's SDK, which know no tasks but events: each task becomes an event of a type that the worker takes, and
 /// its answer the result.
@@ -13,11 +14,11 @@ package enum SoormaWorker {
     /// Works in the name of an agent as long as it listens at this node.
     package static func begin(_ agent: String) -> Exchange { Exchange(agent, begin(agent, most - 1)) }
 
-    private static func begin(_ agent: String, _ more: Int) -> Step {
+    private static func begin(_ agent: String, _ more: Int) -> ExchangeStep {
         more == 0 ? claim(agent) : .beside(claim(agent)) { begin(agent, more - 1) }
     }
 
-    private static func claim(_ agent: String) -> Step {
+    private static func claim(_ agent: String) -> ExchangeStep {
         let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(60_000)]
         return .ask(.post("/api/tasks/claim", body)) { answer in
             guard answer.isGood else { return .pause(milliseconds: 2_000) { claim(agent) } }
@@ -26,7 +27,7 @@ package enum SoormaWorker {
         }
     }
 
-    private static func run(_ task: JSONValue, _ agent: String) -> Step {
+    private static func run(_ task: JSONValue, _ agent: String) -> ExchangeStep {
         let given = Given(agent: agent, id: task["id"]?.string ?? "", token: task["token"] ?? .null)
         return .ask(.get("/v1/agents?agent_id=\(agent)")) { known in
             let types = (known.body["agents"]?.elements?.first?["consumedEvents"]?.elements ?? []).compactMap(\.string)
@@ -62,12 +63,12 @@ package enum SoormaWorker {
         let id: String
         var token: JSONValue
 
-        func report(_ verb: String, _ what: (key: String, value: JSONValue)) -> Step {
+        func report(_ verb: String, _ what: (key: String, value: JSONValue)) -> ExchangeStep {
             let body = JSONValue.object([("agent_id", .string(agent)), ("token", token), what])
             return .ask(.post("/api/tasks/\(id)/\(verb)", body)) { _ in claim(agent) }
         }
 
-        func follow(_ answer: APIAnswer, _ execution: String) -> Step {
+        func follow(_ answer: APIResponse, _ execution: String) -> ExchangeStep {
             guard answer.isGood else { return report("fail", ("reason", .string(answer.message))) }
             switch answer.body["status"]?.string {
             case "completed": return report("complete", ("result", answer.body["output"] ?? .null))

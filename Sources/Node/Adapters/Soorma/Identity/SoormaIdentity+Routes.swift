@@ -1,76 +1,124 @@
+import Access
+import Engine
 import JSON
 import Kit
+import Soorma
 
 extension SoormaIdentity {
-    private static let tag = Tag(name: "Soorma: identity", label: "soorma_identity", asksWho: false, isSoorma: true)
-    private static let id = Operation.Parameter.path("principal_id", .wanted, "The principal.")
-    private static let subject = Schema.text(length: 1...255)
-    private static let foreign = Operation.Answer.refusal(403, "The tenant is another one than that of `X-Tenant-ID`.")
-    private static let principal = Operation.Content(
-        schema: .object([
-            .required("tenantDomainId", .name),
-            .required("principalType", .name, "`user`, `service`, and the like."),
-            .maybe("lifecycleState", .name, "All but `active` end its tokens."),
-            .orNull("externalRef", subject, "Its name; agents use the name that their events have as source."),
-        ]))
-    private static let shown = Operation.Answer.ok(
-        "The principal.",
-        .object([
-            .required("principal_id", .text()), .required("tenant_domain_id", .text()),
-            .required("lifecycle_state", .text()),
-        ]))
-    private static let unknown = Operation.Answer.refusal(404, "The tenant has no such principal.")
+    private static let tag = Tag("Soorma: identity", label: "soorma_identity", readsAgent: false, dialect: .soorma)
+    private static let foreign = "The tenant differs from that of `X-Tenant-ID`."
+    private static let unknown = "The tenant has no such principal."
 
-    package static let routes: [Endpoint<SoormaIdentityRequest>] = [
-        Endpoint(
-            method: .post, path: "/v1/identity/onboarding", tag: tag, summary: "Make a tenant",
-            about: "The SDK's `IDENTITY_SUPERUSER_API_KEY` is the operator's token.",
-            body: Operation.Content(
-                schema: .object([.orNull("bootstrapAdminExternalRef", subject)]), isRequired: false),
-            answers: [
-                .ok(
-                    "The tenant, and the key of its administrator.",
-                    .object([
-                        .required("tenant_domain_id", .text()), .required("platform_tenant_id", .text()),
-                        .required("bootstrap_admin_principal_id", .text()), .required("tenant_admin_api_key", .text()),
-                        .required("status", .text()),
-                    ]))
-            ], make: { _, _, head in SoormaIdentityRequest(.onboard, head) }),
-        Endpoint(
-            method: .post, path: "/v1/identity/principals", tag: tag, summary: "Add a principal", body: principal,
-            answers: [shown, foreign], make: { _, _, head in SoormaIdentityRequest(.createPrincipal, head) }),
-        Endpoint(
-            method: .put, path: "/v1/identity/principals/{principal_id}", tag: tag, summary: "Change a principal",
-            parameters: [id], body: principal, answers: [shown, foreign, unknown],
-            make: { path, _, head in SoormaIdentityRequest(.updatePrincipal(path["principal_id"] ?? ""), head) }),
-        Endpoint(
-            method: .post, path: "/v1/identity/principals/{principal_id}/revoke", tag: tag,
-            summary: "End a principal and its tokens", parameters: [id],
-            body: Operation.Content(schema: .object([]), isRequired: false), answers: [shown, unknown],
-            make: { path, _, head in SoormaIdentityRequest(.revokePrincipal(path["principal_id"] ?? ""), head) }),
-        Endpoint(
-            method: .post, path: "/v1/identity/tokens/issue", tag: tag, summary: "Issue a token",
+    /// All handlers but the first check the grant `manage cluster identity.TENANT`.
+    package static let routes: [Route<Self>] = [
+        Route(
+            .post, "/v1/identity/onboarding", "Create a tenant",
+            about: "The SDK's `IDENTITY_SUPERUSER_API_KEY` is the operator's token.", tag: tag,
+            needs: [.manage("access")]
+        ) { .ok(try onboard($1, &$2)) }.with { $0.attachment = NewToken.self },
+        Route(.post, "/v1/identity/principals", "Add a principal", tag: tag, needs: [], statuses: [403: foreign]) {
+            .ok(try save($1, as: nil, &$2))
+        },
+        Route(
+            .put, "/v1/identity/principals/{principal_id}", "Update a principal", tag: tag, needs: [],
+            statuses: [403: foreign, 404: unknown]
+        ) { (_, update: Update, tx) in .ok(try save(update.draft, as: update.id, &tx)) },
+        Route(
+            .post, "/v1/identity/principals/{principal_id}/revoke", "Revoke a principal and its tokens", tag: tag,
+            needs: [], statuses: [404: unknown]
+        ) { .ok(try revoke($1, &$2)) },
+        Route(
+            .post, "/v1/identity/tokens/issue", "Issue a token",
             about:
                 "It is valid for all protocols and for its tenant's memory; a `user` reaches only its own. "
-                + "It inherits the caller's denials and expiry.",
-            body: Operation.Content(
-                schema: .object([.required("principalId", .name), .maybe("issuanceType", .text(choices: ["platform"]))])
-            ),
-            answers: [
-                .ok("The token.", .object([.required("token", .text()), .required("token_type", .text())])), unknown,
-                .refusal(403, "The caller lacks a grant that the token would have, or may not claim the name."),
-                .refusal(409, "The principal is not active, or its name belongs to another agent."),
-            ], make: { _, _, head in SoormaIdentityRequest(.issueToken, head) }),
-        Endpoint(
-            method: .post, path: "/v1/identity/tenant-admin-credentials/rotate", tag: tag,
-            summary: "Change an administrator's key", body: Operation.Content(schema: .object([]), isRequired: false),
-            answers: [
-                .ok(
-                    "The new key. The old one has ended.",
-                    .object([
-                        .required("credential_id", .text()), .required("tenant_admin_api_key", .text()),
-                        .required("status", .text()),
-                    ]))
-            ], make: { _, _, head in SoormaIdentityRequest(.rotateAdminKey, head) }),
+                + "It inherits the caller's denials and expiry.", tag: tag, needs: [],
+            statuses: [
+                403: "The caller lacks a grant that the token would have, or may not claim the name.", 404: unknown,
+                409: "The principal is not active, or its name belongs to another agent.",
+            ]
+        ) { .ok(try issueToken($1, &$2)) }.with { $0.attachment = NewToken.self },
+        Route(
+            .post, "/v1/identity/tenant-admin-credentials/rotate", "Rotate an administrator's key", tag: tag, needs: [],
+            statuses: [200: "The new key. The old one is revoked."]
+        ) { .ok(try rotateKey($1, &$2)) }.with { $0.attachment = NewToken.self },
+    ]
+}
+
+private let subject = JSONType<Name>.name(bytes: 1...255)
+
+// MARK: - Requests
+
+struct Onboarding: SoormaBody {
+    var name: Name?
+    static let fields: [JSONField<Self>] = [.field("bootstrapAdminExternalRef", \.name, .optional(subject))]
+}
+
+struct PrincipalDraft: SoormaBody {
+    var tenant: Name = "", type: Name = "", state: Name = "active", name: Name?, tenancy = Tenancy()
+
+    static let fields: [JSONField<Self>] = [
+        .required("tenantDomainId", \.tenant, .name),
+        .required("principalType", \.type, .name, "`user`, `service`, and the like."),
+        .field("lifecycleState", \.state, .name, "Any state but `active` revokes its tokens."),
+        .field("externalRef", \.name, .optional(subject), "Its name. For an agent, the `source` of its events."),
+        .inline(\.tenancy),
+    ]
+}
+
+private struct Update: SoormaBody {
+    var id: Name = "", draft = PrincipalDraft()
+    static let fields: [JSONField<Self>] = [.required("principal_id", \.id, .anyName), .inline(\.draft)]
+}
+
+/// A request whose body is optional and not used.
+struct TenantRequest: JSONRecord {
+    var tenancy = Tenancy(), body: JSONValue = [:]
+    static let fields: [JSONField<Self>] = [.inline(\.tenancy), .body(\.body, .object, isRequired: false)]
+}
+
+struct Revocation: JSONRecord {
+    var id: Name = "", request = TenantRequest()
+    static let fields: [JSONField<Self>] = [.required("principal_id", \.id, .anyName), .inline(\.request)]
+}
+
+struct TokenRequest: SoormaBody {
+    var principal: Name = "", issuance = "platform", tenancy = Tenancy()
+
+    static let fields: [JSONField<Self>] = [
+        .required("principalId", \.principal, .name), .inline(\.tenancy),
+        .field(
+            "issuanceType", \.issuance,
+            .oneOf(["platform"]).converting(
+                expecting: "platform: this cluster issues platform tokens; it accepts those of others with --jwks",
+                read: { $0 }, write: { $0 })),
+    ]
+}
+
+// MARK: - Responses
+
+struct NewTenant: JSONView {
+    let tenant: Name, admin: Name, key: String
+
+    static let fields: [JSONField<Self>] = [
+        .computed("tenant_domain_id", \.tenant, .anyName), .computed("platform_tenant_id", \.tenant, .anyName),
+        .computed("bootstrap_admin_principal_id", \.admin, .anyName), .computed("tenant_admin_api_key", \.key, .text),
+        .computed("status", { _ in "active" }, .text),
+    ]
+}
+
+struct IssuedToken: JSONView {
+    let token: String
+
+    static let fields: [JSONField<Self>] = [
+        .computed("token", \.token, .text), .computed("token_type", { _ in "Bearer" }, .text),
+    ]
+}
+
+struct RotatedKey: JSONView {
+    let id: String, key: String
+
+    static let fields: [JSONField<Self>] = [
+        .computed("credential_id", \.id, .text), .computed("tenant_admin_api_key", \.key, .text),
+        .computed("status", { _ in "active" }, .text),
     ]
 }

@@ -11,7 +11,7 @@ extension DocumentKind {
 }
 
 /// The event types or the schemas that agents registered, by name: one document each, with a field for each of its
-/// variants. Variants are topics of event types, or versions of schemas. Nothing is ever removed, so the bounds hold
+/// variants. Variants are topics of event types, or versions of schemas. Nothing is ever removed, so the limits hold
 /// for good.
 struct Catalog: Sendable {
     struct Variant: Sendable {
@@ -19,11 +19,13 @@ struct Catalog: Sendable {
         let document: String
         let field: String
         /// The topic or the version.
-        let name: String
+        let name: Name
         fileprivate let stamp: HybridTimestamp
         /// For an event type: whether nodes enforce its schema, and the name of that schema if it has one.
         var isEnforced = false
-        var schemaName: String?
+        var schemaName: Name?
+
+        func definition(_ tx: borrowing Transaction) -> [UInt8]? { tx.documents.value(of: field, in: document) }
     }
 
     private let kind: DocumentKind
@@ -34,9 +36,9 @@ struct Catalog: Sendable {
     var maximumVariants = 100
     /// Documents that have changed since they were last read.
     var stale = StaleDocuments()
-    private var entries: [[UInt8]: [Variant]] = [:]
+    private var entries: [Name: [Variant]] = [:]
     /// The enforced variants, so that finding them takes no walk over all entries.
-    private var enforcedEntries: [[UInt8]: [Variant]] = [:]
+    private var enforcedEntries: [Name: [Variant]] = [:]
 
     init(_ kind: DocumentKind, prefix: String) { (self.kind, self.prefix) = (kind, prefix) }
 
@@ -45,10 +47,10 @@ struct Catalog: Sendable {
     /// The enforced variants, in no particular order.
     var enforced: [Variant] { enforcedEntries.values.flatMap { $0 } }
     /// Of event types the definition that was written last comes first, of schemas the highest version.
-    func variants(of name: String) -> [Variant] { entries[Array(name.utf8)] ?? [] }
+    func variants(of name: Name) -> [Variant] { entries[name] ?? [] }
     /// The variants of all names, in the order of the names.
     var all: some Sequence<Variant> {
-        entries.sorted { $0.key.lexicographicallyPrecedes($1.key) }.lazy.flatMap(\.value)
+        entries.sorted { $0.key < $1.key }.lazy.flatMap(\.value)
     }
 
     /// Reads the documents that have changed.
@@ -59,7 +61,7 @@ struct Catalog: Sendable {
         for key in isEverything ? tx.keys(of: kind) : keys {
             var found = read(key, tx.documents, tx.meter)
             if kind == .schema {
-                let versions = found.map { (number: SemanticVersion(Array($0.name.utf8)), variant: $0) }
+                let versions = found.map { (number: SemanticVersion($0.name.bytes), variant: $0) }
                 found = versions.sorted { $1.number < $0.number }.map(\.variant)
             } else {
                 found.sort { $1.stamp < $0.stamp }
@@ -71,7 +73,7 @@ struct Catalog: Sendable {
     }
 
     /// Reads the variants of one name. Only definitions that have changed are parsed.
-    private func read(_ key: [UInt8], _ documents: DocumentMap, _ meter: Meter) -> [Variant] {
+    private func read(_ key: Name, _ documents: DocumentMap, _ meter: Meter) -> [Variant] {
         let (document, known) = (kind.name(key), entries[key] ?? [])
         let bytes = Array(document.utf8)
         var found: [Variant] = []
@@ -82,13 +84,13 @@ struct Catalog: Sendable {
                 return
             }
             let definition = kind == .eventType ? meter.parse(value) : nil
-            var name = field.utf8.starts(with: prefix.utf8) ? field.dropping(bytes: prefix.utf8.count) : nil
+            var name = field.dropping(prefix: prefix)
             // Before event types had several topics, they had one definition, which names its topic.
             if field == "definition" { name = definition?["topic"]?.string }
             guard let name else { return }
-            var variant = Variant(document: document, field: field, name: name, stamp: stamp)
+            var variant = Variant(document: document, field: field, name: Name(name), stamp: stamp)
             variant.isEnforced = definition?["enforced"] == .bool(true)
-            if variant.isEnforced { variant.schemaName = definition?["payloadSchemaName"]?.string }
+            if variant.isEnforced { variant.schemaName = definition?["payloadSchemaName"]?.string.map { Name($0) } }
             found.append(variant)
         }
         return found

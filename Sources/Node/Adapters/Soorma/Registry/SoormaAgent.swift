@@ -2,51 +2,58 @@ import Agents
 import JSON
 
 /// An agent as Soorma's registry shows it: what its SDK sent, unless another protocol has changed it since. An agent
-/// that no SDK registered gets the members that SDKs require.
-struct SoormaAgent {
-    /// With the version that the SDK appends.
-    let name: String
-    /// As the SDK's model `AgentDefinition` has it.
-    let json: JSONValue
-    private let consumed: [String]
-    private let produced: [String]
+/// that no SDK registered gets the fields that SDKs require.
+struct SoormaAgent: Listed {
+    let id: Name, name: Name
+    private let description: String, capabilities: [JSONValue], shownConsumed: [Name], shownProduced: [Name]
+    private var others: AgentChanges.Fields
+    /// The events that it states, and those of its capabilities.
+    private let consumed: [Name], produced: [Name]
 
-    private static let ownMembers = [
-        "agentId", "name", "description", "capabilities", "consumedEvents", "producedEvents",
+    static let listName = "agents"
+    static let schemaName: String? = "ServiceAgent"
+    static let fields: [JSONField<Self>] = [
+        .computed("agentId", \.id, .anyName),
+        .computed("name", \.name, .anyName, "Usually with a version after a colon."),
+        .computed("description", \.description, .text),
+        .computed(
+            "capabilities", \.capabilities, .list(of: .object),
+            "As they were sent. Plain names, and those of other protocols, get the fields that SDKs require."),
+        .computed("consumedEvents", \.shownConsumed, .list(of: .anyName), "As stated, or those of the capabilities."),
+        .computed("producedEvents", \.shownProduced, .list(of: .anyName), "As stated, or those of the capabilities."),
+        .rest(\.others),
     ]
+    private static let ownFields = fieldNames
 
     init(_ view: AgentView) {
-        let sent = view.value(.soorma).flatMap { try? JSONValue($0) } ?? .object([])
-        let capabilities = Self.capabilities(of: view, sent["capabilities"]?.elements ?? [])
+        let sent = view.value(.definition).flatMap { try? JSONValue($0) } ?? .object([])
+        let found = Self.capabilities(of: view, sent["capabilities"]?.elements ?? [])
         var (events, stated) = (AgentEvents(), AgentEvents(statedBy: sent))
-        for capability in capabilities { events.add(capability: capability.value) }
+        for capability in found { events.add(capability: capability.value) }
         (consumed, produced) = (events.consumed + stated.consumed, events.produced + stated.produced)
-        name = sent["name"]?.string ?? view.id
-
-        /// The events as the SDK stated them, else those of the capabilities.
-        func shown(_ member: String, _ events: [String]) -> JSONValue {
-            if let stated = sent[member], stated.elements != nil { return stated }
-            var seen: Set<[UInt8]> = []
-            return .texts(events.filter { seen.insert(Array($0.utf8)).inserted })
+        (id, name) = (view.id, sent["name"]?.string.map { Name($0) } ?? view.id)
+        (description, capabilities) = (view.text(.description) ?? "", found.map(\.shown))
+        func distinct(_ events: [Name]) -> [Name] {
+            var seen: Set<Name> = []
+            return events.filter { seen.insert($0).inserted }
         }
-        var members: [(key: String, value: JSONValue)] = [
-            ("agentId", .string(view.id)), ("name", .string(name)),
-            ("description", .string(view.text(.description) ?? "")),
-            ("capabilities", .array(capabilities.map(\.shown))),
-            ("consumedEvents", shown("consumedEvents", events.consumed)),
-            ("producedEvents", shown("producedEvents", events.produced)),
-        ]
-        if case .object(let others) = sent { members += others.filter { !Self.ownMembers.contains($0.key) } }
-        json = .object(members)
+        shownConsumed = sent["consumedEvents"]?.elements == nil ? distinct(events.consumed) : stated.consumed
+        shownProduced = sent["producedEvents"]?.elements == nil ? distinct(events.produced) : stated.produced
+        others = sent.fields(except: Self.ownFields).map { (Name($0.key), $0.value) }
+    }
+
+    /// The number of JSON values in it, for the meter.
+    var valueCount: Int {
+        (capabilities + others.map(\.value)).reduce(7 + shownConsumed.count + shownProduced.count) {
+            $0 + $1.valueCount
+        }
     }
 
     /// Whether a search finds the agent. Its name may leave out the version.
-    func matches(name: String?, consumed: String?, produced: String?) -> Bool {
-        func has(_ texts: [String], _ text: String?) -> Bool {
-            text.map { text in texts.contains { $0.isSame(as: text) } } ?? true
-        }
-        return has([self.name, AgentEvents.unversioned(self.name)], name) && has(self.consumed, consumed)
-            && has(self.produced, produced)
+    func matches(_ query: AgentQuery) -> Bool {
+        func has(_ names: [Name], _ wanted: Name?) -> Bool { wanted.map(names.contains) ?? true }
+        return has([name, AgentEvents.unversioned(name)], query.name) && has(consumed, query.discovery.consumed)
+            && has(produced, query.produced)
     }
 
     // MARK: - Capabilities
@@ -57,10 +64,10 @@ struct SoormaAgent {
         of view: AgentView, _ sent: [JSONValue]
     ) -> [(value: JSONValue, shown: JSONValue)] {
         let stored = Dictionary(view[.capability].map { ($0.name, $0.value) }) { $1 }
-        let names = sent.map { Array((AgentCapability.name(of: $0) ?? "").utf8) }
+        let names = sent.map { AgentCapability.name(of: $0) ?? "" }
         let counts = Dictionary(names.map { ($0, 1) }, uniquingKeysWith: +)
         var found: [(value: JSONValue, shown: JSONValue)] = []
-        func addStored(_ name: [UInt8], _ value: [UInt8]) {
+        func addStored(_ name: Name, _ value: [UInt8]) {
             let value = (try? JSONValue(value)) ?? .null
             found.append((value, completed(value, name)))
         }
@@ -77,45 +84,45 @@ struct SoormaAgent {
         return found
     }
 
-    /// A capability with all members that an SDK's model requires. The SDK fills in the same for capabilities that are
+    /// A capability with all fields that an SDK's model requires. The SDK fills in the same for capabilities that are
     /// mere names.
-    private static func completed(_ value: JSONValue, _ name: [UInt8]) -> JSONValue {
-        var members = Members(value)
-        let task = members.take("taskName", "task_name")?.string ?? String(decoding: name, as: UTF8.self)
-        let about = members.take("description")?.string ?? "Capability: \(task)"
-        let consumed = members.take("consumedEvent", "consumed_event")
-        let produced = members.take("producedEvents", "produced_events")?.elements ?? []
+    private static func completed(_ value: JSONValue, _ name: Name) -> JSONValue {
+        var fields = Fields(value)
+        let task = fields.take("taskName", "task_name")?.string ?? name.text
+        let about = fields.take("description")?.string ?? "Capability: \(task)"
+        let consumed = fields.take("consumedEvent", "consumed_event")
+        let produced = fields.take("producedEvents", "produced_events")?.elements ?? []
         return .object(
             [
                 ("taskName", .string(task)), ("description", .string(about)),
                 ("consumedEvent", completed(event: consumed ?? .null, of: task)),
                 ("producedEvents", .array(produced.map { completed(event: $0, of: task) })),
-            ] + members.list)
+            ] + fields.list)
     }
 
     private static func completed(event: JSONValue, of task: String) -> JSONValue {
-        var members = Members(event)
+        var fields = Fields(event)
         let name = AgentEvents.name(of: event)
-        _ = members.take("eventName", "event_name")
-        let topic = members.take("topic")?.string ?? "action-requests"
-        let about = members.take("description")?.string
+        _ = fields.take("eventName", "event_name")
+        let topic = fields.take("topic")?.string ?? "action-requests"
+        let about = fields.take("description")?.string
         return .object(
             [
-                ("eventName", .string(name ?? "unknown")), ("topic", .string(topic)),
+                ("eventName", .name(name ?? "unknown")), ("topic", .string(topic)),
                 (
                     "description",
                     .string(about ?? (name == nil ? "Placeholder event for capability: \(task)" : ""))
                 ),
-            ] + members.list)
+            ] + fields.list)
     }
 
-    /// The members of an object that have still to be looked at.
-    private struct Members {
+    /// The fields of an object that have not been taken yet.
+    private struct Fields {
         var list: [(key: String, value: JSONValue)] = []
 
-        init(_ value: JSONValue) { if case .object(let members) = value { list = members } }
+        init(_ value: JSONValue) { if case .object(let fields) = value { list = fields } }
 
-        /// Removes the members of these names, and returns the last one's value.
+        /// Removes the fields of these names, and returns the last one's value.
         mutating func take(_ names: String...) -> JSONValue? {
             defer { list.removeAll { names.contains($0.key) } }
             return list.last { names.contains($0.key) }?.value

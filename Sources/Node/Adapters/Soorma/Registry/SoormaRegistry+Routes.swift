@@ -1,224 +1,146 @@
 import Engine
 import JSON
 import Kit
+import Soorma
 
 extension SoormaRegistry {
-    package static let routes: [Endpoint<SoormaRegistryRequest>] = agentRoutes + eventRoutes + schemaRoutes
+    package static let routes: [Route<Self>] = agentRoutes + catalogRoutes
 
-    private static let tag = Tag(name: "Soorma: registry", label: "soorma_registry", asksWho: false, isSoorma: true)
+    private static let tag = Tag("Soorma: registry", label: "soorma_registry", readsAgent: false, dialect: .soorma)
 
-    // MARK: - Agents
-
-    private static let agentRoutes: [Endpoint<SoormaRegistryRequest>] = [
-        Endpoint(
-            method: .post, path: "/v1/agents", tag: tag, summary: "Register an agent",
+    /// The handlers that write check that the caller may act as the agent.
+    private static let agentRoutes: [Route<Self>] = [
+        Route(
+            .post, "/v1/agents", "Register an agent",
             about: """
-                If the agent is registered already, this replaces what was said before. The same agent is seen under \
-                `/api/manifests` and `/api/registry/agents`. Names may be written as in `agent_id`, too, and all may \
-                stand in the body itself.
-                """,
-            body: Operation.Content(
-                schema: .anyOf([
-                    .object([.required("agent", .named("ServiceAgentDraft"))]), .named("ServiceAgentFlat"),
-                ])),
-            answers: [
-                .ok("It is registered.", .named("ServiceAgentRegistered")),
-                .refusal(507, "There are as many agents as may be."),
-            ],
-            make: { _, _, _ in .registerAgent }),
-        Endpoint(
-            method: .get, path: "/v1/agents", tag: tag, summary: "Find agents",
+                This replaces an earlier registration. The same agent appears under `/api/manifests` and \
+                `/api/registry/agents`. Field names may also be written like `agent_id`, and the body may be the agent \
+                itself.
+                """, tag: tag, needs: [], statuses: [507: "The limit of agents is reached."],
+            rawBody: Either<Wrapped<AgentDraft>, FlatAgent>.self
+        ) { (_, _: NoInput, body, tx) in try register(AgentDraft.read(body).draft, &tx) },
+        Route(
+            .get, "/v1/agents", "Find agents",
             about: """
-                In the order of their ids, at most 10,000. All conditions have to hold. Agents that other protocols \
-                introduced are among them.
-                """,
-            parameters: [
-                .query("agent_id", .text(), "Only this agent."),
-                .query("name", .text(), "Only agents of this name; the version behind the colon may be left out."),
-                .query("consumed_event", .text(), "Only agents that consume this event."),
-                .query("produced_event", .text(), "Only agents that produce this event."),
-                .query(
-                    "include_expired", .text(choices: ["true", "false", "True", "False", "1", "0"]),
-                    "`true` also shows agents without a sign of life for 300 s that are connected nowhere."),
-            ],
-            answers: [.ok("The agents.", .named("ServiceAgents"))], headers: ["Hypha-Reachable"],
-            make: { _, query, _ in
-                .agents(
-                    id: query["agent_id"], name: query["name"], consumedEvent: query["consumed_event"],
-                    producedEvent: query["produced_event"],
-                    includeExpired: try query.flag("include_expired", default: false))
-            }),
-        Endpoint(
-            method: .get, path: "/v1/agents/discover", tag: tag, summary: "Find agents that are there",
-            about: "As `GET /v1/agents`, without those that have expired.",
-            parameters: [.query("consumed_event", .text(), "Only agents that consume this event.")],
-            answers: [.ok("The agents.", .named("ServiceAgents"))], headers: ["Hypha-Reachable"],
-            make: { _, query, _ in
-                .agents(
-                    id: nil, name: nil, consumedEvent: query["consumed_event"], producedEvent: nil,
-                    includeExpired: false)
-            }),
-        heartbeat(.put), heartbeat(.post),
-        Endpoint(
-            method: .delete, path: "/v1/agents/{agent_id}", tag: tag, summary: "Remove an agent",
-            about: "The agent retires, as with `DELETE /api/manifests/{agent_id}`.", parameters: [agentID],
-            answers: [.noContent("It is gone."), .refusal(404, "No agent of this id is registered.")],
-            make: { path, _, _ in .removeAgent(path["agent_id"] ?? "") }),
+                At most 10,000 agents that meet all conditions, ordered by id. They include those of other protocols.
+                """, tag: tag, needs: [.read(.agent)], traits: .list
+        ) { .ok(try find($1, &$2)) },
+        Route(
+            .get, "/v1/agents/discover", "Find live agents", about: "Like `GET /v1/agents`, without expired agents.",
+            tag: tag, needs: [.read(.agent)], traits: .list
+        ) { .ok(try find(AgentQuery(discovery: $1), &$2)) },
+        heartbeatRoute(.put), heartbeatRoute(.post),
+        Route(
+            .delete, "/v1/agents/{agent_id}", "Remove an agent",
+            about: "The agent retires, as with `DELETE /api/manifests/{agent_id}`.", tag: tag, needs: [],
+            statuses: [404: "No agent with this id is registered."]
+        ) { try remove($1, &$2) },
     ]
-
-    private static let agentID = Operation.Parameter.path("agent_id", .name, "The agent's id.")
 
     /// SDKs send `PUT`, and older ones `POST`.
-    private static func heartbeat(_ method: Method) -> Endpoint<SoormaRegistryRequest> {
-        Endpoint(
-            method: method, path: "/v1/agents/{agent_id}/heartbeat", tag: tag, summary: "A sign of life",
-            about: "Written every 10 s at most, so send one every 10 s to 100 s.", parameters: [agentID],
-            answers: [
-                .ok("It was noted.", .named("ServiceAgentRegistered")),
-                .refusal(404, "No agent of this id is registered: register again."),
-            ],
-            make: { path, _, _ in .heartbeat(agent: path["agent_id"] ?? "") })
+    private static func heartbeatRoute(_ method: Method) -> Route<Self> {
+        Route(
+            method, "/v1/agents/{agent_id}/heartbeat", "Send a heartbeat",
+            about: "At most one is stored every 10 s, so send one every 10 s to 100 s.", tag: tag, needs: [],
+            statuses: [404: "No agent with this id is registered: register again."]
+        ) { try heartbeat($1, &$2) }
     }
 
-    // MARK: - Event types and schemas
-
-    private static let eventRoutes: [Endpoint<SoormaRegistryRequest>] = [
-        Endpoint(
-            method: .post, path: "/v1/events", tag: tag, summary: "Describe a type of events",
+    private static let catalogRoutes: [Route<Self>] = [
+        Route(
+            .post, "/v1/events", "Register an event type",
             about: """
-                An event type has one description for each topic; sent again, it is replaced. All may stand in the \
-                body itself.
-                """,
-            body: Operation.Content(
-                schema: .anyOf([.object([.required("event", .named("EventTypeDraft"))]), .named("EventTypeDraft")])),
-            answers: [
-                .ok("It is registered.", .object([.required("eventName", .text())] + success)),
-                .refusal(507, "There are as many as may be."),
-            ],
-            make: { _, _, _ in .registerEvent }),
-        Endpoint(
-            method: .get, path: "/v1/events", tag: tag, summary: "Find types of events",
-            about: """
-                In the order of their names, those of several topics once for each, the last description first. All \
-                conditions have to hold.
-                """,
-            parameters: [
-                .query("event_name", .text(), "Only the one of this name."),
-                .query("topic", .text(), "Only those on this topic."),
-            ],
-            answers: [
-                .ok(
-                    "The types, as they were described.",
-                    .object([.required("events", .array(.named("EventTypeDefinition"))), .required("count", .count)]))
-            ], headers: ["Hypha-Reachable"],
-            make: { _, query, _ in .events(name: query["event_name"], topic: query["topic"]) }),
+                An event type has one definition for each topic, which a later one replaces. The body may be the \
+                definition itself.
+                """, tag: tag, needs: [.write(.cluster, "registry")],
+            statuses: [507: "The limit of event types, or of topics of this one, is reached."],
+            rawBody: Either<Wrapped<EventType>, EventType>.self
+        ) { (registry, _: NoInput, body, tx) in try registry.registerEvent(body, &tx) },
+        Route(
+            .get, "/v1/events", "Find event types",
+            about: "The definitions that meet all conditions, ordered by name. Of one name, the newest comes first.",
+            tag: tag, needs: [.read(.cluster, "registry")], traits: .list
+        ) { .ok(try $0.findEvents($1, $2)) },
+        Route(
+            .post, "/v1/schemas", "Register a version of a schema",
+            about: "This replaces the same version. The body may be the schema's definition itself.", tag: tag,
+            needs: [.write(.cluster, "registry")],
+            statuses: [507: "The limit of schemas, or of versions of this one, is reached."],
+            rawBody: Either<Wrapped<SchemaVersion>, SchemaVersion>.self
+        ) { (registry, _: NoInput, body, tx) in try registry.registerSchema(body, &tx) },
+        Route(
+            .get, "/v1/schemas", "List schemas",
+            about: "All versions of all schemas, ordered by name. Of one name, the highest version comes first.",
+            tag: tag, needs: [.read(.cluster, "registry")], traits: .list
+        ) { .ok(try $0.findSchemas($1, $2)) },
+        Route(
+            .get, "/v1/schemas/{schema_name}", "Get the latest version of a schema",
+            about: "The highest by Semantic Versioning 2.0.0. Texts that are not versions rank lowest.", tag: tag,
+            needs: [.read(.cluster, "registry")], statuses: [404: "No schema has this name."]
+        ) { (registry, path: SchemaPath, tx) in .ok(try registry.schema(path.name, version: nil, tx)) },
+        Route(
+            .get, "/v1/schemas/{schema_name}/versions/{version}", "Get a version of a schema", tag: tag,
+            needs: [.read(.cluster, "registry")], statuses: [404: "There is no such version."]
+        ) { (registry, path: VersionPath, tx) in .ok(try registry.schema(path.schema.name, version: path.version, tx))
+        },
     ]
+}
 
-    private static let schemaName = Operation.Parameter.path(
-        "schema_name", .wanted, "The schema's name; a slash comes as `%2F`.")
+// MARK: - Paths and queries
 
-    private static let schemaRoutes: [Endpoint<SoormaRegistryRequest>] = [
-        Endpoint(
-            method: .post, path: "/v1/schemas", tag: tag, summary: "Register a version of a schema",
-            about: "Sent again, a version is replaced. All may stand in the body itself.",
-            body: Operation.Content(
-                schema: .anyOf([
-                    .object([.required("schema", .named("PayloadSchemaDraft"))]), .named("PayloadSchemaDraft"),
-                ])),
-            answers: [
-                .ok(
-                    "It is registered.",
-                    .object([.required("schemaName", .text()), .required("version", .text())] + success)),
-                .refusal(507, "There are as many schemas, or versions of this one, as may be."),
-            ],
-            make: { _, _, _ in .registerSchema }),
-        Endpoint(
-            method: .get, path: "/v1/schemas", tag: tag, summary: "List schemas",
-            about: "Every version of every schema: in the order of their names, the highest version first.",
-            parameters: [.query("owner_agent_id", .text(), "Only versions that this agent owns.")],
-            answers: [
-                .ok(
-                    "The versions, as they were registered.",
-                    .object([.required("schemas", .array(.named("PayloadSchema"))), .required("count", .count)]))
-            ], headers: ["Hypha-Reachable"],
-            make: { _, query, _ in .schemas(owner: query["owner_agent_id"]) }),
-        Endpoint(
-            method: .get, path: "/v1/schemas/{schema_name}", tag: tag, summary: "A schema's latest version",
-            about: "The highest by Semantic Versioning 2.0.0; names that are no version come below all that are.",
-            parameters: [schemaName],
-            answers: [.ok("The schema.", .named("PayloadSchema")), .refusal(404, "No schema has this name.")],
-            make: { path, _, _ in .schema(name: path["schema_name"] ?? "", version: nil) }),
-        Endpoint(
-            method: .get, path: "/v1/schemas/{schema_name}/versions/{version}", tag: tag,
-            summary: "One version of a schema", parameters: [schemaName, .path("version", .wanted, "The version.")],
-            answers: [.ok("The schema.", .named("PayloadSchema")), .refusal(404, "There is no such version.")],
-            make: { path, _, _ in .schema(name: path["schema_name"] ?? "", version: path["version"]) }),
+struct AgentPath: JSONRecord {
+    var agent: Name = ""
+    static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The agent's id.")]
+}
+
+struct Discovery: JSONRecord {
+    var consumed: Name?
+    static let fields: [JSONField<Self>] = [
+        .field("consumed_event", \.consumed, .optional(.anyName), "Only agents that consume this event.")
     ]
+}
 
-    // MARK: - Schemas
+struct AgentQuery: JSONRecord {
+    var id: Name?, name: Name?, discovery = Discovery(), produced: Name?, includesExpired = false
 
-    private static let success: [Schema.Property] = [.required("success", .boolean()), .required("message", .text())]
-    private static let eventNames = Schema.optional(.array(.text(length: 0...1_024), length: 0...1_000))
-    /// Texts, or objects as SDKs send them.
-    private static let capabilities = Schema.array(
-        .anyOf([.name, .object([.required("taskName", .name)]), .object([.required("task_name", .name)])]),
-        length: 0...1_000)
+    static let fields: [JSONField<Self>] = [
+        .field("agent_id", \.id, .optional(.anyName), "Only this agent."),
+        .field(
+            "name", \.name, .optional(.anyName), "Only agents with this name. The version after the colon is optional."),
+        .inline(\.discovery),
+        .field("produced_event", \.produced, .optional(.anyName), "Only agents that produce this event."),
+        .field(
+            "include_expired", \.includesExpired, .bool,
+            "Include agents that are not connected and have sent no heartbeat for 300 s."),
+    ]
+}
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "ServiceAgentDraft",
-            schema: .object([
-                .required("agentId", .name), .required("name", .name), .orNull("description", .text()),
-                .orNull("capabilities", capabilities, "Kept and shown as they came."),
-                .orNull("consumedEvents", eventNames), .orNull("producedEvents", eventNames),
-                .orNull("agentType", .name, "`soorma` by default."),
-            ])),
-        NamedSchema(
-            name: "ServiceAgentFlat",
-            schema: .object([
-                .required("agent_id", .name), .required("name", .name), .orNull("agent_type", .name),
-                .orNull("capabilities", capabilities), .orNull("events_consumed", eventNames),
-                .orNull("events_produced", eventNames),
-            ])),
-        NamedSchema(
-            name: "ServiceAgentRegistered", schema: .object([.required("agentId", .text())] + success)),
-        NamedSchema(
-            name: "ServiceAgents",
-            schema: .object([.required("agents", .array(.named("ServiceAgent"))), .required("count", .count)])),
-        NamedSchema(
-            name: "ServiceAgent",
-            schema: .object([
-                .required("agentId", .text()), .required("name", .text(), "Mostly with a version behind a colon."),
-                .required("description", .text()),
-                .required(
-                    "capabilities", .array(.object([])),
-                    "As they came; those of other protocols, and mere names, with all members that SDKs require."),
-                .required("consumedEvents", .array(.text()), "As stated, or those of the capabilities."),
-                .required("producedEvents", .array(.text()), "As stated, or those of the capabilities."),
-            ])),
-        NamedSchema(
-            name: "EventTypeDraft",
-            schema: .object([
-                .required("eventName", .name), .required("topic", .name), .orNull("description", .text()),
-                .orNull("payloadSchemaName", .name), .orNull("payloadSchema", .object([]), "In place of a name."),
-                .orNull("enforced", .boolean(), "Events whose `data` do not fit are refused, at every node."),
-            ])),
-        NamedSchema(
-            name: "EventTypeDefinition",
-            schema: .object([
-                .required("eventName", .text()), .required("topic", .text()), .required("description", .text()),
-            ])),
-        NamedSchema(
-            name: "PayloadSchemaDraft",
-            schema: .object([
-                .required("schemaName", .name), .required("version", .text(length: 1...128)),
-                .required("jsonSchema", .object([])), .orNull("description", .text()), .orNull("ownerAgentId", .name),
-            ])),
-        NamedSchema(
-            name: "PayloadSchema",
-            schema: .object([
-                .required("schemaName", .text()), .required("version", .text()), .required("jsonSchema", .object([])),
-                .required("createdAt", .time), .required("updatedAt", .time),
-            ])),
+struct EventQuery: JSONRecord {
+    var name: Name?, topic: Name?
+
+    static let fields: [JSONField<Self>] = [
+        .field("event_name", \.name, .optional(.anyName), "Only the type with this name."),
+        .field("topic", \.topic, .optional(.anyName), "Only types on this topic."),
+    ]
+}
+
+struct SchemaQuery: JSONRecord {
+    var owner: Name?
+    static let fields: [JSONField<Self>] = [
+        .field("owner_agent_id", \.owner, .optional(.anyName), "Only versions that this agent owns.")
+    ]
+}
+
+private struct SchemaPath: JSONRecord {
+    var name: Name = ""
+    static let fields: [JSONField<Self>] = [
+        .required("schema_name", \.name, .anyName, "The schema's name; a slash is written `%2F`.")
+    ]
+}
+
+private struct VersionPath: JSONRecord {
+    var schema = SchemaPath(), version: Name = ""
+    static let fields: [JSONField<Self>] = [
+        .inline(\.schema), .required("version", \.version, .anyName, "The version."),
     ]
 }

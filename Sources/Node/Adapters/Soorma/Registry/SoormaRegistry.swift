@@ -1,6 +1,5 @@
 import Agents
 import CRDT
-import Chats
 import Engine
 import Gossip
 import JSON
@@ -10,97 +9,34 @@ import Soorma
 /// Soorma's registry (docs/reference/soorma-registry.md). Its agents are the agents of every protocol; event types and schemas
 /// are documents of its own.
 package struct SoormaRegistry: Service {
-    package typealias Request = SoormaRegistryRequest
-
     package static let declarations = Declarations(reportedFields: [.eventType: .all, .schema: .all])
 
     var eventTypes = Catalog(.eventType, prefix: "definition/")
     var schemas = Catalog(.schema, prefix: "version/")
-    /// What events have to be like may have changed.
+    /// The schemas that events have to fit may have changed.
     private var areRulesStale = false
     /// Event types and schemas refused at a bound.
     var refused = 0
 
     package init() {}
 
-    package mutating func answer(
-        _ request: SoormaRegistryRequest, _ call: Call, _ body: RawSpan, _ agents: inout Agents, _ chats: inout Chats,
-        _ tx: inout Transaction
-    ) throws(NodeError) {
-        if request.traits.kind == .write { try tx.cluster.checkWritable() }
-        eventTypes.refresh(tx)
-        schemas.refresh(tx)
-        switch request {
-        case .registerAgent: try register(call, body, &agents, &tx)
-        case .agents(let id, let name, let consumed, let produced, let includeExpired):
-            let found = id.map { [$0] } ?? agents.find(name: name, consumed: consumed, produced: produced, tx)
-            var left = Self.maximumAgents
-            let now = tx.now
-            reaction.reply(call.id, "agents", list: found) { id, out in
-                guard left > 0, !tx.meter.isExhausted, tx.may(.read, .agent, id),
-                    let view = AgentView(id, tx.documents),
-                    includeExpired || !agents.isOffline(view, tx, now: now)
-                else { return false }
-                let agent = SoormaAgent(view)
-                tx.meter.charge(steps: 2 * agent.json.valueCount)
-                guard agent.matches(name: name, consumed: consumed, produced: produced) else { return false }
-                out += agent.json.encoded()
-                left -= 1
-                return true
-            }
-        case .heartbeat(let agent):
-            let (_, reply) = try agents.heartbeat(of: agent, by: .node(as: agent), &tx)
-            confirm(call, [("agentId", .string(agent))], "Heartbeat noted.", stamp: reply.stamp)
-        case .removeAgent(let agent):
-            try agents.retire(agent, Call(id: call.id, caller: .node(as: agent)), &chats, &tx)
-        case .registerEvent: try registerEvent(call, body, &tx)
-        case .events(let name, let topic):
-            if name == nil {
-                try tx.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
-            }
-            let all = name.map { eventTypes.variants(of: $0) } ?? Array(eventTypes.all)
-            list(call, "events", all.filter { topic?.isSame(as: $0.name) ?? true }, &tx)
-        case .registerSchema: try registerSchema(call, body, &tx)
-        case .schemas(let owner):
-            try tx.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
-            let owner = owner.map { JSONValue.string($0).encoded() }
-            let found = schemas.all.filter {
-                owner == nil || tx.documents.value(of: Self.ownerPrefix + $0.name, in: $0.document) == owner
-            }
-            list(call, "schemas", found, &tx)
-        case .schema(let name, let version):
-            let variant = schemas.variants(of: name).first { version?.isSame(as: $0.name) ?? true }
-            guard let variant, let schema = tx.documents.value(of: variant.field, in: variant.document) else {
-                let which = version.map { " in version \($0.shown)" } ?? ""
-                throw .notFound("no schema \(name.shown)\(which) is registered; see GET /v1/schemas")
-            }
-            reaction.reply(call.id) { $0 += schema }
-        }
-    }
-
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        switch change {
-        case .document(.eventType, let key):
-            eventTypes.stale.note(key)
-            areRulesStale = true
-        case .document(.schema, let key):
-            schemas.stale.note(key)
-            areRulesStale = true
-        case .everything:
-            areRulesStale = true
-            eventTypes.stale.noteEverything()
-            schemas.stale.noteEverything()
-        case .document, .event: break
-        }
+        eventTypes.stale.follow(change, of: .eventType)
+        schemas.stale.follow(change, of: .schema)
+        if !eventTypes.stale.isEmpty || !schemas.stale.isEmpty { areRulesStale = true }
     }
 
     package mutating func advance(_ tx: inout Transaction) {
-        guard !tx.cluster.isCatchingUp else { return }
-        guard !eventTypes.stale.isEmpty || !schemas.stale.isEmpty || areRulesStale else { return }
+        guard areRulesStale, !tx.cluster.isCatchingUp else { return }
+        refresh(tx)
+        let rules = rules(tx)
+        tx.posting.enforce(rules)
+        areRulesStale = false
+    }
+
+    private mutating func refresh(_ tx: borrowing Transaction) {
         eventTypes.refresh(tx)
         schemas.refresh(tx)
-        tx.payloadRules = rules(tx)
-        areRulesStale = false
     }
 
     package func measure(into out: inout MetricsWriter) {
@@ -109,201 +45,203 @@ package struct SoormaRegistry: Service {
         out.counter("catalog_refused_total", "Event types and schemas refused at a bound.", refused)
     }
 
-    /// Answers with what the request was about, and that it went well: SDKs read all of these members.
-    private func confirm(
-        _ call: Call, _ subject: [(key: String, value: JSONValue)], _ message: String, stamp: HybridTimestamp?,
-        _ reaction: inout Reaction
-    ) {
-        reaction.reply(
-            call.id, Reply(status: 200, stamp: stamp),
-            .object(subject + [("success", .bool(true)), ("message", .string(message))]))
-    }
-
     // MARK: - Agents
 
-    /// The most agents of one answer, as SDKs know no pages.
+    /// The most agents of one response, since SDKs know no pages.
     private static let maximumAgents = 10_000
-    /// The type of agents that name none.
-    private static let defaultType = "soorma"
-    private static let agentMembers = [
-        "agentId", "name", "description", "capabilities", "consumedEvents", "producedEvents", "agentType",
-        "eventsConsumed", "eventsProduced", "metadata",
-    ]
 
-    /// Registers an agent. What the SDK sent becomes one field and is kept as it came; what other protocols know, too,
-    /// is written as they do.
-    private func register(
-        _ call: Call, _ bytes: RawSpan, _ agents: inout Agents, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let body = try RequestBody(soorma: bytes, of: "agent", known: Self.agentMembers)
-        let (id, name) = (try body.requiredText("agentId"), try body.requiredText("name"))
-        try tx.check(.act, .agent, Tenancy.agent(of: id))
-        var changes = AgentChanges(of: id, tx)
+    /// Registers an agent. The SDK's definition becomes one field, and is kept as it was sent. The parts that other
+    /// protocols know are also written in their form.
+    static func register(
+        _ draft: AgentDraft, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Confirmation<RegisteredAgent>> {
+        try tx.check(.act, .agent, Tenancy.agent(of: draft.id))
+        var changes = AgentChanges(of: draft.id, tx)
         let view = changes.view
-        if view?.status.isSame(as: "offline") ?? true { changes.set(.status, .string(AgentView.defaultStatus)) }
-        if let type = try body.text("agentType") ?? (view?.value(.type) == nil ? Self.defaultType : nil) {
-            changes.set(.type, .string(type))
+        if view?.status ?? "offline" == "offline" { changes.set(.status, .string(AgentView.defaultStatus)) }
+        if let type = draft.type ?? (view?.value(.type) == nil ? "soorma" : nil) { changes.set(.type, .name(type)) }
+        changes.set(.description, .string(draft.description))
+        do { changes.replace(.capability, with: try AgentCapability.list.read(.array(draft.capabilities))) } catch {
+            throw error.located(at: "capabilities")
         }
-        changes.set(.description, .string(try body.anyText("description") ?? ""))
-        changes.replace(.capability, with: try AgentCapability.list(body) ?? [])
-        if let metadata = try body.object("metadata") { try changes.replace(.metadata, with: metadata, in: "metadata") }
-        // The public profile shows the SDK's name, unless somebody gave the agent another one.
-        let shown = view?[.profile].first { $0.name.elementsEqual("name".utf8) }?.value
+        if let metadata = draft.metadata { try changes.replace(.metadata, with: metadata, in: "metadata") }
+        // The public profile shows the SDK's name, unless a client has given the agent another one.
+        let shown = view?[.profile].first { $0.name == "name" }?.value
         let registered = view.map { AgentEvents.unversioned(SoormaAgent($0).name) }
-        if shown == nil || shown == registered.map({ JSONValue.string($0).encoded() }) {
-            let plain = AgentEvents.unversioned(name)
-            try changes.merge(.profile, with: [("name", .string(plain))], in: "public_profile")
+        if shown == nil || shown == registered?.encoded() {
+            let plain = AgentEvents.unversioned(draft.name)
+            try changes.merge(.profile, with: [("name", .name(plain))], in: "public_profile")
         }
         let definition: [(key: String, value: JSONValue)] = [
-            ("name", .string(name)), ("capabilities", body["capabilities"] ?? .array([])),
-            ("consumedEvents", try Self.events(body, "consumedEvents", flat: "eventsConsumed")),
-            ("producedEvents", try Self.events(body, "producedEvents", flat: "eventsProduced")),
+            ("name", .name(draft.name)), ("capabilities", .array(draft.capabilities)),
+            ("consumedEvents", (draft.consumed ?? draft.flatConsumed).map(JSONValue.texts) ?? .null),
+            ("producedEvents", (draft.produced ?? draft.flatProduced).map(JSONValue.texts) ?? .null),
         ]
-        changes.set(.soorma, .object(definition + body.others(Self.agentMembers)))
+        changes.set(.definition, .object(definition + draft.others.map { ($0.key.text, $0.value) }))
         changes.set(.registered, .number(Int(tx.nowMs)))
-        let (_, reply) = try agents.write(changes, by: .node(as: id), &tx)
+        let (_, reply) = try tx.with(Agents.self) { try $0.write(changes, by: .node(as: draft.id), &$1) }
         let message = view == nil ? "Registered." : "Registered anew."
-        confirm(call, [("agentId", .string(id))], message, stamp: reply.stamp)
+        return .ok(Confirmation(subject: RegisteredAgent(id: draft.id), message: message), stamp: reply.stamp)
     }
 
-    /// The events that an agent states, as they came; null if it states none. The flat form of a definition has another
-    /// name for them.
-    private static func events(
-        _ body: RequestBody, _ name: StaticString, flat: StaticString
-    ) throws(NodeError) -> JSONValue {
-        let name = body[name] == nil ? flat : name
-        guard let value = body[name] else { return .null }
-        let isList = value.elements.map { events in
-            events.count <= AgentChanges.maximumSetMembers
-                && events.allSatisfy { $0.string.map { $0.utf8.count <= Name.maximumBytes } ?? false }
+    static func find(_ query: AgentQuery, _ tx: inout Transaction) throws(NodeError) -> Listing<SoormaAgent> {
+        try tx.with(Agents.self) { agents, tx in
+            let ids =
+                query.id.map { [$0] }
+                ?? agents.find(name: query.name, consumed: query.discovery.consumed, produced: query.produced, tx)
+            return Listing(ids, atMost: maximumAgents) { id in
+                guard !tx.meter.isExhausted, tx.may(.read, .agent, id), let view = AgentView(id, tx.documents),
+                    query.includesExpired || !agents.isOffline(view, tx)
+                else { return nil }
+                let agent = SoormaAgent(view)
+                tx.meter.charge(steps: 2 * agent.valueCount)
+                return agent.matches(query) ? agent.encoded() : nil
+            }
         }
-        guard isList == true else {
-            throw .invalid(
-                field: name,
-                "expected an array of at most \(AgentChanges.maximumSetMembers) names of events, each of at most "
-                    + "\(Name.maximumBytes) bytes")
-        }
-        return value
     }
-}
 
-extension SoormaRegistry {
+    static func heartbeat(
+        _ path: AgentPath, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Confirmation<RegisteredAgent>> {
+        try tx.check([.act(as: Tenancy.agent(of: path.agent))])
+        let (_, reply) = try tx.with(Agents.self) { try $0.heartbeat(of: path.agent, by: .node(as: path.agent), &$1) }
+        return .ok(
+            Confirmation(subject: RegisteredAgent(id: path.agent), message: "Heartbeat noted."), stamp: reply.stamp)
+    }
+
+    static func remove(_ path: AgentPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        try tx.check([.act(as: Tenancy.agent(of: path.agent))])
+        return .noContent(stamp: try tx.with(Agents.self) { try $0.retire(path.agent, by: .node(as: path.agent), &$1) })
+    }
+
     // MARK: - Event types and schemas
 
-    private static let eventMembers = [
-        "eventName", "topic", "description", "payloadSchemaName", "responseSchemaName", "payloadSchema",
-        "responseSchema", "enforced",
-    ]
-    private static let schemaMembers = [
-        "schemaName", "version", "jsonSchema", "description", "ownerAgentId", "createdAt", "updatedAt",
-    ]
-    /// What the names of the fields begin with that hold the owners of versions.
-    private static let ownerPrefix = "owner/"
-    /// The most bytes of a version.
-    private static let maximumVersionBytes = 128
+    /// The owners of the versions of a schema.
+    private static let owners = Table(.schema, "owner", .name)
 
-    private func list(
-        _ call: Call, _ name: StaticString, _ variants: some Sequence<Catalog.Variant>, _ tx: inout Transaction
-    ) {
-        reaction.reply(call.id, name, list: variants) { variant, out in
-            guard let definition = tx.documents.value(of: variant.field, in: variant.document) else { return false }
-            out += definition
-            return true
+    mutating func findEvents(_ query: EventQuery, _ tx: borrowing Transaction) throws(NodeError) -> Listing<EventType> {
+        refresh(tx)
+        if query.name == nil {
+            try tx.meter.require(steps: 4 * eventTypes.variantCount, for: "listing all event types")
         }
+        return Listing(query.name.map(eventTypes.variants) ?? Array(eventTypes.all)) {
+            query.topic == nil || query.topic == $0.name ? $0.definition(tx) : nil
+        }
+    }
+
+    mutating func findSchemas(
+        _ query: SchemaQuery, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Listing<SchemaVersion> {
+        refresh(tx)
+        try tx.meter.require(steps: 4 * schemas.variantCount, for: "listing all schemas")
+        let owner = query.owner?.encoded()
+        return Listing(schemas.all) { variant in
+            let isWanted =
+                owner == nil || tx.documents.value(of: Self.owners[variant.name].name, in: variant.document) == owner
+            return isWanted ? variant.definition(tx) : nil
+        }
+    }
+
+    /// One version of a schema; the highest by default.
+    mutating func schema(
+        _ name: Name, version: Name?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Encoded<SchemaVersion> {
+        refresh(tx)
+        let variant = schemas.variants(of: name).first { version == nil || version == $0.name }
+        guard let schema = variant?.definition(tx) else {
+            let which = version.map { " in version \($0.shown)" } ?? ""
+            throw .notFound("no schema \(name.shown)\(which) is registered; see GET /v1/schemas")
+        }
+        return Encoded(bytes: schema)
     }
 
     /// An agent may register one event type for several topics: each has a definition of its own.
-    private mutating func registerEvent(
-        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let body = try RequestBody(soorma: bytes, of: "event", known: Self.eventMembers)
-        let (name, topic) = (try body.requiredText("eventName"), try body.requiredText("topic"))
-        let hasDescription = try body.anyText("description") != nil
-        // SDKs require one.
-        let members = hasDescription ? body.members : body.others(["description"]) + [("description", .string(""))]
-        let definition = JSONValue.object(members).encoded()
-        if try body.bool("enforced") ?? false {
-            try tx.check(.write, .cluster, "schemas")
-            try tx.posting.checkMayPublish(on: topic)
-            _ = try schema(of: JSONValue.object(body.members), tx)
+    mutating func registerEvent(
+        _ body: RawSpan, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Confirmation<RegisteredEvent>> {
+        refresh(tx)
+        let (type, given) = try EventType.read(body)
+        var sent = given
+        // SDKs require a description.
+        if sent["description"]?.string == nil {
+            sent = .object(sent.fields(except: ["description"]) + [("description", "")])
         }
-        let known = eventTypes.variants(of: name).first { $0.name.isSame(as: topic) }
-        let (document, field) = (DocumentKind.eventType.name(name), known?.field ?? eventTypes.prefix + topic)
+        if type.isEnforced == true {
+            try tx.check(.write, .cluster, "schemas")
+            try tx.posting.checkMayPublish(on: type.topic.text)
+            _ = try payloadSchema(of: type, tx)
+        }
+        let known = eventTypes.variants(of: type.name).first { $0.name == type.topic }
+        let field = known?.field ?? eventTypes.prefix + type.topic.text
+        let (document, definition) = (DocumentKind.eventType.name(type.name), sent.encoded())
         var stamp: HybridTimestamp?
         if tx.documents.value(of: field, in: document) != definition {
             if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
-            if known == nil { try checkRoom(for: name, in: eventTypes, "event types", "topics") }
+            if known == nil { try checkRoom(for: type.name, in: eventTypes, "event types", "topics") }
             stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
         }
-        confirm(call, [("eventName", .string(name))], "The event is registered.", stamp: stamp)
+        return .ok(
+            Confirmation(subject: RegisteredEvent(name: type.name), message: "The event is registered."), stamp: stamp)
     }
 
-    /// What the data of an event type have to be like: a schema in its definition, or the highest version of one by name.
-    private func schema(of definition: JSONValue, _ tx: borrowing Transaction) throws(NodeError) -> PayloadSchema {
-        if let schema = definition["payloadSchema"], schema != .null { return try PayloadSchema(schema) }
-        guard let name = definition["payloadSchemaName"]?.string, let variant = schemas.variants(of: name).first,
-            let value = tx.documents.value(of: variant.field, in: variant.document),
-            let schema = (try? JSONValue(value))?["jsonSchema"]
-        else {
+    /// The schema in the definition of an event type, or the highest version of the one that it names.
+    private func payloadSchema(of type: EventType, _ tx: borrowing Transaction) throws(NodeError) -> PayloadSchema {
+        if let schema = type.schema { return try PayloadSchema(schema) }
+        guard let name = type.schemaName, let stored = schemas.variants(of: name).first?.definition(tx) else {
             throw .invalid(
                 field: "enforced",
                 "there is no schema to enforce: name a registered one in payloadSchemaName, or give payloadSchema")
         }
-        return try PayloadSchema(schema)
+        return try PayloadSchema(SchemaVersion.jsonType.read(stored: stored, at: "schema \(name)").schema)
     }
 
-    /// Finds out which events have to fit a schema.
+    /// The schemas of the enforced event types. A type whose schema cannot be used is not enforced.
     private func rules(_ tx: borrowing Transaction) -> [PayloadRule: PayloadSchema] {
         var rules: [PayloadRule: PayloadSchema] = [:]
         for variant in eventTypes.enforced {
-            guard let value = tx.documents.value(of: variant.field, in: variant.document),
-                let definition = tx.meter.parse(value.span.bytes),
-                let name = definition["eventName"]?.string, let schema = try? schema(of: definition, tx)
-            else { continue }
-            rules[PayloadRule(topic: variant.name, type: name)] = schema
+            guard let stored = variant.definition(tx) else { continue }
+            tx.meter.charge(steps: Meter.steps(toParse: stored.span.bytes))
+            do throws(NodeError) {
+                let type = try EventType.jsonType.read(stored: stored, at: variant.document)
+                rules[PayloadRule(topic: variant.name.text, type: type.name.text)] = try payloadSchema(of: type, tx)
+            } catch {
+                if error.isUnreadableValue { tx.report(error, while: "enforcing \(variant.document.shown)") }
+            }
         }
         return rules
     }
 
-    private mutating func registerSchema(
-        _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let body = try RequestBody(soorma: bytes, of: "schema", known: Self.schemaMembers)
-        let name = try body.requiredText("schemaName")
-        let version = try body.requiredText("version", limit: Self.maximumVersionBytes)
-        guard try body.object("jsonSchema") != nil else { throw .invalid(field: "jsonSchema", "required, an object") }
-        _ = try body.anyText("description")
-        let owner = try body.text("ownerAgentId")
-        let (document, field) = (DocumentKind.schema.name(name), schemas.prefix + version)
-        let old = tx.documents.value(of: field, in: document).flatMap { try? RequestBody($0.span.bytes) }
-        if old == nil { try checkRoom(for: name, in: schemas, "schemas", "versions") }
-        let (times, now) = (["createdAt", "updatedAt"], JSONValue.time(tx.nowMs))
-        let new = body.others(times)
+    mutating func registerSchema(
+        _ body: RawSpan, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Confirmation<RegisteredSchema>> {
+        refresh(tx)
+        let (draft, sent) = try SchemaVersion.read(body)
+        let field = Stored(.schema, schemas.prefix + draft.version.text, .object)
+        let old = try field.value(of: draft.name, tx)
+        if old == nil { try checkRoom(for: draft.name, in: schemas, "schemas", "versions") }
+        let (new, now) = (sent.fields(except: SchemaVersion.times), JSONValue.time(tx.nowMs))
         var stamp: HybridTimestamp?
-        if old.map({ JSONValue.object($0.others(times)).encoded() }) != JSONValue.object(new).encoded() {
-            try checkMayWrite(schema: name, owner: owner, replacing: old?["ownerAgentId"]?.string, tx)
+        if old.map({ JSONValue.object($0.fields(except: SchemaVersion.times)).encoded() })
+            != JSONValue.object(new).encoded()
+        {
+            let oldOwner = old?["ownerAgentId"]?.string.map { Name($0) }
+            try checkMayWrite(schema: draft.name, owner: draft.owner, replacing: oldOwner, tx)
             let schema = JSONValue.object(new + [("createdAt", old?["createdAt"] ?? now), ("updatedAt", now)])
-            let ownerField = Self.ownerPrefix + version
-            stamp = try tx.putOrCreate(
-                document,
-                [
-                    .set(field: field, value: schema.encoded()),
-                    owner.map { .set(field: ownerField, value: JSONValue.string($0).encoded()) }
-                        ?? .unset(field: ownerField),
-                ])
+            let owner = Self.owners[draft.version]
+            let changes = [field.set(schema), draft.owner.map(owner.set) ?? owner.unset]
+            stamp = try tx.putOrCreate(DocumentKind.schema.name(draft.name), changes)
         }
-        confirm(
-            call, [("schemaName", .string(name)), ("version", .string(version))], "The schema is registered.",
-            stamp: stamp)
+        let subject = RegisteredSchema(name: draft.name, version: draft.version)
+        return .ok(Confirmation(subject: subject, message: "The schema is registered."), stamp: stamp)
     }
 
     /// Refuses to change an enforced schema, to name another agent as the owner, or to replace another agent's version.
     /// `write cluster schemas` allows all three.
     private func checkMayWrite(
-        schema name: String, owner: String?, replacing oldOwner: String?, _ tx: borrowing Transaction
+        schema name: Name, owner: Name?, replacing oldOwner: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) {
         guard !tx.may(.write, .cluster, "schemas") else { return }
-        if eventTypes.enforced.contains(where: { $0.schemaName?.isSame(as: name) == true }) {
+        if eventTypes.enforced.contains(where: { $0.schemaName == name }) {
             try tx.check(.write, .cluster, "schemas")
         }
         if let owner { try tx.check(.act, .agent, Tenancy.agent(of: owner)) }
@@ -313,9 +251,9 @@ extension SoormaRegistry {
         }
     }
 
-    /// Refuses new names, and new variants of a name, at their bounds.
+    /// Refuses new names, and new variants of a name, at their limits.
     private mutating func checkRoom(
-        for name: String, in catalog: Catalog, _ names: String, _ variants: String
+        for name: Name, in catalog: Catalog, _ names: String, _ variants: String
     ) throws(NodeError) {
         let count = catalog.variants(of: name).count
         let (known, most, what) =

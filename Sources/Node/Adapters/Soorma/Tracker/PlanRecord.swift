@@ -6,16 +6,16 @@ import SoormaMemory
 
 /// A plan as the documents `plan/<tenant>/<plan>` and `plan-context/<tenant>/<plan>` describe it. The planner keeps its
 /// state in the second.
-struct PlanRecord {
+struct PlanRecord: JSONView {
     static let endings = ["completed", "failed", "cancelled"]
 
-    let planID: String
+    let planID: Name
     let sessionID: String?
     let parentPlanID: String?
-    let goalEvent: String?
-    let status: String?
+    let goalEvent: Name?
+    let status: String
     let currentState: String?
-    let correlationIDs: [String]
+    let correlationIDs: [Name]
     /// How many tasks SDK 0.7 said that it has.
     let declaredTasks: Int
     /// The planner itself reports how far the plan is.
@@ -25,7 +25,7 @@ struct PlanRecord {
     let updatedMs: UInt64
 
     /// Nil if neither document exists.
-    init?(_ key: [UInt8], _ documents: borrowing DocumentMap, _ meter: Meter) {
+    init?(_ key: Name, _ documents: borrowing DocumentMap, _ meter: Meter) {
         let own = MemoryDocument(DocumentKind.plan.name(key), documents)
         let context = MemoryDocument(DocumentKind.planContext.name(key), documents)
         let both = [own, context].compactMap { $0 }
@@ -34,46 +34,46 @@ struct PlanRecord {
         planID = plan
         sessionID = own?.text("sessionId") ?? context?.text("sessionId")
         parentPlanID = own?.text("parentPlanId")
-        goalEvent = own?.text("goalEvent") ?? context?.text("goalEvent")
-        status = documents.planStatus(key).flatMap { try? JSONValue($0) }?.string
+        goalEvent = (own?.text("goalEvent") ?? context?.text("goalEvent")).map { Name($0) }
+        status = documents.planStatus(key).flatMap { try? JSONValue($0) }?.string ?? "running"
         currentState = context?.text("currentState")
-        correlationIDs = context?.value("correlationIds")?.elements?.compactMap(\.string) ?? []
+        correlationIDs = context?.value("correlationIds")?.elements?.compactMap(\.asName) ?? []
         declaredTasks = own?.value("goalData")?["tasks"]?.elements?.count ?? 0
         hasContext = context != nil
         createdMs = both.map { $0.wallMs($0.created) }.min() ?? 0
         updatedMs = both.map { $0.wallMs($0.updated) }.max() ?? 0
     }
 
-    /// The plan in a list.
-    var json: JSONValue {
-        let status = status ?? "running"
-        return .object([
-            ("plan_id", .string(planID)), ("parent_plan_id", .optional(parentPlanID)),
-            ("session_id", .optional(sessionID)),
-            ("goal_event", .string(goalEvent ?? "")), ("status", .string(status)),
-            ("current_state", .optional(currentState)),
-            ("trace_id", .string(correlationIDs.last ?? planID)), ("started_at", .time(createdMs)),
-            ("completed_at", Self.endings.contains(status) ? .time(updatedMs) : .null),
-        ])
-    }
+    static let schemaName: String? = "PlanExecution"
+    static let fields: [JSONField<Self>] = [
+        .computed("plan_id", \.planID, .anyName), .computed("parent_plan_id", \.parentPlanID, .optional(.text)),
+        .computed("session_id", \.sessionID, .optional(.text)),
+        .computed("goal_event", { $0.goalEvent ?? "" }, .anyName),
+        .computed("status", \.status, .text, aboutStatus),
+        .computed("current_state", \.currentState, .optional(.text)),
+        .computed("trace_id", { $0.correlationIDs.last ?? $0.planID }, .anyName),
+        .computed("started_at", \.createdMs, .time),
+        .computed("completed_at", { endings.contains($0.status) ? $0.updatedMs : nil }, .optional(.time)),
+    ]
+    static let aboutStatus = "`pending`, `running`, `paused`, `completed`, `failed`, or a word of the planner's own."
 }
 
 /// A task that waits for others, as its context describes it. The context exists for as long as the task is delegated.
 struct TaskRecord {
-    let taskID: String
-    let planID: String?
-    let eventType: String
+    let taskID: Name
+    let planID: Name?
+    let eventType: Name
     /// Milliseconds since the Unix epoch.
     let createdMs: UInt64
-    let subTasks: [(id: String, group: String?, isOver: Bool)]
+    let subTasks: [(id: Name, group: Name?, isOver: Bool)]
 
     /// Nil if the document does not exist.
-    init?(_ key: [UInt8], _ documents: borrowing DocumentMap, _ meter: Meter) {
+    init?(_ key: Name, _ documents: borrowing DocumentMap, _ meter: Meter) {
         guard let view = TaskContextView(key, documents), let task = Tenancy.parts(key).last else { return nil }
         meter.charge(steps: 10 * view.subTasks.count, bytes: 8 * view.document.byteCount)
         taskID = task
-        planID = view.document.text("planId")
-        eventType = view.document.text("eventType") ?? ""
+        planID = view.document.value("planId")?.asName
+        eventType = view.document.value("eventType")?.asName ?? ""
         createdMs = view.document.wallMs(view.document.created)
         subTasks = view.subTasks.map { subTask in
             let groups = [subTask.done, subTask.pending].lazy.compactMap { info in
@@ -84,5 +84,19 @@ struct TaskRecord {
     }
 
     /// The group of a sub-task, from what the worker has stored about it.
-    static func group(of info: JSONValue) -> String? { info["parallel_group_id"]?.string }
+    static func group(of info: JSONValue) -> Name? { info["parallel_group_id"]?.asName }
+}
+
+/// The sub-tasks of a task that were delegated together.
+struct DelegationGroup: JSONView {
+    let id: Name, task: TaskRecord
+
+    static let fields: [JSONField<Self>] = [
+        .computed("group_id", \.id, .anyName), .computed("parent_task_id", \.task.taskID, .anyName),
+        .computed("plan_id", \.task.planID, .optional(.anyName)), .computed("total_tasks", \.areOver.count, .count),
+        .computed("completed_tasks", { $0.areOver.count { $0 } }, .count),
+        .computed("created_at", \.task.createdMs, .time),
+    ]
+
+    private var areOver: [Bool] { task.subTasks.filter { $0.group == id }.map(\.isOver) }
 }

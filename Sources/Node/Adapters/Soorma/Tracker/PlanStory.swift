@@ -6,7 +6,7 @@ import Kit
 import Soorma
 
 /// What is known of a plan: its documents, its delegated tasks, and what has happened in it.
-struct PlanStory {
+struct PlanStory: JSONView {
     /// The most events of a plan that are looked at, the newest; the most ids that lead to them.
     private static let maximumEvents = 2_000
     private static let maximumCorrelations = 256
@@ -15,7 +15,7 @@ struct PlanStory {
     /// The most steps of that search, so that large events of other plans leave work for this plan's own.
     private static let windowSteps = Meter.stepsPerUnit / 2
 
-    private let planID: String
+    private let planID: Name
     private let record: PlanRecord?
     /// The oldest first.
     private let events: [TrackedEvent]
@@ -25,7 +25,7 @@ struct PlanStory {
     /// it follows requests to their answers. Nil if nothing is known of the plan.
     ///
     /// - Throws: 422 if the plan's own events and tasks take more work than one request may use.
-    init?(_ plan: String, _ tenancy: Tenancy, tasks: [TaskRecord], _ tx: borrowing Transaction) throws(NodeError) {
+    init?(_ plan: Name, _ tenancy: Tenancy, tasks: [TaskRecord], _ tx: borrowing Transaction) throws(NodeError) {
         let meter = tx.meter
         let record = PlanRecord(Tenancy.key(tenancy.tenant, plan), tx.documents, meter)
         var ids = [plan] + (record?.correlationIDs ?? []) + tasks.flatMap { [$0.taskID] + $0.subTasks.map(\.id) }
@@ -41,21 +41,21 @@ struct PlanStory {
             if event.isRequest, !event.correlation.isEmpty { ids.append(event.correlation) }
         }
         // A few bytes of the name rule out most events without parsing them, and keep the naive search linear.
-        let ending = Array(JSONText.canonical(plan).suffix(8))
+        let ending = Array(plan.canonical.suffix(8))
         let end = meter.total + Self.windowSteps
         for position in TrackedEvent.positions(within: Self.window, tx) where meter.total < end {
             guard tx.events.read(at: position, for: tx.caller, { $0.contains(ending) }) == true else { continue }
-            add(position) { $0.planID?.isSame(as: plan) ?? false }
+            add(position) { $0.planID == plan }
         }
-        var known: Set<[UInt8]> = []
+        var known: Set<Name> = []
         var next = 0
         while next < ids.count, known.count < Self.maximumCorrelations {
             let id = ids[next]
             next += 1
-            let text = JSONText.canonical(id)
-            guard known.insert(text).inserted else { continue }
+            guard known.insert(id).inserted else { continue }
+            let text = id.canonical
             for position in tx.events.index.candidates(trace: text.span.bytes, most: Self.maximumEvents) {
-                add(position) { $0.correlation.isSame(as: id) }
+                add(position) { $0.correlation == id }
             }
         }
         // Actions are matched by comparing the ids of every two events.
@@ -69,38 +69,45 @@ struct PlanStory {
         self.actions = actions
     }
 
-    /// How far the plan is.
-    var progress: JSONValue {
-        let done = actions.list.count { $0.state == "completed" }
-        let failed = actions.list.count { $0.state == "failed" }
-        var status = record?.status ?? "running"
-        let isStored = PlanRecord.endings.contains(status)
-        if !isStored, let outcome = actions.outcome { status = outcome }
+    static let schemaName: String? = "PlanProgress"
+    static let fields: [JSONField<Self>] = [
+        .computed("plan_id", \.planID, .anyName), .computed("status", \.status, .text, PlanRecord.aboutStatus),
+        .computed("started_at", { $0.record?.createdMs ?? $0.events.first?.ms ?? 0 }, .time),
+        .computed("completed_at", \.endedMs, .optional(.time)),
+        .computed("task_count", { max($0.actions.list.count, $0.record?.declaredTasks ?? 0) }, .count),
+        .computed("completed_tasks", { $0.count(.completed) }, .count),
+        .computed("failed_tasks", { $0.count(.failed) }, .count),
+        .computed("current_state", { $0.record?.currentState }, .optional(.text)),
+    ]
+
+    private func count(_ state: TaskState) -> Int { actions.list.count { $0.state == state } }
+
+    private var status: String {
+        guard let record else { return actions.outcome ?? "running" }
+        if PlanRecord.endings.contains(record.status) { return record.status }
         // SDK 0.7 reports the tasks of a plan, but never that the plan is over.
-        if let record, !isStored, !record.hasContext, record.declaredTasks > 0, done + failed >= record.declaredTasks {
-            status = failed > 0 ? "failed" : "completed"
+        if !record.hasContext, record.declaredTasks > 0, count(.completed) + count(.failed) >= record.declaredTasks {
+            return count(.failed) > 0 ? "failed" : "completed"
         }
-        let last = events.last?.ms
-        let ended = isStored ? record?.updatedMs ?? last : last ?? record?.updatedMs
-        return .object([
-            ("plan_id", .string(planID)), ("status", .string(status)),
-            ("started_at", .time(record?.createdMs ?? events.first?.ms ?? 0)),
-            ("completed_at", PlanRecord.endings.contains(status) ? ended.map { .time($0) } ?? .null : .null),
-            ("task_count", .number(max(actions.list.count, record?.declaredTasks ?? 0))),
-            ("completed_tasks", .number(done)), ("failed_tasks", .number(failed)),
-            ("current_state", .optional(record?.currentState)),
-        ])
+        return actions.outcome ?? record.status
     }
 
-    var timeline: JSONValue {
-        let trace = events.lazy.compactMap(\.traceID).first ?? record?.correlationIDs.last ?? planID
-        let entries = events.map { event in
-            JSONValue.object([
-                ("event_id", .string(event.id)), ("event_type", .string(event.type)), ("timestamp", .time(event.ms)),
-                ("parent_event_id", .optional(event.parentID)),
-            ])
-        }
-        return .object([("trace_id", .string(trace)), ("events", .array(entries))])
+    private var endedMs: UInt64? {
+        if let record, PlanRecord.endings.contains(record.status) { return record.updatedMs }
+        return PlanRecord.endings.contains(status) ? events.last?.ms ?? record?.updatedMs : nil
+    }
+
+    struct Timeline: JSONView {
+        let trace: Name, events: [TrackedEvent]
+
+        static let fields: [JSONField<Self>] = [
+            .computed("trace_id", \.trace, .anyName), .computed("events", \.events, .list(of: .record)),
+        ]
+    }
+
+    var timeline: Timeline {
+        Timeline(
+            trace: events.lazy.compactMap(\.traceID).first ?? record?.correlationIDs.last ?? planID, events: events)
     }
 }
 

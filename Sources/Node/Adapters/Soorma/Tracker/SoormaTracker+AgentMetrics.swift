@@ -11,84 +11,92 @@ extension SoormaTracker {
     /// The most events with one correlation id among which a request is looked for.
     private static let maximumAnswered = 64
 
-    static func metrics(
-        of agent: String, period: String, _ tenancy: Tenancy, nowMs: UInt64, _ tx: borrowing Transaction
-    ) throws(NodeError) -> JSONValue {
-        let since = try milliseconds(of: period)
-        // Events are published under the name that the agent's SDK has registered, without the version behind the
-        // colon.
-        var names = [agent]
-        if tx.agents.exists(agent) {
-            let registered = tx.documents.value(of: "soorma", in: DocumentKind.agent.name(agent))
-            let name = registered.flatMap { try? JSONValue($0) }?["name"]?.string ?? agent
-            names.append(String(decoding: name.utf8.prefix { $0 != UInt8(ascii: ":") }, as: UTF8.self))
-        }
-        let (states, tookMs) = fates(of: names, since: nowMs - min(since, nowMs), tenancy, tx)
-        guard names.count > 1 || !states.isEmpty else {
-            throw .notFound(
-                "nobody introduced an agent \(agent.prefix(64)), and no event of its is among those that are looked at")
-        }
-        let done = states.count { $0 == "completed" }
-        let failed = states.count { $0 == "failed" }
-        let rate = done + failed == 0 ? 0 : Double(done) / Double(done + failed)
-        return .object([
-            ("agent_id", .string(agent)), ("period", .string(period)), ("total_tasks", .number(states.count)),
-            ("completed_tasks", .number(done)), ("failed_tasks", .number(failed)),
-            ("avg_duration_seconds", tookMs.map { .seconds($0) } ?? .number("0.0")),
-            ("success_rate", .number("\(rate)")),
-        ])
+    struct MetricsQuery: TrackerInput {
+        var agent: Name = "", period = (text: "7d", ms: UInt64(604_800_000)), tenancy = Tenancy()
+
+        static let fields: [JSONField<Self>] = [
+            .required(
+                "agent_id", \.agent, .name(bytes: 1...Int.max), "The agent's id, or the name under which it publishes."),
+            .field("period", \.period, periodType, "How far to look back: `15m`, `1h`, `7d`."), .inline(\.tenancy),
+        ]
+
+        private static let periodType = JSONType<String>.text(bytes: 2...7, pattern: "^[0-9]{1,6}[smhdw]$").converting(
+            expecting: "a number and s, m, h, d or w, as in 7d",
+            read: { text -> (text: String, ms: UInt64)? in
+                let seconds: [Character: UInt64] = ["s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800]
+                guard let unit = text.last.flatMap({ seconds[$0] }), text.first?.isNumber == true else { return nil }
+                return UInt64(text.dropLast()).map { (text, $0 * unit * 1_000) }
+            }, write: { $0.text })
     }
 
-    /// A number and a unit: `90s`, `15m`, `1h`, `7d`, `2w`.
-    private static func milliseconds(of period: String) throws(NodeError) -> UInt64 {
-        let units: [Character: UInt64] = ["s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000]
-        let digits = period.dropLast()
-        guard let unit = period.last.flatMap({ units[$0] }), (1...6).contains(digits.utf8.count),
-            digits.utf8.allSatisfy({ $0 &- UInt8(ascii: "0") < 10 }), let number = UInt64(digits)
-        else {
-            throw .badQuery("period", "expected a number and s, m, h, d or w, as in 7d, found \"\(period.prefix(64))\"")
+    struct AgentMetrics: JSONView {
+        let query: MetricsQuery, total: Int, done: Int, failed: Int, averageMs: UInt64
+
+        static let fields: [JSONField<Self>] = [
+            .computed("agent_id", \.query.agent, .anyName), .computed("period", \.query.period.text, .text),
+            .computed("total_tasks", \.total, .count), .computed("completed_tasks", \.done, .count),
+            .computed("failed_tasks", \.failed, .count), .computed("avg_duration_seconds", \.averageMs, .seconds),
+            .computed("success_rate", \.successRate, .number(0...1)),
+        ]
+
+        private var successRate: Double { Double(done) / Double(max(1, done + failed)) }
+    }
+
+    static func metrics(_ query: MetricsQuery, _ tx: borrowing Transaction) throws(NodeError) -> AgentMetrics {
+        let agent = query.agent
+        // Events are published under the name that the agent's SDK has registered, without the version after the colon.
+        var names = [agent]
+        if tx.agents.exists(agent) {
+            let name = try Stored(.agent, "soorma", .json).value(of: agent, tx)?["name"]?.asName ?? agent
+            names.append(Name(bytes: name.bytes.prefix { $0 != UInt8(ascii: ":") }))
         }
-        return number * unit
+        let (states, tookMs) = fates(of: names, since: tx.nowMs - min(query.period.ms, tx.nowMs), query.tenancy, tx)
+        guard names.count > 1 || !states.isEmpty else {
+            throw .notFound(
+                "nobody introduced an agent \(agent.shown), and no event of its is among those that are looked at")
+        }
+        return AgentMetrics(
+            query: query, total: states.count, done: states.count { $0 == .completed },
+            failed: states.count { $0 == .failed }, averageMs: tookMs)
     }
 
     /// The states of the tasks that an agent has answered or reported on under one of these names, and how long they
     /// took on average where the request is known.
     private static func fates(
-        of names: [String], since: UInt64, _ tenancy: Tenancy, _ tx: borrowing Transaction
-    ) -> (states: [String], tookMs: UInt64?) {
+        of names: [Name], since: UInt64, _ tenancy: Tenancy, _ tx: borrowing Transaction
+    ) -> (states: [TaskState], tookMs: UInt64) {
         // By task: its newest report, or its answer. An answer that names no task counts as a task of its own.
-        var states: [[UInt8]: String] = [:]
+        var states: [Name: TaskState] = [:]
         var (totalMs, timed) = (UInt64(0), UInt64(0))
         // Many answers may share one correlation id: its requests are read once.
-        var requests: [[UInt8]: [TrackedEvent]] = [:]
+        var requests: [Name: [TrackedEvent]] = [:]
         for position in TrackedEvent.positions(within: metricsWindow, tx) where !tx.meter.isExhausted {
             guard let event = TrackedEvent(at: position, tx), event.ms >= since,
-                names.contains(where: { $0.isSame(as: event.source) }), event.isShown(to: tenancy)
+                names.contains(event.source), event.isShown(to: tenancy)
             else { continue }
-            let task = Array((event.taskID ?? event.id).utf8)
+            let task = event.taskID ?? event.id
             if let state = event.reported {
                 if states[task] == nil { states[task] = state }
             } else if event.isResult {
-                states[task] = event.isFailure ? "failed" : "completed"
+                states[task] = event.isFailure ? .failed : .completed
                 guard !event.correlation.isEmpty else { continue }
-                let id = JSONText.canonical(event.correlation)
-                let all = requests[id] ?? self.requests(event.correlation, id, tx)
-                requests[id] = all
+                let all = requests[event.correlation] ?? self.requests(event.correlation, tx)
+                requests[event.correlation] = all
                 let earlier = all.filter { $0.stamp < event.stamp }
-                let named = earlier.first { $0.responseEvent?.isSame(as: event.type) ?? false }
+                let named = earlier.first { $0.responseEvent == event.type }
                 guard let request = named ?? earlier.first else { continue }
                 totalMs += event.ms - min(request.ms, event.ms)
                 timed += 1
             }
         }
-        return (Array(states.values), timed == 0 ? nil : totalMs / timed)
+        return (Array(states.values), totalMs / max(1, timed))
     }
 
-    /// The requests with a correlation id, which is also given as canonical text.
-    private static func requests(_ id: String, _ text: [UInt8], _ tx: borrowing Transaction) -> [TrackedEvent] {
-        tx.events.index.candidates(trace: text.span.bytes, most: maximumAnswered).compactMap {
+    /// The requests with a correlation id.
+    private static func requests(_ id: Name, _ tx: borrowing Transaction) -> [TrackedEvent] {
+        tx.events.index.candidates(trace: id.canonical.span.bytes, most: maximumAnswered).compactMap {
             tx.meter.isExhausted ? nil : TrackedEvent(at: $0, tx)
         }
-        .filter { $0.isRequest && $0.correlation.isSame(as: id) }
+        .filter { $0.isRequest && $0.correlation == id }
     }
 }

@@ -1,60 +1,73 @@
 import CRDT
 import Engine
-import Gossip
 import JSON
 import Kit
 import Soorma
 import SoormaMemory
 
-/// What SDK 0.7 reports to the tracker: plans become plans of the memory service, reports on tasks become events.
+/// The reports of SDK 0.7. Its plans become plans of the memory service, and its reports on tasks become events.
 extension SoormaTracker {
-    /// Creates a plan, or replaces its goal.
-    static func startPlan(
-        _ id: RequestID, _ tenancy: Tenancy, _ bytes: RawSpan, _ memory: inout SoormaMemory, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        let body = try RequestBody(bytes)
-        let plan = try body.requiredText("plan_id")
-        let agent = try body.text("agent_id")
-        let goal = try body.anyText("goal") ?? ""
-        if let tasks = body["tasks"], tasks.elements == nil {
-            throw .invalid(field: "tasks", "expected an array, found \(tasks.phrase)")
-        }
-        let data = JSONValue.object([
-            ("goal", .string(goal)), ("agent_id", .optional(agent)), ("tasks", body["tasks"] ?? .array([])),
-            ("metadata", .object(try body.object("metadata") ?? [])),
-        ])
-        let reply = try memory.writePlan(plan, goal: goal, data: data, of: tenancy, &tx)
-        reaction.reply(id, reply, .object([("plan_id", .string(plan)), ("success", .bool(true))]))
+    struct NewPlan: TrackerInput {
+        var plan: Name = "", goal = Goal(), tenancy = Tenancy()
+
+        static let fields: [JSONField<Self>] = [
+            .required("plan_id", \.plan, .name), .inline(\.goal), .inline(\.tenancy),
+        ]
     }
 
-    /// Publishes how far a task is, for the tracker and for all who subscribe.
-    static func publishProgress(
-        _ id: RequestID, _ plan: String, _ tenancy: Tenancy, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        let body = try RequestBody(bytes)
-        let task = try body.requiredText("task_id")
-        let status = try body.requiredText("status")
-        _ = try body.double("progress", 0...1)
-        let message = try body.anyText("message")
+    /// It is stored as the plan's `goalData`.
+    struct Goal: JSONRecord {
+        var text = "", agent: Name?, tasks: [JSONValue] = [], metadata: JSONValue = [:]
+
+        static let fields: [JSONField<Self>] = [
+            .field("goal", \.text, .text), .field("agent_id", \.agent, .optional(.name)),
+            .field("tasks", \.tasks, .list(of: .json)), .field("metadata", \.metadata, .object),
+        ]
+    }
+
+    /// It is read from the request, and written as the data of the event.
+    struct Progress: TrackerInput {
+        var task: Name = "", plan: Name = "", status = "", progress: Double?, message: String?, data = JSONValue.null
+        var agent: Name?, others: [(key: Name, value: JSONValue)] = [], tenancy = Tenancy()
+
+        static let fields: [JSONField<Self>] = [
+            .required("task_id", \.task, .name), .required("plan_id", \.plan, .name, "The plan's id."),
+            .required("status", \.status, .shortText).inputOnly, .computed("state", \.status, .text),
+            .field("progress", \.progress, .optional(.number(0...1))), .field("message", \.message, .optional(.text)),
+            .field("data", \.data, .json), .field("agent_id", \.agent, .optional(.name)).inputOnly, .rest(\.others),
+            .inline(\.tenancy),
+        ]
+    }
+
+    struct Recorded: JSONView {
+        let plan: Name, task: Name?
+
+        static let fields: [JSONField<Self>] = [
+            .computed("plan_id", \.plan, .anyName), .computed("task_id", \.task, .optional(.anyName)).omittingNull,
+            .computed("success", { _ in true }, .bool),
+        ]
+    }
+
+    /// Creates a plan, or replaces its goal.
+    static func start(_ new: NewPlan, _ tx: inout Transaction) throws(NodeError) -> Response<Recorded> {
+        let reply = try tx.with(SoormaMemory.self) {
+            try $0.writePlan(new.plan, goal: new.goal.text, data: new.goal.json, of: new.tenancy, &$1)
+        }
+        return .with(reply, Recorded(plan: new.plan, task: nil))
+    }
+
+    /// Publishes the progress of a task, for the tracker and for subscribers.
+    static func publish(_ report: Progress, _ tx: inout Transaction) throws(NodeError) -> Recorded {
+        let (plan, tenancy) = (report.plan, report.tenancy)
         let name = DocumentKind.plan.name(Tenancy.key(tenancy.tenant, plan))
-        let owner = MemoryDocument(name, tx.documents)?.value("goalData")?["agent_id"]?.string
-        let data: [(key: String, value: JSONValue)] =
-            [
-                ("task_id", .string(task)), ("plan_id", .string(plan)), ("state", .string(status)),
-                ("progress", body["progress"] ?? .null), ("message", .optional(message)),
-                ("data", body["data"] ?? .null),
-            ] + body.others(["task_id", "status", "progress", "message", "data", "agent_id"])
+        let owner = MemoryDocument(name, tx.documents)?.value("goalData")?["agent_id"]?.asName
         let event = JSONValue.object([
             ("id", .string(tx.newID().text)), ("topic", .string(SoormaTopic.taskEvents.rawValue)),
-            ("type", .string("task.progress")), ("source", .string(try body.text("agent_id") ?? owner ?? "tracker")),
-            ("correlation_id", .string(plan)), ("data", .object(data)), ("specversion", .string("1.0")),
-            ("time", .time(tx.nowMs)), ("plan_id", .string(plan)), ("tenant_id", .string(tenancy.tenant)),
-            ("user_id", .string(tenancy.user)),
+            ("type", "task.progress"), ("source", .name(report.agent ?? owner ?? "tracker")),
+            ("correlation_id", .name(plan)), ("data", report.json), ("specversion", "1.0"), ("time", .time(tx.nowMs)),
+            ("plan_id", .name(plan)), ("tenant_id", .name(tenancy.tenant)), ("user_id", .name(tenancy.user)),
         ]).encoded()
         _ = try tx.posting.post(try BusDraft(event.span.bytes), event.span.bytes)
-        reaction.reply(
-            id, .object([("plan_id", .string(plan)), ("task_id", .string(task)), ("success", .bool(true))]))
+        return Recorded(plan: plan, task: report.task)
     }
 }

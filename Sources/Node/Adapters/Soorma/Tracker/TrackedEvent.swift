@@ -6,37 +6,38 @@ import Kit
 import Soorma
 
 /// What the tracker reads of a bus event.
-struct TrackedEvent {
-    let id: String
+struct TrackedEvent: JSONView {
+    let id: Name
     let topic: String
-    let type: String
-    let source: String
-    let correlation: String
+    let type: Name
+    let source: Name
+    let correlation: Name
     let data: JSONValue
-    let responseEvent: String?
-    let traceID: String?
-    let parentID: String?
-    let planID: String?
-    let tenantID: String?
+    let responseEvent: Name?
+    let traceID: Name?
+    let parentID: Name?
+    let planID: Name?
+    let tenantID: Name?
     let stamp: HybridTimestamp
+    let ms: UInt64
 
     /// Reads the entry at a position; nil if that holds no bus event, or a copy of one, or if the caller may not see it.
     init?(at position: Int, _ tx: borrowing Transaction) {
         guard tx.events.index.kind(at: position) == .bus, tx.events.index.isCanonical(position),
             let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse),
-            let id = event["id"]?.string, let topic = event["topic"]?.string
+            let id = event["id"]?.asName, let topic = event["topic"]?.string
         else { return nil }
         (self.id, self.topic, stamp) = (id, topic, tx.events.stamp(at: position))
         ms = tx.wallMs(of: stamp)
-        type = event["type"]?.string ?? ""
-        source = event["source"]?.string ?? ""
-        correlation = event["correlation_id"]?.string ?? ""
+        type = event["type"]?.asName ?? ""
+        source = event["source"]?.asName ?? ""
+        correlation = event["correlation_id"]?.asName ?? ""
         data = event["data"] ?? .null
-        responseEvent = event["response_event"]?.string
-        traceID = event["trace_id"]?.string
-        parentID = event["parent_event_id"]?.string
-        planID = event["plan_id"]?.string ?? event["data"]?["plan_id"]?.string
-        tenantID = event["tenant_id"]?.string
+        responseEvent = event["response_event"]?.asName
+        traceID = event["trace_id"]?.asName
+        parentID = event["parent_event_id"]?.asName
+        planID = event["plan_id"]?.asName ?? event["data"]?["plan_id"]?.asName
+        tenantID = event["tenant_id"]?.asName
     }
 
     /// The positions of events on Soorma's topics among so many of the newest entries, the newest first.
@@ -49,67 +50,74 @@ struct TrackedEvent {
         return found.sorted(by: >)
     }
 
-    let ms: UInt64
     /// Events of other protocols name no tenant, and all tenants see them. A request without a tenant sees the events
     /// of all: SDK 0.9 names a tenant in its events and, without a token, none in its requests.
     func isShown(to tenancy: Tenancy) -> Bool {
-        guard let tenantID, !tenancy.tenant.isSame(as: Tenancy.defaultTenant) else { return true }
-        return tenantID.isSame(as: tenancy.tenant)
+        guard let tenantID, tenancy.tenant != Tenancy.defaultTenant else { return true }
+        return tenantID == tenancy.tenant
     }
     var isRequest: Bool { topic == SoormaTopic.actionRequests.rawValue }
     var isResult: Bool { topic == SoormaTopic.actionResults.rawValue }
     /// Workers and planners copy it from a request to its answer.
-    var actionID: String? { data["action_id"]?.string }
-    var taskID: String? { data["task_id"]?.string }
+    var actionID: Name? { data["action_id"]?.asName }
+    var taskID: Name? { data["task_id"]?.asName }
 
     /// The bytes by which its ids and types are longer than usual ones.
     var longIDBytes: Int {
-        let ids: [String?] = [actionID, taskID, correlation, type, responseEvent]
-        return ids.reduce(0) { $0 + max(0, ($1?.utf8.count ?? 0) - 128) }
+        let ids: [Name?] = [actionID, taskID, correlation, type, responseEvent]
+        return ids.reduce(0) { $0 + max(0, ($1?.text.utf8.count ?? 0) - 128) }
     }
 
     /// Tools report a failure by `success`, workers by `status`.
     var isFailure: Bool {
-        data["success"] == .bool(false) || data["status"]?.string == "failed" || type.hasSuffix(".failed")
+        data["success"] == .bool(false) || data["status"]?.string == "failed" || type.text.hasSuffix(".failed")
     }
 
     /// The state that a report on a task names; nil for other events.
-    var reported: String? {
+    var reported: TaskState? {
         guard type == "task.progress" || type == "task.state_changed" else { return nil }
-        let word = (data["state"] ?? data["new_state"] ?? data["status"])?.string ?? "running"
-        return Self.states.contains(word) ? word : Self.synonyms[word] ?? "running"
+        let word = (data["state"] ?? data["new_state"] ?? data["status"])?.string ?? ""
+        return TaskState(rawValue: word) ?? Self.synonyms[word] ?? .running
     }
 
-    private static let states = ["pending", "running", "delegated", "waiting", "completed", "failed", "cancelled"]
-    private static let synonyms = [
-        "done": "completed", "success": "completed", "error": "failed", "canceled": "cancelled",
+    private static let synonyms: [String: TaskState] = [
+        "done": .completed, "success": .completed, "error": .failed, "canceled": .cancelled,
+    ]
+
+    /// Its entry in a timeline.
+    static let fields: [JSONField<Self>] = [
+        .computed("event_id", \.id, .anyName), .computed("event_type", \.type, .anyName),
+        .computed("timestamp", \.ms, .time), .computed("parent_event_id", \.parentID, .optional(.anyName)),
     ]
 }
 
+enum TaskState: String, CaseIterable { case pending, running, delegated, waiting, completed, failed, cancelled }
+
 /// One thing that a plan asked others to do.
-struct TrackedAction {
-    let id: String
-    let eventType: String
-    let correlation: String
-    let taskID: String?
-    let responseEvent: String?
+struct TrackedAction: JSONView {
+    let id: Name
+    let eventType: Name
+    let correlation: Name
+    let taskID: Name?
+    let responseEvent: Name?
     let startedMs: UInt64
-    var state = "pending"
+    var state = TaskState.pending
     var endedMs: UInt64?
     /// From 0 to 1; nil if nobody reported it.
     var progress: Double?
 
-    func isOf(task id: String) -> Bool { taskID?.isSame(as: id) ?? false }
-    var isOver: Bool { state == "completed" || state == "failed" || state == "cancelled" }
+    var isOver: Bool { state == .completed || state == .failed || state == .cancelled }
 
-    var json: JSONValue {
-        let seconds = endedMs.map { JSONValue.seconds($0 - min(startedMs, $0)) }
-        return .object([
-            ("task_id", .string(id)), ("event_type", .string(eventType)), ("state", .string(state)),
-            ("started_at", .time(startedMs)), ("completed_at", endedMs.map { .time($0) } ?? .null),
-            ("duration_seconds", seconds ?? .null), ("progress", progress.map { .number("\($0)") } ?? .null),
-        ])
-    }
+    static let schemaName: String? = "TaskExecution"
+    static let fields: [JSONField<Self>] = [
+        .computed("task_id", \.id, .anyName), .computed("event_type", \.eventType, .anyName),
+        .computed("state", \.state, .choice), .computed("started_at", \.startedMs, .time),
+        .computed("completed_at", \.endedMs, .optional(.time)),
+        .computed("duration_seconds", \.durationMs, .optional(.seconds)),
+        .computed("progress", \.progress, .optional(.number(0...1))),
+    ]
+
+    private var durationMs: UInt64? { endedMs.map { $0 - min(startedMs, $0) } }
 }
 
 /// The actions of a plan, from its events in the order of their stamps.
@@ -119,15 +127,15 @@ struct TrackedActions {
     private(set) var outcome: String?
 
     /// The goal is requested just like an action: the first event of its type is no action.
-    init(_ events: [TrackedEvent], goalEvent: String?) {
+    init(_ events: [TrackedEvent], goalEvent: Name?) {
         var goal = goalEvent
         for event in events {
             if event.type == "plan.completed" || event.type == "plan.failed" {
-                outcome = String(event.type.dropFirst("plan.".count))
+                outcome = String(event.type.text.dropFirst("plan.".count))
             } else if let state = event.reported {
                 report(event, state)
             } else if event.isRequest {
-                if let wanted = goal, event.type.isSame(as: wanted) { goal = nil } else { begin(event) }
+                if event.type == goal { goal = nil } else { begin(event) }
             } else {
                 end(event)
             }
@@ -137,7 +145,7 @@ struct TrackedActions {
     private mutating func begin(_ event: TrackedEvent) {
         let id = event.actionID ?? event.taskID ?? event.id
         // Reports on a task may come before its request, and requests may be repeated.
-        guard !list.contains(where: { $0.id.isSame(as: id) }) else { return }
+        guard !list.contains(where: { $0.id == id }) else { return }
         list.append(
             TrackedAction(
                 id: id, eventType: event.type, correlation: event.correlation, taskID: event.taskID,
@@ -148,19 +156,19 @@ struct TrackedActions {
     private mutating func end(_ event: TrackedEvent) {
         let open = list.indices.filter { !list[$0].isOver }
         let named = open.first { i in
-            event.actionID.map { list[i].id.isSame(as: $0) } ?? event.taskID.map { list[i].isOf(task: $0) } ?? false
+            event.actionID.map { list[i].id == $0 } ?? event.taskID.map { list[i].taskID == $0 } ?? false
         }
-        let asked = open.filter { list[$0].correlation.isSame(as: event.correlation) }
-        let awaited = asked.first { list[$0].responseEvent?.isSame(as: event.type) ?? false }
+        let asked = open.filter { list[$0].correlation == event.correlation }
+        let awaited = asked.first { list[$0].responseEvent == event.type }
         let any = event.isResult ? asked.first { list[$0].responseEvent == nil } : nil
         guard let i = named ?? awaited ?? any else { return }
-        list[i].state = event.isFailure ? "failed" : "completed"
+        list[i].state = event.isFailure ? .failed : .completed
         list[i].endedMs = event.ms
     }
 
-    private mutating func report(_ event: TrackedEvent, _ state: String) {
+    private mutating func report(_ event: TrackedEvent, _ state: TaskState) {
         guard let task = event.taskID else { return }
-        let i = list.firstIndex { $0.id.isSame(as: task) || $0.isOf(task: task) } ?? list.count
+        let i = list.firstIndex { $0.id == task || $0.taskID == task } ?? list.count
         if i == list.count {
             list.append(
                 TrackedAction(
@@ -175,21 +183,23 @@ struct TrackedActions {
 
     /// A worker has delegated a task: its context exists.
     mutating func noteDelegated(_ task: TaskRecord) {
-        guard let i = list.firstIndex(where: { $0.id.isSame(as: task.taskID) || $0.isOf(task: task.taskID) }) else {
+        guard let i = list.firstIndex(where: { $0.id == task.taskID || $0.taskID == task.taskID }) else {
             var action = TrackedAction(
                 id: task.taskID, eventType: task.eventType, correlation: "", taskID: task.taskID, responseEvent: nil,
                 startedMs: task.createdMs)
-            action.state = "delegated"
+            action.state = .delegated
             return list.append(action)
         }
-        if !list[i].isOver { list[i].state = "delegated" }
+        if !list[i].isOver { list[i].state = .delegated }
     }
 }
 
+extension JSONType<UInt64> {
+    /// Milliseconds, written as seconds.
+    static let seconds = JSONType<Double>.number.converting(
+        read: { UInt64(exactly: ($0 * 1_000).rounded()) ?? 0 }, write: { Double($0) / 1_000 })
+}
+
 extension JSONValue {
-    /// Milliseconds as seconds.
-    static func seconds(_ milliseconds: UInt64) -> JSONValue {
-        let rest = "\(1_000 + milliseconds % 1_000)".dropFirst()
-        return .number("\(milliseconds / 1_000).\(rest)")
-    }
+    var asName: Name? { string.map { Name($0) } }
 }
