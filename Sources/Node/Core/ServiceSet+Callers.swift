@@ -5,19 +5,26 @@ import Kit
 
 /// Authentication, grants and rate limits for every input of a client.
 extension ServiceSet {
-    // MARK: - Callers
+    private var access: Access {
+        _read { yield directory[Access.self].service }
+        nonmutating _modify { yield &directory[Access.self].service }
+    }
 
     /// Verifies a claim, makes it the engine's caller, and checks that it may make a request.
     ///
     /// - Parameter bodyBytes: The size to count against the caller's limits; nil if the request was counted before.
     mutating func admit(
-        _ claim: Claim, _ request: AnyRequest, bodyBytes: Int?, _ engine: inout Engine, _ reaction: borrowing Reaction
+        _ claim: Claim, _ request: Request, bodyBytes: Int?, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        guard !request.isPassedOn else { return }
+        // A request that the router has refused learns nothing about the node.
+        guard let endpoint = request.endpoint, !endpoint.operation.skipsAuthentication else { return }
         try identify(claim, &engine, reaction)
-        guard !engine.caller.isOperator || engine.cluster.hasKeys, !request.isForEverybody else { return }
+        guard !engine.caller.isOperator || engine.cluster.hasKeys, endpoint.operation.tag.label != "health" else {
+            return
+        }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
-        do throws(NodeError) { try engine.check(request.needs) } catch { throw denied(error, engine, reaction) }
+        let needs = endpoint.operation.needs.compactMap { $0.resolved(request.parameters) }
+        do throws(NodeError) { try engine.check(needs) } catch { throw denied(error, engine, reaction) }
     }
 
     /// The same for a client that connects.
@@ -29,13 +36,26 @@ extension ServiceSet {
     private mutating func identify(
         _ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        do throws(NodeError) { engine.caller = try access.admit(claim, engine, reaction) } catch {
-            if error.status != 503 { access.refusals.note(failed: claim, error, reaction.now) }
+        if let caller = Access.localOperator(claim, anonymous: engine.settings.anonymous) {
+            return engine.caller = caller
+        }
+        // Verifying a claim has no effects.
+        var none = Effects()
+        var silent = Reaction(now: reaction.now, taking: &none)
+        let access = directory[Access.self]
+        do throws(NodeError) {
+            let (caller, isDueEarlier) = try engine.withTransaction(directory, &silent) { (tx) throws(NodeError) in
+                let caller = try access.service.admit(claim, tx)
+                // The caller may wait or stay connected beyond the expiry of its credential.
+                return (caller, access.service.watchExpiry(of: caller, tx))
+            }
+            engine.caller = caller
+            if isDueEarlier { due = nil }
+        } catch {
+            if error.status != 503 { access.service.refusals.note(failed: claim, error, reaction.now) }
             due = nil
             throw error
         }
-        // The caller may wait or stay connected beyond the expiry of its credential.
-        if access.watchExpiry(of: engine.caller, engine, reaction) { due = nil }
     }
 
     /// Charges the work of a request to its caller, for whom the engine then stops working.
@@ -49,7 +69,7 @@ extension ServiceSet {
     mutating func take(
         _ input: SubjectInput, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
-        let work = engine.meter.beginRequest()
+        let (subjects, work) = (directory[Subjects.self], engine.meter.beginRequest())
         defer {
             endRequest(work, &engine)
             due = nil
@@ -60,21 +80,21 @@ extension ServiceSet {
                 try admit(Claim(nil, credential), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             case .commands(let session, let commands):
-                guard let credential = subjects.caller(of: session)?.credential else { return }
+                guard let credential = subjects.service.caller(of: session)?.credential else { return }
                 try admit(Claim(nil, credential), &engine, reaction)
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
             case .pass(let session, _):
-                guard let credential = subjects.caller(of: session)?.credential else { return }
+                guard let credential = subjects.service.caller(of: session)?.credential else { return }
                 try admit(Claim(nil, credential), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             // An adapter's response belongs to a request that was checked and charged.
             case .respond, .closed: break
             }
         } catch {
-            return subjects.refuse(input.session, error, &reaction)
+            return engine.withTransaction(directory, &reaction) { subjects.service.refuse(input.session, error, &$0) }
         }
-        subjects.take(input, bytes, &engine, &reaction)
-        for error in subjects.takeRefusals() { _ = denied(error, engine, reaction) }
+        engine.withTransaction(directory, &reaction) { subjects.service.take(input, bytes, &$0) }
+        for error in subjects.service.takeRefusals() { _ = denied(error, engine, reaction) }
     }
 
     /// Counts requests of the engine's caller, and refuses them beyond its limits.
@@ -95,7 +115,7 @@ extension ServiceSet {
         return error
     }
 
-    /// Notes for the audit that the shell has refused a credential.
+    /// Notes for the audit that the server has refused a credential.
     mutating func noteFailedAuthentication(from host: String, _ reason: String, _ now: Instant) {
         access.refusals.note(failedFrom: host, reason, now)
         due = nil
@@ -105,24 +125,25 @@ extension ServiceSet {
     mutating func trust(
         _ signers: Set<String>, from source: SignerSource, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
-        access.trust(signers, from: source, &engine, reaction)
+        engine.withTransaction(directory, &reaction) { access.trust(signers, from: source, &$0) }
         due = nil
     }
 
     /// Checks all connections again if a credential may have ended or changed.
     mutating func checkConnections(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard access.checkConnections(&engine, &reaction) else { return }
+        guard engine.withTransaction(directory, &reaction, { access.checkConnections(&$0) }) else { return }
         due = nil
-        defer { engine.caller = .nobody }
-        for session in subjects.sessions {
-            guard let caller = subjects.caller(of: session) else { continue }
-            do throws(NodeError) {
-                engine.caller = try access.identifyAgain(caller, engine, reaction)
-                subjects.check(session, &engine, &reaction)
-            } catch {
-                subjects.refuse(session, error, &reaction)
+        let subjects = directory[Subjects.self]
+        engine.withTransaction(directory, &reaction) { tx in
+            for session in subjects.service.sessions {
+                guard let caller = subjects.service.caller(of: session) else { continue }
+                do throws(NodeError) {
+                    let current = try access.identifyAgain(caller, tx)
+                    try tx.acting(as: current) { subjects.service.check(session, &$0) }
+                } catch {
+                    subjects.service.refuse(session, error, &tx)
+                }
             }
         }
     }
-
 }

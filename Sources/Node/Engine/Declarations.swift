@@ -12,21 +12,22 @@ package struct Declarations: Sendable {
     ]
     /// Says more exactly what an overwritten field of such a document means.
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
-    /// Look for more conflicts once members are back and everything they wrote was read.
-    package var reviews: [@Sendable (inout Engine) -> Void] = []
+    /// Finds the callers who have lost their access, and when. Their later writes are reported after a partition.
+    package var revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])?
     /// Kinds of documents whose service limits each caller itself. They do not count towards a caller's share.
     package var selfLimitedKinds: [DocumentKind] = []
 
     package init(
         reportedFields: [DocumentKind: FieldRule] = [:], reports: [Report] = [],
         interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:],
-        reviews: [@Sendable (inout Engine) -> Void] = [], selfLimitedKinds: [DocumentKind] = []
+        revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])? = nil,
+        selfLimitedKinds: [DocumentKind] = []
     ) {
         self.selfLimitedKinds = selfLimitedKinds
         self.reportedFields = reportedFields
         self.reports += reports
         self.interpretations = interpretations
-        self.reviews = reviews
+        self.revocations = revocations
     }
 
     /// Adds what another service declares.
@@ -34,7 +35,7 @@ package struct Declarations: Sendable {
         reportedFields.merge(other.reportedFields) { $1 }
         for report in other.reports where !reports.contains(report) { reports.append(report) }
         interpretations.merge(other.interpretations) { $1 }
-        reviews += other.reviews
+        revocations = other.revocations ?? revocations
         selfLimitedKinds += other.selfLimitedKinds
     }
 

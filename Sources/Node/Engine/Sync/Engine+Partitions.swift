@@ -123,7 +123,7 @@ extension Engine {
         guard let due = partitions.due, due <= reaction.now else { return }
         // Services look for their conflicts only at a node that may decide.
         if isRemoved { notePartialHeal() }
-        for review in declarations.reviews { review(&self) }
+        noteWritesOfRevoked()
         if let report = partitions.takeReport() { publish(report, &reaction) }
     }
 

@@ -1,162 +1,225 @@
+import CRDT
+import Engine
+import Gossip
 import JSON
 import Kit
 
 extension Access {
-    private static let tag = Tag(name: "Access", label: "access")
-    private static let unknown = Operation.Answer.refusal(404, "There is none of that name.")
-    private static let id = Operation.Parameter.path("id", .wanted, "The token's id, as in `hyt_ID_…`.")
-    private static let name = Operation.Parameter.path("name", .text(length: 1...128), "The role's name.")
-    private static let grant = "`[not] VERB KIND PATTERN`, as in `write topic jobs.>`."
+    static let maximumRoles = 1_000
+    private static let tag = Tag("Access")
+    private static let manage = [Need.manage("access")]
+    private static let unknown = "There is none of that name."
 
-    /// The form of a grant; what its words may be is said in docs/operations/access.md.
-    private static let grantText = Schema.text(
-        length: 1...512,
-        pattern: "^(not )?(read|write|act|manage|relay) (scope|topic|context|chat|task|group|memory|agent|cluster) "
-            + "(\\*|[!-)+-\\-/-=?-~]+)(\\.(\\*|[!-)+-\\-/-=?-~]+)){0,8}(\\.>)?$")
-    /// A name that each entry can bear.
-    private static let subject = Schema.text(length: 1...255)
-
-    package static let routes: [Endpoint<AccessRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/access/me", tag: tag, summary: "Who asks, and what it may do",
-            answers: [
-                .ok(
-                    "The caller.",
-                    .object([
-                        .orNull("subject", .text(), "Its name; null for a caller who proves nothing."),
-                        .orNull("agent", .text(), "The agent in whose name it asks."),
-                        .required("grants", .array(.text()), "`everything`, or each grant."),
-                    ]))
-            ], make: { _, _, _ in .me }),
-        Endpoint(
-            method: .get, path: "/api/access/check", tag: tag, summary: "Whether somebody may do something",
-            parameters: [
-                .query("grant", grantText, grant, isRequired: true),
-                .query("subject", .wanted, "Somebody with tokens; the caller unless told."),
-            ],
-            answers: [
-                .ok(
-                    "The answer.",
-                    .object([
-                        .required("allowed", .boolean()),
-                        .maybe(
-                            "tokens", .array(.object([.required("id", .text()), .required("allowed", .boolean())]))),
-                    ])), unknown,
-            ],
-            make: { _, query, _ in
-                guard let grant = query["grant"] else { throw BadQuery(message: "query parameter grant: required") }
-                return .check(grant: grant, subject: query["subject"])
-            }),
-        Endpoint(
-            method: .get, path: "/api/access/tokens", tag: tag, summary: "The tokens",
-            about: "Also those that ended in the last week. Nobody can see their secrets.",
-            answers: [.ok("The tokens.", .array(.named("Token")))], make: { _, _, _ in .tokens }),
-        Endpoint(
-            method: .post, path: "/api/access/tokens", tag: tag, summary: "Make a token",
-            about:
-                "Every node accepts it as soon as it has read of it. With `ack=mem:3`, three have when the answer comes.",
-            body: Operation.Content(
-                schema: .object(
-                    [
-                        .required("subject", subject, "For whom it is."),
-                        .maybe(
-                            "roles", .array(.text(length: 1...128)),
-                            "`agent`, `reader`, `gateway`, `operator`, or your own; `agent` unless told."),
-                        .maybe("grants", .array(grantText), "More that it may do: \(grant)"),
-                        .orNull("expires_at", .time, "Never, unless told."),
-                    ], isOpen: false)),
-            answers: [
-                .created(
-                    "The token. Nobody can show it again.",
-                    .object([.required("id", .text()), .required("subject", .text()), .required("token", .text())])),
-                .refusal(404, "There is no such role."), .refusal(409, "`expires_at` has passed."),
-            ], make: { _, _, _ in .createToken(nil) }),
-        Endpoint(
-            method: .delete, path: "/api/access/tokens/{id}", tag: tag, summary: "Revoke a token",
-            about: "Its streams and waiting requests end at every node that has read of it.", parameters: [id],
-            answers: [.noContent("Nobody accepts it any more."), unknown],
-            make: { path, _, _ in .revokeToken(path["id"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/api/access/roles", tag: tag, summary: "The roles",
-            answers: [.ok("Those that are built in, and your own.", .array(.named("Role")))],
-            make: { _, _, _ in .roles }),
-        Endpoint(
-            method: .put, path: "/api/access/roles/{name}", tag: tag, summary: "Say what a role may do",
-            parameters: [name],
-            body: Operation.Content(
-                schema: .object(
-                    [
-                        .required(
-                            "grants", .array(grantText), grant + " `{me}` is the caller's own name."),
-                        .maybe("limits", limits, "For each caller, at each node."),
-                    ], isOpen: false)),
-            answers: [
-                .ok("The role.", .named("Role")), .created("A new role.", .named("Role")),
-                .refusal(409, "The role is built in."),
-            ], make: { path, _, _ in .setRole(path["name"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/access/roles/{name}", tag: tag, summary: "Remove a role",
-            about: "Tokens with that role lose what it gave them.", parameters: [name],
-            answers: [.noContent("It is gone."), unknown], make: { path, _, _ in .removeRole(path["name"] ?? "") }),
-        Endpoint(
-            method: .get, path: "/api/access/tenants", tag: tag, summary: "The tenants",
-            answers: [.ok("Their names.", .array(.object([.required("name", .text())])))],
-            make: { _, _, _ in .tenants }),
-        Endpoint(
-            method: .put, path: "/api/access/tenants/{name}", tag: tag, summary: "Create a tenant",
-            about: "It shares the nodes and nothing else: its events, agents and documents are unknown to all others.",
-            parameters: [tenant],
-            answers: [
-                .ok("It is there already.", .object([.required("name", .text())])),
-                .created("Every node will serve it in a moment.", .object([.required("name", .text())])),
-                .refusal(409, "The cluster has no key."),
-            ], make: { path, _, _ in .createTenant(try tenantName(path["name"] ?? "")) }),
-        Endpoint(
-            method: .delete, path: "/api/access/tenants/{name}", tag: tag, summary: "Remove a tenant",
+    // Removals are `end`, because a leaked token cannot wait until there is room for documents.
+    package static let routes: [Route<Self>] = [
+        Route(.get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: []) {
+            (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))
+        },
+        Route(
+            .get, "/api/access/check", "Check a grant", about: "With `subject`, it needs `manage cluster access`.",
+            tag: tag, needs: [], statuses: [404: "The subject has no valid token."]
+        ) { .ok(try $0.check($1, $2)) },
+        Route(
+            .get, "/api/access/tokens", "List the tokens",
+            about: "This includes tokens that ended in the last week. Secrets are never shown.", tag: tag, needs: manage
+        ) { (_, _: NoInput, tx) in try .list(Token.all(tx.documents), tx.meter) { $0 } },
+        Route(
+            .post, "/api/access/tokens", "Create a token",
+            about: "A node accepts the token as soon as it has read it. With `ack=mem:3`, three nodes have.", tag: tag,
+            needs: manage,
+            statuses: [
+                201: "The token. It cannot be shown again.", 404: "There is no such role.",
+                409: "`expires_at` has passed.",
+            ]
+        ) { try $0.createToken($1, &$2) }.with { $0.attachment = NewToken.self },
+        Route(
+            .delete, "/api/access/tokens/{id}", "Revoke a token",
+            about: "Its streams and waiting requests end at every node that has read the revocation.", tag: tag,
+            needs: manage, traits: .end, statuses: [204: "The token is revoked.", 404: unknown]
+        ) { (access, path: TokenPath, tx) -> Response<NoContent> in
+            guard let token = try Token(path.id, tx.documents) else {
+                throw NodeError.notFound("there is no token \(path.id.shown)")
+            }
+            return .noContent(stamp: token.revokedMs == nil ? try access.revoke(path.id, &tx) : nil)
+        },
+        Route(.get, "/api/access/roles", "List the roles", about: "Built-in roles come first.", tag: tag, needs: manage)
+        {
+            (_, _: NoInput, tx) in
+            try .list(Role.standard.map(\.name) + names(Role.prefix, tx.documents), tx.meter) {
+                try Role($0, tx.documents)
+            }
+        },
+        Route(
+            .put, "/api/access/roles/{name}", "Define a role", tag: tag, needs: manage,
+            statuses: [200: "The role.", 201: "A new role.", 409: "The role is built in."]
+        ) { try $0.setRole($1, &$2) },
+        Route(
+            .delete, "/api/access/roles/{name}", "Remove a role", about: "Tokens with this role lose its grants.",
+            tag: tag, needs: manage, traits: .end, statuses: [204: "The role is removed.", 404: unknown]
+        ) { (_, role: RolePath, tx) -> Response<NoContent> in
+            guard tx.documents.exists(Role.document(role.name)) else {
+                throw NodeError.notFound("there is no role \(role.name.shown)")
+            }
+            let stamp = try tx.put(Role.document(role.name), [.remove])
+            audit("role.removed", role, &tx)
+            return .noContent(stamp: stamp)
+        },
+        Route(.get, "/api/access/tenants", "List the tenants", tag: tag, needs: manage) {
+            (_, _: NoInput, tx) in .ok(Tenant.all(tx.documents))
+        },
+        Route(
+            .put, "/api/access/tenants/{name}", "Create a tenant",
+            about: "Tenants share the nodes and nothing else: each has its own events, agents and documents.", tag: tag,
+            needs: manage,
+            statuses: [
+                200: "The tenant exists already.", 201: "Every node will serve it in a moment.",
+                409: "The cluster has no key.",
+            ]
+        ) { try $0.create($1, &$2) },
+        Route(
+            .delete, "/api/access/tenants/{name}", "Remove a tenant",
             about:
                 "Its tokens end. Its files stay on the nodes' disks, and a new tenant of the same name starts empty.",
-            parameters: [tenant],
-            answers: [.noContent("No node serves it any more."), unknown],
-            make: { path, _, _ in .removeTenant(try tenantName(path["name"] ?? "")) }),
+            tag: tag, needs: manage, traits: .end, statuses: [204: "No node serves it any more.", 404: unknown]
+        ) { try $0.remove($1, &$2) },
     ]
 
-    private static let tenant = Operation.Parameter.path(
-        "name", .text(length: 1...32, pattern: "^[a-z0-9-]+$"), "The tenant's name.")
+    // MARK: - Shapes
 
-    private static func tenantName(_ name: String) throws(BadQuery) -> String {
-        guard isTenantName(name) else {
-            throw BadQuery(message: "name: a tenant's name has 1 to 32 lower-case letters, digits and hyphens")
+    private static let grantForm = "`[not] VERB KIND PATTERN`, as in `write topic jobs.>`."
+    /// `Grant.init` checks the form. docs/operations/access.md explains the words.
+    private static let grantText = JSONType.text(
+        bytes: 1...Name.maximumBytes,
+        pattern: "^(not )?(read|write|act|manage|relay) (scope|topic|context|chat|task|group|memory|agent|cluster) "
+            + "(\\*|[!-)+-\\-/-=?-~]+)(\\.(\\*|[!-)+-\\-/-=?-~]+)){0,8}(\\.>)?$")
+    private static let grantTexts = JSONType.distinct(grantText, count: 0...256)
+    private static let roleName = JSONType.name(bytes: 1...128)
+
+    private struct Identity: JSONView {
+        let caller: Caller
+
+        static let fields: [JSONField<Self>] = [
+            .computed("subject", \.caller.subject, .optional(.text), "The caller's name; null without a credential."),
+            .computed("agent", \.caller.agent, .optional(.anyName), "The agent that it acts as."),
+            .computed(
+                "grants", { $0.caller.grants?.all.map(\.description) ?? ["everything"] }, .list(of: .text),
+                "`everything`, or each grant."),
+        ]
+    }
+
+    private struct Check: JSONRecord {
+        var grant = "", subject: Name?
+
+        static let fields: [JSONField<Self>] = [
+            .required("grant", \.grant, grantText, grantForm),
+            .field("subject", \.subject, .optional(.anyName), "A holder of tokens. By default the caller."),
+        ]
+    }
+
+    private struct Verdict: JSONView {
+        struct OfToken: JSONView {
+            let id: Name, isAllowed: Bool
+            static let fields: [JSONField<Self>] = [
+                .computed("id", \.id, .anyName), .computed("allowed", \.isAllowed, .bool),
+            ]
         }
-        return name
+
+        let isAllowed: Bool, tokens: [OfToken]
+
+        static let fields: [JSONField<Self>] = [
+            .computed("allowed", \.isAllowed, .bool),
+            .computed("tokens", \.tokens, .record, "The result for each valid token of `subject`.").omitting(
+                json: "[]"),
+        ]
     }
 
-    /// Names of tenants are parts of tokens, paths and keys.
-    package static func isTenantName(_ name: String) -> Bool {
-        (1...32).contains(name.utf8.count)
-            && name.utf8.allSatisfy {
-                (0x61...0x7a).contains($0) || (0x30...0x39).contains($0) || $0 == UInt8(ascii: "-")
-            }
+    private struct TokenRequest: JSONRecord {
+        var subject: Name = "", roles: [Name] = [], grants: [String] = [], untilMs: UInt64?
+
+        static let fields: [JSONField<Self>] = [
+            .required("subject", \.subject, .name(bytes: 1...LogEntry.maximumByBytes), "The token's holder."),
+            .field(
+                "roles", \.roles, .distinct(roleName, count: 0...16),
+                "`agent`, `reader`, `gateway`, `operator`, or your own. Without roles and grants, it is `agent`."),
+            .field("grants", \.grants, grantTexts, "Further grants: \(grantForm)"),
+            .field("expires_at", \.untilMs, .optional(.time), "By default, the token does not expire."),
+        ]
     }
 
-    private static let limits = Schema.object([
-        .maybe("requests", .integer(1...Int.max)), .maybe("bytes", .integer(1...Int.max), "Of the bodies."),
-        .maybe("within_ms", .integer(1_000...86_400_000), "A minute by default."),
-        .maybe("documents_bytes", .integer(1...Int.max), "By default a quarter of `--documents-bytes`."),
-    ])
+    private struct IssuedToken: JSONView {
+        let id: Name, subject: Name, text: String
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "Token",
-            schema: .object([
-                .required("id", .text()), .required("subject", .text(), "For whom it is."),
-                .required("roles", .array(.text())), .required("grants", .array(.text())),
-                .required("created_at", .time), .maybe("expires_at", .time), .maybe("revoked_at", .time),
-            ])),
-        NamedSchema(
-            name: "Role",
-            schema: .object([
-                .required("name", .text()), .required("grants", .array(.text()), "`everything`, or each grant."),
-                .maybe("limits", limits),
-            ])),
-    ]
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName),
+            .computed("token", \.text, .text),
+        ]
+    }
+
+    private struct TokenPath: JSONRecord {
+        var id: Name = ""
+        static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The token's id, as in `hyt_ID_…`.")]
+    }
+
+    private struct RolePath: JSONRecord {
+        var name: Name = ""
+        static let fields: [JSONField<Self>] = [.required("name", \.name, roleName, "The role's name.")]
+    }
+
+    private struct RoleRequest: JSONRecord {
+        var path = RolePath(), grants: [String] = [], limits: Role.Limits?
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.path), .required("grants", \.grants, grantTexts, grantForm + " `{me}` is the caller's own name."),
+            .field("limits", \.limits, .optional(.record), "For each caller, at each node."),
+        ]
+    }
+
+    // MARK: - Handlers
+
+    private func check(_ query: Check, _ tx: borrowing Transaction) throws -> Verdict {
+        if query.subject != nil { try tx.check(Self.manage) }
+        let wanted = try Grant(query.grant)
+        func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
+        guard let subject = query.subject else { return Verdict(isAllowed: allows(tx.caller.grants), tokens: []) }
+        let tokens = try Self.validTokens(of: subject, tx).map { token in
+            let rights = try Self.rights(subject, roles: token.roles, more: token.grants, tx.documents)
+            return Verdict.OfToken(id: token.id, isAllowed: allows(rights.grants))
+        }
+        guard !tokens.isEmpty else { throw NodeError.notFound("\(subject.shown) has no token that is accepted") }
+        return Verdict(isAllowed: tokens.contains(where: \.isAllowed), tokens: tokens)
+    }
+
+    private func createToken(_ body: TokenRequest, _ tx: inout Transaction) throws(NodeError) -> Response<IssuedToken> {
+        if let until = body.untilMs, until <= tx.nowMs { throw .conflict("expires_at has passed") }
+        guard try principals(of: body.subject, tx).allSatisfy({ $0 == nil }) else {
+            throw .conflict("a tenant has issued a token for \(body.subject.shown); revoke it, or choose another name")
+        }
+        let (new, roles) = (
+            tx.call.attachment as? NewToken, body.roles.isEmpty && body.grants.isEmpty ? ["agent"] : body.roles
+        )
+        let text = try issue(new, subject: body.subject, roles: roles, grants: body.grants, untilMs: body.untilMs, &tx)
+        let id = Name(new?.id ?? "")
+        return .created(
+            IssuedToken(id: id, subject: body.subject, text: text), stamp: tx.documents.created(Token.document(id)))
+    }
+
+    private func setRole(_ body: RoleRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Role> {
+        let name = body.path.name
+        guard !Role.standard.contains(where: { $0.name == name }) else {
+            throw .conflict("the role \(name) is built in; make one under another name")
+        }
+        for grant in body.grants { _ = try Grant(grant, me: "somebody") }
+        let isNew = !tx.documents.exists(Role.document(name))
+        guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
+            throw NodeError(status: 507, message: "there are \(Self.maximumRoles) roles, which is the most; remove one")
+        }
+        let stamp = try tx.putOrCreate(
+            Role.document(name),
+            [Role.storedGrants.set(body.grants), body.limits.map(Role.storedLimits.set) ?? Role.storedLimits.unset])
+        Self.audit("role.set", ["name": .string(name.text), "grants": .texts(body.grants)] as JSONValue, &tx)
+        guard let role = try Role(name, tx.documents) else {
+            throw .conflict("the role \(name.shown) was removed meanwhile")
+        }
+        return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), role)
+    }
 }

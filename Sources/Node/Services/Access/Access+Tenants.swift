@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Creates and removes tenants. The shell runs a separate core for each one (`Effect.tenants`).
+/// Creates and removes tenants. The server runs a separate core for each one (`Effect.tenants`).
 ///
 /// A name is the document `tenant/NAME`, whose fields only grow. The tenants of that name are numbered from 1: a creation
 /// adds `created.NUMBER.LOG`, and a removal adds `removed.NUMBER`. The number is part of the tenant's id. So two sides of a
@@ -14,10 +14,12 @@ extension Access {
     static let maximumTenants = 64
     private static let tenantPrefix = "tenant/"
 
-    private static func tenantDocument(_ name: String) -> String { DocumentKind.access.name(tenantPrefix + name) }
+    private static func tenantDocument(_ name: Name) -> String {
+        DocumentKind.access.name(Name(tenantPrefix + name.text))
+    }
 
     /// The number of the first tenant of a name that has not been removed. It may not have been created yet.
-    private static func generation(_ name: String, _ documents: DocumentMap) -> Int {
+    private static func generation(_ name: Name, _ documents: DocumentMap) -> Int {
         documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }
 
@@ -26,56 +28,70 @@ extension Access {
             let number = generation(name, documents)
             let createdMs = documents.fields(of: tenantDocument(name), prefix: "created.\(number).").map(\.wallMs).min()
             return createdMs.map {
-                TenantIdentity(name: name, id: "\(name).\(number)", notBeforeMs: number > 1 ? $0 : 0)
+                TenantIdentity(name: name.text, id: "\(name).\(number)", notBeforeMs: number > 1 ? $0 : 0)
             }
         }
     }
 
-    /// Notifies the shell if the tenants have changed, or the number of nodes that they run on.
+    /// Notifies the server if the tenants have changed, or the number of nodes that they run on.
     mutating func tellTenants(_ tx: inout Transaction) {
         guard tx.settings.tenant == nil else { return }
         let current = Self.identities(tx.documents)
-        let size = current.isEmpty ? 0 : tx.cluster.roster.electorate.count
+        let size = current.isEmpty ? 0 : tx.cluster.voterCount
         guard current != tenants || size != tenantClusterSize else { return }
         (tenants, tenantClusterSize) = (current, size)
-        reaction.effects.append(.tenants(current))
+        tx.cluster.serve(current)
     }
 
-    func listTenants(_ call: Call, _ tx: inout Transaction) {
-        reaction.reply(call.id, list: Self.identities(tx.documents).map(\.name)) { name, out in
-            out += JSONValue.object([("name", .string(name))]).encoded()
-            return true
+    /// Names of tenants are parts of tokens, paths and keys.
+    package static func isTenantName(_ name: String) -> Bool {
+        (1...32).contains(name.utf8.count)
+            && name.utf8.allSatisfy {
+                (0x61...0x7a).contains($0) || (0x30...0x39).contains($0) || $0 == UInt8(ascii: "-")
+            }
+    }
+
+    struct Tenant: JSONRecord {
+        var name: Name = ""
+
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .name(bytes: 1...32, pattern: "^[a-z0-9-]+$"), "The tenant's name.")
+        ]
+
+        func validate() throws(NodeError) {
+            guard isTenantName(name.text) else {
+                throw .invalid("name: a tenant's name has 1 to 32 lower-case letters, digits and hyphens")
+            }
+        }
+
+        static func all(_ documents: DocumentMap) -> [Tenant] {
+            identities(documents).map { Tenant(name: Name($0.name)) }
         }
     }
 
-    mutating func createTenant(
-        _ name: String, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
+    func create(_ tenant: Tenant, _ tx: inout Transaction) throws(NodeError) -> Response<Tenant> {
         guard tx.settings.tenant == nil else { throw .conflict("a tenant has no tenants") }
-        guard tx.cluster.hasKeys else {
+        guard tx.cluster.keyRing != nil else {
             throw .conflict("tenants need a cluster with a key: `hypha key new` makes one, and --key-file names it")
         }
-        let known = Self.identities(tx.documents).map(\.name)
-        guard !known.contains(name) else { return reaction.reply(call.id, .object([("name", .string(name))])) }
+        let known = Tenant.all(tx.documents).map(\.name)
+        guard !known.contains(tenant.name) else { return .ok(tenant) }
         guard known.count < Self.maximumTenants else {
             throw NodeError(status: 507, message: "there are \(known.count) tenants, which is the most; remove one")
         }
-        let field = "created.\(Self.generation(name, tx.documents)).\(tx.cluster.myLog)"
-        let stamp = try tx.putOrCreate(Self.tenantDocument(name), [.set(field: field, value: [])])
-        audit("tenant.created", call, [("name", .string(name))], &tx)
-        reaction.reply(call.id, Reply(status: 201, stamp: stamp), .object([("name", .string(name))]))
+        let field = "created.\(Self.generation(tenant.name, tx.documents)).\(tx.cluster.myLog)"
+        let stamp = try tx.putOrCreate(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])
+        Self.audit("tenant.created", tenant, &tx)
+        return .created(tenant, stamp: stamp)
     }
 
-    mutating func removeTenant(
-        _ name: String, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) {
-        guard Self.identities(tx.documents).contains(where: { $0.name == name }) else {
-            throw .notFound("there is no tenant \(name.shown)")
+    func remove(_ tenant: Tenant, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
+        guard Tenant.all(tx.documents).contains(where: { $0.name == tenant.name }) else {
+            throw .notFound("there is no tenant \(tenant.name.shown)")
         }
-        let field = "removed.\(Self.generation(name, tx.documents))"
-        let stamp = try tx.put(Self.tenantDocument(name), [.set(field: field, value: [])])
-        audit("tenant.removed", call, [("name", .string(name))], &tx)
-        reaction.reply(call.id, Reply(status: 204, stamp: stamp))
+        let field = "removed.\(Self.generation(tenant.name, tx.documents))"
+        let stamp = try tx.put(Self.tenantDocument(tenant.name), [.set(field: field, value: [])])
+        Self.audit("tenant.removed", tenant, &tx)
+        return .noContent(stamp: stamp)
     }
 }

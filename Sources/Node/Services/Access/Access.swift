@@ -9,28 +9,21 @@ import Kit
 /// Tokens and roles are documents, so they replicate and survive like all else, and act at every node as soon as it has read
 /// them. Streams and requests that wait are looked at again then.
 package struct Access: Service {
-    package typealias Request = AccessRequest
+    package static let declarations = Declarations(reportedFields: [.access: .all], revocations: revocations)
 
-    package static let declarations = Declarations(
-        reportedFields: [.access: .all], reviews: [{ $0.noteWritesOfRevoked() }])
-
-    static let maximumTokens = 10_000
-    static let maximumRoles = 1_000
-    /// How long a token that is over is listed, in milliseconds.
-    private static let memoryMs: UInt64 = 7 * 86_400_000
     private static let maximumKnown = 4_096
 
     /// The rights of verified credentials, until a token, role or key changes.
     private var known: [Credential: Rights] = [:]
     /// The same for clients without a credential, by role and name.
-    private var anonymous: [AnonymousRole: [String: Rights]] = [:]
+    private var anonymous: [AnonymousRole: [Name: Rights]] = [:]
     /// The subjects of tokens, whose names no client may use without a credential; nil until it is needed.
-    private var tokenHolders: Set<String>?
+    private var tokenHolders: Set<Name>?
     package var rates = RateLimiter()
     package var refusals = RefusalAudit()
-    /// The tenants that the shell was told.
+    /// The tenants that the server was told.
     var tenants: [TenantIdentity] = []
-    /// The number of voters when the shell was last given them.
+    /// The number of voters when the server was last given them.
     var tenantClusterSize = 0
     /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
@@ -51,10 +44,16 @@ package struct Access: Service {
     ) throws(NodeError) -> Caller {
         let caller = try identify(claim, tx)
         switch claim.credential {
-        case .token, .statement: if tx.mayLackRevocations { throw .catchingUp }
+        case .token, .statement: if tx.cluster.mayLackRevocations { throw .catchingUp }
         case .loopback, .network, .key, .tenant: break
         }
         return caller
+    }
+
+    /// The caller of a claim that needs no verification, because local clients without a credential are operators.
+    package static func localOperator(_ claim: Claim, anonymous: AnonymousRole) -> Caller? {
+        guard case .loopback = claim.credential, anonymous == .operator else { return nil }
+        return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
     }
 
     /// Verifies a claim.
@@ -63,15 +62,13 @@ package struct Access: Service {
     package mutating func identify(
         _ claim: Claim, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
-        if case .loopback = claim.credential, tx.settings.anonymous == .operator {
-            return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
-        }
+        if let caller = Self.localOperator(claim, anonymous: tx.settings.anonymous) { return caller }
         let rights = try rights(of: claim, tx, atMs: tx.nowMs)
         signers.noteUse(of: claim.credential, tx)
         var caller = Caller(claim.agent, credential: claim.credential, rights: rights)
         guard let grants = rights.grants, !grants.all.isEmpty else { return caller }
         guard let agent = claim.agent else {
-            if caller.may(.act, .agent, rights.subject) { caller.agent = rights.subject }
+            if caller.may(.act, .agent, Name(rights.subject)) { caller.agent = Name(rights.subject) }
             return caller
         }
         guard caller.may(.act, .agent, agent) else {
@@ -105,12 +102,12 @@ package struct Access: Service {
                 "is for the tenant \(name.shown), which is unknown here or was created again after the token's `iat`; if "
                     + "it is new, retry in a moment")
         case .key(let id):
-            guard tx.cluster.secrets?.ring[id]?.isDropped == false else {
+            guard tx.cluster.keyRing?[id]?.isDropped == false else {
                 throw refusal("belongs to a key that was dropped; `hypha key show --token` prints the current one")
             }
             found = Rights(operator: "operator", isProven: true)
         case .token(let id, let digest):
-            guard let token = Token(id, tx.documents) else {
+            guard let token = try Token(Name(id), tx.documents) else {
                 throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
             }
             // Takes as long for any digest.
@@ -129,7 +126,8 @@ package struct Access: Service {
                 throw refusal("was verified with a key that is no longer trusted; connect again with a current one")
             }
             found = try Self.rights(
-                statement.subject, roles: statement.roles, untilMs: statement.untilMs, tx.documents)
+                Name(statement.subject), roles: statement.roles.map { Name($0) }, untilMs: statement.untilMs,
+                tx.documents)
         }
         if known.count >= Self.maximumKnown { known.removeAll() }
         known[credential] = found
@@ -138,15 +136,14 @@ package struct Access: Service {
 
     /// The rights of a client without a credential.
     private mutating func rights(
-        of agent: String?, role: AnonymousRole, _ documents: DocumentMap
+        of agent: Name?, role: AnonymousRole, _ documents: DocumentMap
     ) throws(NodeError) -> Rights {
         guard role != .operator else { return .unrestricted }
         let name = agent ?? "anonymous"
-        if let found = anonymous[role]?[name], found.subject.isSame(as: name) { return found }
+        if let found = anonymous[role]?[name] { return found }
         if role == .agent, let agent {
-            let holders = tokenHolders ?? Set(Self.tokens(documents).map(\.subject))
-            tokenHolders = holders
-            guard !holders.contains(agent) else {
+            if tokenHolders == nil { tokenHolders = Set(try Token.all(documents).map(\.subject)) }
+            guard tokenHolders?.contains(agent) == false else {
                 throw NodeError(status: 401, message: "\(agent.shown) has a token; send it as Authorization: Bearer")
             }
         }
@@ -163,23 +160,23 @@ package struct Access: Service {
 
     /// The rights that roles and further grants give a subject now.
     static func rights(
-        _ subject: String, isProven: Bool = true, roles: [String], more: [String] = [], untilMs: UInt64 = .max,
+        _ subject: Name, isProven: Bool = true, roles: [Name], more: [String] = [], untilMs: UInt64 = .max,
         _ documents: DocumentMap
     ) throws(NodeError) -> Rights {
         var grants: [Grant] = []
         var limits: Rights.Limits?
         for name in roles {
             // A role that was removed gives nothing.
-            guard let role = Role(name, documents) else { continue }
+            guard let role = try Role(name, documents) else { continue }
             guard let texts = role.grants else {
-                return Rights(operator: subject, isProven: isProven, untilMs: untilMs)
+                return Rights(operator: subject.text, isProven: isProven, untilMs: untilMs)
             }
-            for text in texts { grants.append(try Grant(text, me: subject)) }
-            limits = limits ?? role.limits
+            for text in texts { grants.append(try Grant(text, me: subject.text)) }
+            limits = limits ?? role.limits?.value
         }
-        for text in more { grants.append(try Grant(text, me: subject)) }
+        for text in more { grants.append(try Grant(text, me: subject.text)) }
         return Rights(
-            subject: subject, isProven: isProven, grants: Grants(grants), limits: limits ?? Rights.Limits(),
+            subject: subject.text, isProven: isProven, grants: Grants(grants), limits: limits ?? Rights.Limits(),
             untilMs: untilMs)
     }
 
@@ -201,7 +198,7 @@ package struct Access: Service {
     package mutating func trust(
         _ signers: Set<String>, from source: SignerSource, _ tx: inout Transaction
     ) {
-        let old = tx.settings.signers.updateValue(signers, forKey: source) ?? []
+        let old = tx.cluster.trust(signers, from: source)
         guard old != signers else { return }
         self.signers.noteChange(removing: old.subtracting(signers))
         forgetRights()
@@ -217,7 +214,7 @@ package struct Access: Service {
 
     package mutating func advance(_ tx: inout Transaction) {
         for (type, fields) in refusals.takeDue(tx.now) {
-            audit(type, by: tx.settings.name, fields, &tx)
+            Self.audit(type, by: tx.settings.name, fields, &tx)
         }
         signers.write(&tx)
     }
@@ -233,17 +230,17 @@ package struct Access: Service {
             do throws(NodeError) {
                 let now = try identifyAgain(caller, tx)
                 guard now.rights != caller.rights else { continue }
-                _ = tx.change(session, to: now)
+                tx.clients.change(session, to: now)
             } catch {
                 counters.ended += 1
-                tx.clients.send("revoked", to: session, ref: nil) { out in
+                tx.clients.send("revoked", to: session) { out in
                     out.append(constant: ",\"message\":")
                     out.append(json: error.message)
                 }
                 tx.clients.end(session, code: 1_008, "the token is not accepted any more")
             }
         }
-        for (id, caller) in tx.waitingCallers where caller.credential != nil {
+        for (id, caller) in tx.clients.waitingCallers where caller.credential != nil {
             do throws(NodeError) {
                 guard try identifyAgain(caller, tx).grants != caller.grants else { continue }
                 throw NodeError(
@@ -252,7 +249,7 @@ package struct Access: Service {
                         "the grants of \(caller.rights.subject.shown) changed while the request waited; send it again")
             } catch {
                 counters.ended += 1
-                tx.dismiss(id, error)
+                tx.clients.dismiss(id, error)
             }
         }
         return true
@@ -296,237 +293,17 @@ package struct Access: Service {
         out.counter("access_limited_total", "Requests refused beyond the limits of a caller.", rates.refused)
     }
 
-    // MARK: - Requests
-
-    package mutating func answer(
-        _ request: AccessRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        switch request {
-        case .me:
-            reaction.reply(
-                call.id,
-                .object([
-                    ("subject", .optional(tx.caller.subject)), ("agent", .optional(tx.caller.agent)),
-                    ("grants", .texts(tx.caller.grants?.all.map(\.description) ?? ["everything"])),
-                ]))
-        case .check(let grant, let subject): try check(grant, subject, call, &tx)
-        case .tokens:
-            reaction.reply(call.id, list: Self.tokens(tx.documents)) { token, out in
-                out += token.json.encoded()
-                return true
-            }
-        case .createToken(let new):
-            try createToken(new, call, body, &tx)
-        case .revokeToken(let id):
-            guard let token = Token(id, tx.documents) else { throw .notFound("there is no token \(id.shown)") }
-            guard token.revokedMs == nil else { return reaction.reply(call.id, Reply(status: 204)) }
-            reaction.reply(call.id, Reply(status: 204, stamp: try revoke(id, call, &tx)))
-        case .roles:
-            let names = Role.standard.map(\.name) + Self.names(Role.prefix, tx.documents)
-            reaction.reply(call.id, list: names) { name, out in
-                guard let role = Role(name, tx.documents) else { return false }
-                out += role.json.encoded()
-                return true
-            }
-        case .setRole(let name): try setRole(name, call, body, &tx)
-        case .tenants: listTenants(call, &tx)
-        case .createTenant(let name): try createTenant(name, call, &tx)
-        case .removeTenant(let name): try removeTenant(name, call, &tx)
-        case .removeRole(let name):
-            guard tx.documents.exists(Role.document(name)) else {
-                throw .notFound("there is no role \(name.shown)")
-            }
-            let stamp = try tx.put(Role.document(name), [.remove])
-            audit("role.removed", call, [("name", .string(name))], &tx)
-            reaction.reply(call.id, Reply(status: 204, stamp: stamp))
-        }
+    /// The names of the tokens, roles or tenants, in order.
+    static func names(_ prefix: String, _ documents: DocumentMap) -> [Name] {
+        documents.names(prefix: DocumentKind.access.name(Name(prefix))).map { Name(bytes: $0) }.sorted()
     }
 
-    static func names(_ prefix: String, _ documents: DocumentMap) -> [String] {
-        documents.names(prefix: DocumentKind.access.name(prefix)).map { String(decoding: $0, as: UTF8.self) }.sorted()
-    }
-
-    static func tokens(_ documents: DocumentMap) -> [Token] {
-        Self.names(Token.prefix, documents).compactMap { Token($0, documents) }
-    }
-
-    private func check(
-        _ text: String, _ subject: String?, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let wanted = try Grant(text)
-        func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
-        guard let subject else {
-            return reaction.reply(call.id, .object([("allowed", .bool(allows(tx.caller.grants)))]))
-        }
-        let now = tx.nowMs
-        var results: [JSONValue] = []
-        var isAllowed = false
-        for token in Self.tokens(tx.documents) where token.subject.isSame(as: subject) && !token.isOver(atMs: now) {
-            let rights = try Self.rights(subject, roles: token.roles, more: token.grants, tx.documents)
-            isAllowed = isAllowed || allows(rights.grants)
-            results.append(.object([("id", .string(token.id)), ("allowed", .bool(allows(rights.grants)))]))
-        }
-        guard !results.isEmpty else { throw .notFound("\(subject.shown) has no token that is accepted") }
-        reaction.reply(call.id, .object([("allowed", .bool(isAllowed)), ("tokens", .array(results))]))
-    }
-
-    private mutating func createToken(
-        _ new: NewToken?, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        let body = try RequestBody(bytes)
-        let subject = try body.requiredText("subject", limit: LogEntry.maximumByBytes)
-        let given = try body.texts("roles", most: 16) ?? []
-        let grants = try body.texts("grants", most: 256) ?? []
-        let roles = given.isEmpty && grants.isEmpty ? ["agent"] : given
-        let until = try body.moment("expires_at")
-        if let until, until <= tx.nowMs { throw .conflict("expires_at has passed") }
-        guard principals(of: subject, tx).allSatisfy({ $0 == nil }) else {
-            throw .conflict(
-                "a Soorma tenant has issued a token for \(subject.shown); revoke it, or choose another name")
-        }
-        let text = try issue(
-            new, subject: subject, roles: roles, grants: grants, untilMs: until, call, &tx)
-        let stamp = tx.documents.created(Token.document(new?.id ?? ""))
-        reaction.reply(
-            call.id, Reply(status: 201, stamp: stamp),
-            .object([("id", .string(new?.id ?? "")), ("subject", .string(subject)), ("token", .string(text))]))
-    }
-
-    /// Makes a token that the shell has drawn, and returns its text. `principal` is who ends with it (`revoke(for:)`).
-    package mutating func issue(
-        _ new: NewToken?, subject: String, roles: [String], grants: [String], untilMs: UInt64? = nil,
-        for principal: String? = nil, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) -> String {
-        guard let new else {
-            throw NodeError(status: 503, message: "tokens need OpenSSL 3 on this machine: apt-get install libssl3")
-        }
-        guard (1...LogEntry.maximumByBytes).contains(subject.utf8.count) else {
-            throw .invalid("the name of somebody with a token has 1 to \(LogEntry.maximumByBytes) bytes")
-        }
-        for role in roles where Role(role, tx.documents) == nil {
-            throw .notFound("there is no role \(role.shown); hypha role list shows them")
-        }
-        for grant in grants { _ = try Grant(grant, me: subject) }
-        let now = tx.nowMs
-        var count = 0
-        for token in Self.tokens(tx.documents) {
-            let end = min(token.revokedMs ?? .max, token.untilMs)
-            if end < now, now - end > Self.memoryMs, tx.cluster.trustsClock {
-                try tx.put(Token.document(token.id), [.remove])
-            } else {
-                count += 1
-            }
-        }
-        guard count < Self.maximumTokens else {
-            throw NodeError(
-                status: 507, message: "there are \(count) tokens, which is the most; revoke some that nobody needs")
-        }
-        var changes: [DocumentMap.Change] = [
-            .create, .set(field: "subject", value: JSONValue.string(subject).encoded()),
-            .set(field: "digest", value: new.digest), .set(field: "roles", value: JSONValue.texts(roles).encoded()),
-            .set(field: "grants", value: JSONValue.texts(grants).encoded()),
-            .set(field: "created", value: JSONValue.number(Int(now)).encoded()),
-        ]
-        if let untilMs { changes.append(.set(field: "until", value: JSONValue.number(Int(untilMs)).encoded())) }
-        if let principal { changes.append(.set(field: "principal", value: JSONValue.string(principal).encoded())) }
-        try tx.put(Token.document(new.id), changes)
-        audit(
-            "token.created", call,
-            [
-                ("id", .string(new.id)), ("subject", .string(subject)), ("roles", .texts(roles)),
-                ("grants", .texts(grants)),
-            ],
-            &tx)
-        return new.text
-    }
-
-    /// Ends a token.
-    @discardableResult
-    package mutating func revoke(
-        _ id: String, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) -> HybridTimestamp {
-        let now = JSONValue.number(Int(tx.nowMs))
-        let stamp = try tx.put(Token.document(id), [.set(field: "revoked", value: now.encoded())])
-        let subject = Token(id, tx.documents)?.subject ?? ""
-        audit("token.revoked", call, [("id", .string(id)), ("subject", .string(subject))], &tx)
-        return stamp
-    }
-
-    /// The principal for whom the caller's token was issued, if any.
-    package static func principal(of caller: Caller, _ tx: borrowing Transaction) -> String? {
-        guard case .token(let id, _)? = caller.credential else { return nil }
-        return Token(id, tx.documents)?.principal
-    }
-
-    /// For whom the accepted tokens of somebody were made; nil for those that an operator made.
-    package func principals(
-        of subject: String, _ tx: borrowing Transaction
-    ) -> [String?] {
-        let now = tx.nowMs
-        return Self.tokens(tx.documents).filter { $0.subject.isSame(as: subject) && !$0.isOver(atMs: now) }
-            .map(\.principal)
-    }
-
-    /// Ends all tokens of a principal.
-    package mutating func revoke(
-        for principal: String, _ call: Call, _ tx: inout Transaction
-    ) throws(NodeError) {
-        for token in Self.tokens(tx.documents) where token.principal == principal && token.revokedMs == nil {
-            try revoke(token.id, call, &tx)
-        }
-    }
-
-    private mutating func setRole(
-        _ name: String, _ call: Call, _ bytes: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        guard (1...128).contains(name.utf8.count) else { throw .invalid("name: a role's name has 1 to 128 bytes") }
-        guard !Role.standard.contains(where: { $0.name.isSame(as: name) }) else {
-            throw .conflict("the role \(name) is built in; make one under another name")
-        }
-        let body = try RequestBody(bytes)
-        guard let grants = try body.texts("grants", most: 256) else {
-            throw .invalid(field: "grants", "required, as in [\"read topic >\", \"not read topic pay.>\"]")
-        }
-        for grant in grants { _ = try Grant(grant, me: "somebody") }
-        let fields = ["requests", "bytes", "within_ms", "documents_bytes"]
-        let limits = try body.object("limits", fields: fields) { (given) throws(NodeError) in
-            Rights.Limits(
-                requests: try given.number("requests", 1...Int.max), bytes: try given.number("bytes", 1...Int.max),
-                withinMs: UInt64(try given.number("within_ms", 1_000...86_400_000) ?? 60_000),
-                documentsBytes: try given.number("documents_bytes", 1...Int.max))
-        }
-        let (document, isNew) = (Role.document(name), !tx.documents.exists(Role.document(name)))
-        guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
-            throw NodeError(status: 507, message: "there are \(Self.maximumRoles) roles, which is the most; remove one")
-        }
-        let stamp = try tx.putOrCreate(
-            document,
-            [
-                .set(field: "grants", value: JSONValue.texts(grants).encoded()),
-                limits.map { .set(field: "limits", value: $0.json.encoded()) } ?? .unset(field: "limits"),
-            ])
-        audit("role.set", call, [("name", .string(name)), ("grants", .texts(grants))], &tx)
-        guard let role = Role(name, tx.documents) else {
-            throw .conflict("the role \(name.shown) was removed meanwhile")
-        }
-        reaction.reply(call.id, Reply(status: isNew ? 201 : 200, stamp: stamp), role.json)
-    }
-
-    /// Tells on the topic `Audit` who changed what.
-    package func audit(
-        _ type: String, _ call: Call, _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
+    /// Publishes on the topic `Audit` who changed what. The source is the caller by default.
+    package static func audit(
+        _ type: String, by source: String? = nil, _ data: some JSONRepresentable, _ tx: inout Transaction
     ) {
-        audit(type, by: tx.caller.subject ?? "operator", fields, &tx)
-    }
-
-    private func audit(
-        _ type: String, by source: String, _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
-    ) {
-        do throws(NodeError) {
-            try tx.publish(topic: "Audit", type, source: source, fields)
-        } catch {
+        let source = Name(source ?? tx.caller.subject ?? "operator")
+        do throws(NodeError) { try tx.publish(topic: "Audit", type, source: source, data) } catch {
             tx.log(.warning, "\(type) by \(source.shown) is not on the topic Audit: \(error.message)")
         }
     }

@@ -1,59 +1,81 @@
 import CRDT
 import Engine
 import JSON
+import Kit
 
 extension DocumentKind {
     /// Tokens and roles.
     package static let access = DocumentKind(rawValue: "access")
 }
 
-/// A token as its document says.
-struct Token {
+/// A token that the server has drawn. Its text is shown once, and is never stored.
+package struct NewToken: Sendable {
+    package let id: String
+    /// The text that the client sends: `hyt_ID_SECRET`.
+    package let text: String
+    /// The SHA-256 of the secret.
+    package let digest: [UInt8]
+
+    package init(id: String, text: String, digest: [UInt8]) { (self.id, self.text, self.digest) = (id, text, digest) }
+}
+
+/// A stored token. Times are in milliseconds since the Unix epoch.
+struct Token: JSONView {
     static let prefix = "token/"
 
-    let id: String
-    let subject: String
-    let digest: [UInt8]
-    let roles: [String]
-    let grants: [String]
-    /// When it ends, in milliseconds since the Unix epoch.
-    let untilMs: UInt64
-    let createdMs: UInt64
-    /// With whom it ends, where another service has made it.
-    let principal: String?
-    /// When it was revoked; nil if it was not.
-    let revokedMs: UInt64?
-
-    static func document(_ id: String) -> String { DocumentKind.access.name(prefix + id) }
-
-    /// Nil if there is no such token.
-    init?(_ id: String, _ documents: DocumentMap) {
-        let name = Self.document(id)
-        func value(_ field: String) -> JSONValue? {
-            documents.value(of: field, in: name).flatMap { try? JSONValue($0) }
-        }
-        func moment(_ field: String) -> UInt64? { value(field)?.whole }
-        func texts(_ field: String) -> [String] { value(field)?.elements?.compactMap(\.string) ?? [] }
-        guard let subject = value("subject")?.string, let digest = documents.value(of: "digest", in: name) else {
-            return nil
-        }
-        (self.id, self.subject, self.digest) = (id, subject, digest)
-        (roles, grants) = (texts("roles"), texts("grants"))
-        principal = value("principal")?.string
-        (untilMs, createdMs, revokedMs) = (moment("until") ?? .max, moment("created") ?? 0, moment("revoked"))
+    enum Field {
+        static let subject = Stored(.access, "subject", .anyName)
+        /// Raw bytes, not JSON.
+        static let digest = "digest"
+        static let roles = Stored(.access, "roles", .list(of: .anyName))
+        static let grants = Stored(.access, "grants", .list(of: .text))
+        static let created = Stored<UInt64>(.access, "created", .count)
+        static let until = Stored<UInt64>(.access, "until", .count)
+        static let revoked = Stored<UInt64>(.access, "revoked", .count)
+        static let principal = Stored(.access, "principal", .anyName)
     }
 
-    var json: JSONValue {
-        .object(
-            [("id", .string(id)), ("subject", .string(subject)), ("roles", .texts(roles)), ("grants", .texts(grants))]
-                + [("created_at", .time(createdMs))] + (untilMs == .max ? [] : [("expires_at", .time(untilMs))])
-                + (revokedMs.map { [("revoked_at", .time($0))] } ?? []))
+    let id, subject: Name
+    let digest: [UInt8]
+    let roles: [Name]
+    let grants: [String]
+    let createdMs, untilMs: UInt64
+    let revokedMs: UInt64?
+    /// The identity in another service with which the token ends.
+    let principal: Name?
+
+    static let schemaName: String? = "Token"
+    static let fields: [JSONField<Self>] = [
+        .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName, "The token's holder."),
+        .computed("roles", \.roles, .list(of: .anyName)), .computed("grants", \.grants, .list(of: .text)),
+        .computed("created_at", \.createdMs, .time),
+        .computed("expires_at", { $0.untilMs == .max ? nil : $0.untilMs }, .optional(.time)).omittingNull,
+        .computed("revoked_at", \.revokedMs, .optional(.time)).omittingNull,
+    ]
+
+    static func document(_ id: Name) -> String { DocumentKind.access.name(Name(prefix + id.text)) }
+
+    static func all(_ documents: DocumentMap) throws(NodeError) -> [Token] {
+        try Access.names(prefix, documents).map { (id) throws(NodeError) in try Token(id, documents) }.compactMap(
+            \.self)
+    }
+
+    /// Nil if there is no such token.
+    init?(_ id: Name, _ documents: DocumentMap) throws(NodeError) {
+        let fields = documents.fields(of: Self.document(id))
+        guard let subject = try Field.subject.value(in: fields),
+            let digest = fields.first(where: { $0.name == Field.digest })?.value
+        else { return nil }
+        (self.id, self.subject, self.digest) = (id, subject, digest)
+        (roles, grants) = (try Field.roles.value(in: fields) ?? [], try Field.grants.value(in: fields) ?? [])
+        (createdMs, untilMs) = (try Field.created.value(in: fields) ?? 0, try Field.until.value(in: fields) ?? .max)
+        (revokedMs, principal) = (try Field.revoked.value(in: fields), try Field.principal.value(in: fields))
     }
 
     func isOver(atMs now: UInt64) -> Bool { revokedMs != nil || untilMs <= now }
 }
 
-/// The parts of the role `agent`. Soorma's identity service builds its tokens from them, too.
+/// The parts of the role `agent`. Adapters build their tokens from them, too.
 package enum AgentGrants {
     /// The agent's own name and namespace.
     package static let own = ["act agent {me}", "read context agent.{me}", "write context agent.{me}"]
@@ -63,7 +85,7 @@ package enum AgentGrants {
         + readAndWrite([
             "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >",
         ])
-    /// SEMP's graph, the Soorma user of the agent's name, and the memory of requests without a tenant and user.
+    /// SEMP's graph, the user of the agent's name, and the memory of requests without a tenant and user.
     static let memory = readAndWrite([
         "memory graph", "memory *.{me}",
         "memory 00000000-0000-0000-0000-000000000000.00000000-0000-0000-0000-000000000001",
@@ -76,57 +98,56 @@ package enum AgentGrants {
 }
 
 /// A named set of grants and limits.
-struct Role {
+struct Role: JSONView {
     static let prefix = "role/"
     private static let agent: [String] = AgentGrants.own + AgentGrants.shared + AgentGrants.memory
     /// The grants of `hypha llm`. It reads and writes tasks because it runs the agents that are only a prompt.
     private static let gateway: [String] =
         ["act agent {me}", "read cluster status"] + AgentGrants.readAndWrite(["cluster gateway", "task >"])
     /// Roles that every cluster has.
-    static let standard: [(name: String, grants: [String])] = [
+    static let standard: [(name: Name, grants: [String])] = [
         ("operator", []), ("agent", agent), ("reader", agent.filter { $0.hasPrefix("read ") }), ("gateway", gateway),
     ]
 
-    let name: String
+    static let storedGrants = Stored(.access, "grants", .list(of: .text))
+    static let storedLimits = Stored<Limits>(.access, "limits", .record)
+
+    struct Limits: JSONRecord {
+        var value = Rights.Limits(withinMs: 60_000)
+
+        private static let positive = JSONType<Int?>.optional(.integer(1...Int.max))
+        static let fields: [JSONField<Self>] = [
+            .field("requests", \.value.requests, positive).omittingNull,
+            .field("bytes", \.value.bytes, positive, "The bytes of request bodies.").omittingNull,
+            .field("within_ms", \.value.withinMs, .integer(1_000...86_400_000), "The window of both limits."),
+            .field("documents_bytes", \.value.documentsBytes, positive, "By default a quarter of `--documents-bytes`.")
+                .omittingNull,
+        ]
+    }
+
+    let name: Name
     /// Nil for an operator, who may do everything.
     let grants: [String]?
-    var limits: Rights.Limits?
+    var limits: Limits?
 
-    static func document(_ name: String) -> String { DocumentKind.access.name(prefix + name) }
+    static let schemaName: String? = "Role"
+    static let fields: [JSONField<Self>] = [
+        .computed("name", \.name, .anyName),
+        .computed("grants", { $0.grants ?? ["everything"] }, .list(of: .text), "`everything`, or each grant."),
+        .computed("limits", \.limits, .optional(.record)).omittingNull,
+    ]
+
+    static func document(_ name: Name) -> String { DocumentKind.access.name(Name(prefix + name.text)) }
 
     /// Nil if there is no such role.
-    init?(_ name: String, _ documents: DocumentMap) {
+    init?(_ name: Name, _ documents: DocumentMap) throws(NodeError) {
         self.name = name
         if let known = Self.standard.first(where: { $0.name == name }) {
             grants = name == "operator" ? nil : known.grants
             return
         }
-        let document = Self.document(name)
-        func value(_ field: String) -> JSONValue? {
-            documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
-        }
-        guard let texts = value("grants")?.elements else { return nil }
-        grants = texts.compactMap(\.string)
-        if let stored = value("limits") {
-            func number(_ name: String) -> Int? { stored[name]?.double.flatMap { Int(exactly: $0) } }
-            limits = Rights.Limits(
-                requests: number("requests"), bytes: number("bytes"), withinMs: stored["within_ms"]?.whole ?? 60_000,
-                documentsBytes: number("documents_bytes"))
-        }
-    }
-
-    var json: JSONValue {
-        .object(
-            [("name", .string(name)), ("grants", grants.map { .texts($0) } ?? .texts(["everything"]))]
-                + (limits.map { [("limits", $0.json)] } ?? []))
-    }
-}
-
-extension Rights.Limits {
-    var json: JSONValue {
-        .object(
-            (requests.map { [("requests", .number($0))] } ?? []) + (bytes.map { [("bytes", .number($0))] } ?? [])
-                + [("within_ms", .number(Int(withinMs)))]
-                + (documentsBytes.map { [("documents_bytes", .number($0))] } ?? []))
+        let fields = documents.fields(of: Self.document(name))
+        guard let stored = try Self.storedGrants.value(in: fields) else { return nil }
+        (grants, limits) = (stored, try Self.storedLimits.value(in: fields))
     }
 }

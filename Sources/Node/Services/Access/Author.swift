@@ -8,74 +8,59 @@ import Kit
 /// An author is stored with the work. It names the credential and its roles instead of copying the resulting rights, so
 /// every later step runs with the grants that the roles have then (`Authors`). Revoking the credential stops the work.
 /// Its expiry does not: work may outlive a short-lived token.
-package struct Author: Hashable, Sendable {
-    /// The way in which the author's access can end.
-    fileprivate enum Origin: Hashable, Sendable {
-        /// An operator without a token. Nothing revokes it.
-        case none
-        case token(id: String, untilMs: UInt64)
-        /// A JSON Web Token, a certificate or an anonymous agent. It ends with one of these signers (`SignerRecord`).
-        case signed(by: [String])
-    }
-
+package struct Author: Hashable, JSONRecord {
     /// The caller's name; empty for an operator without a credential.
-    package let subject: String
-    fileprivate var agent: String?
+    package private(set) var subject: Name = "unknown"
+    fileprivate var agent: Name?
     fileprivate var isProven = false
-    fileprivate var origin = Origin.none
-    fileprivate var roles: [String] = []
+    fileprivate var roles: [Name] = []
     fileprivate var grants: [String] = []
+    /// The token whose revocation ends the author's access, and its expiry.
+    fileprivate var token: Name?, untilMs: UInt64?
+    /// For a JSON Web Token, a certificate or an anonymous agent: access ends with one of these (`SignerRecord`).
+    fileprivate var signers: [String]?
+
+    /// The stored form. Clients are shown `name` only.
+    package static let fields: [JSONField<Self>] = [
+        .field("subject", \.subject, .anyName), .field("roles", \.roles, .list(of: .anyName)),
+        .field("agent", \.agent, .optional(.anyName)).omittingNull,
+        .field("proven", \.isProven, .bool).omitting(json: "false"),
+        .field("grants", \.grants, .list(of: .text)).omitting(json: "[]"),
+        .field("token", \.token, .optional(.anyName)).omittingNull,
+        .field("until", \.untilMs, .optional(.count)).omittingNull,
+        .field("signers", \.signers, .optional(.list(of: .text))).omittingNull,
+    ]
+
+    /// An unknown author, who has no rights.
+    package init() {}
 
     /// The author of work that a client's request begins.
     package init(_ caller: Caller, _ tx: borrowing Transaction) {
-        (subject, agent, isProven) = (caller.rights.subject, caller.agent, caller.isProven)
+        (subject, agent, isProven) = (Name(caller.rights.subject), caller.agent, caller.isProven)
         switch caller.credential {
         case .loopback: roles = Access.roles(tx.settings.anonymous)
         case .network: roles = Access.roles(tx.settings.networkAnonymous)
         case .key: roles = Access.roles(.operator)
-        case .token(let id, _):
-            guard let token = Token(id, tx.documents) else { return }
-            (origin, roles, grants) = (.token(id: id, untilMs: token.untilMs), token.roles, token.grants)
-        case .statement(let statement): (origin, roles) = (.signed(by: statement.signers), statement.roles)
+        case .token:
+            guard let found = Access.token(of: caller, tx) else { return }
+            (token, roles, grants) = (found.id, found.roles, found.grants)
+            untilMs = found.untilMs == .max ? nil : found.untilMs
+        case .statement(let statement): (signers, roles) = (statement.signers, statement.roles.map { Name($0) })
         case .tenant, nil: break
         }
         if let signer = caller.credential.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
-            origin = .signed(by: [signer])
+            signers = [signer]
         }
-    }
-
-    /// Reads a stored author. One that is missing or malformed has no rights.
-    package init(_ json: JSONValue?) {
-        func texts(_ name: String) -> [String] { json?[name]?.elements?.compactMap(\.string) ?? [] }
-        (subject, agent) = (json?["subject"]?.string ?? "unknown", json?["agent"]?.string)
-        (isProven, roles, grants) = (json?["proven"] == .bool(true), texts("roles"), texts("grants"))
-        if let id = json?["token"]?.string { origin = .token(id: id, untilMs: json?["until"]?.whole ?? .max) }
-        if json?["signers"] != nil { origin = .signed(by: texts("signers")) }
-    }
-
-    /// The stored form. Clients are shown `name` only.
-    package var json: JSONValue {
-        var fields: [(key: String, value: JSONValue)] = [("subject", .string(subject)), ("roles", .texts(roles))]
-        if let agent { fields.append(("agent", .string(agent))) }
-        if isProven { fields.append(("proven", .bool(true))) }
-        if !grants.isEmpty { fields.append(("grants", .texts(grants))) }
-        switch origin {
-        case .none: break
-        case .token(let id, let untilMs):
-            fields += [("token", .string(id))] + (untilMs == .max ? [] : [("until", .number("\(untilMs)"))])
-        case .signed(let signers): fields.append(("signers", .texts(signers)))
-        }
-        return .object(fields)
     }
 
     /// The name to show.
-    package var name: String { subject.isEmpty ? "operator" : subject }
+    package var name: Name { subject.isEmpty ? "operator" : subject }
 
     /// Whether it is an operator whose access nothing can end.
-    package var isPermanentOperator: Bool { origin == .none && roles == Access.roles(.operator) }
+    package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
     /// The name under which its usage is counted, as in `Rights.account`; nil for an operator.
-    package var account: String? { roles.contains(AnonymousRole.operator.rawValue) ? nil : isProven ? subject : "" }
+    package var account: Name? { roles.contains("operator") ? nil : isProven ? subject : "" }
 }
 
 /// Finds the current rights of authors, and remembers them until a token, role or key changes.
@@ -102,7 +87,7 @@ package struct Authors: Sendable {
         guard !author.isPermanentOperator else { return .node(as: author.agent) }
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
-            guard !Self.isRevoked(author, tx, nowMs: nowMs) else {
+            guard try !Self.isRevoked(author, tx, nowMs: nowMs) else {
                 throw NodeError(status: 403, message: "the access of its author \(author.name.shown) was revoked")
             }
             let rights = try Access.rights(
@@ -114,25 +99,25 @@ package struct Authors: Sendable {
         return try found.get()
     }
 
-    private static func isRevoked(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) -> Bool {
-        switch author.origin {
-        case .none: return false
-        case .signed(let signers): return signers.contains { SignerRecord.isRemoved($0, tx) }
-        case .token(let id, let untilMs):
-            // A token's document is deleted a week after its end. If it is gone before its expiry, it was revoked.
-            if Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
-            guard untilMs <= nowMs else { return false }
-            // The work of an expired token stops when the last of the subject's later tokens is revoked.
-            let all = Access.tokens(tx.documents)
-            tx.meter.charge(steps: 100 * all.count)
-            let own = all.filter { $0.subject.isSame(as: author.subject) }
-            guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= untilMs else { return false }
-            return !own.contains { $0.revokedMs == nil && $0.untilMs > revokedMs }
-        }
+    private static func isRevoked(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) throws(NodeError)
+        -> Bool
+    {
+        if let signers = author.signers { return signers.contains { SignerRecord.isRemoved($0, tx) } }
+        guard let id = author.token else { return false }
+        let untilMs = author.untilMs ?? .max
+        // A token's document is deleted a week after its end. If it is gone before its expiry, it was revoked.
+        if try Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
+        guard untilMs <= nowMs else { return false }
+        // The work of an expired token stops when the last of the subject's later tokens is revoked.
+        let all = try Token.all(tx.documents)
+        tx.meter.charge(steps: 100 * all.count)
+        let own = all.filter { $0.subject == author.subject }
+        guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= untilMs else { return false }
+        return !own.contains { $0.revokedMs == nil && $0.untilMs > revokedMs }
     }
 }
 
 extension Access {
     /// The roles of a client without a credential.
-    static func roles(_ role: AnonymousRole) -> [String] { role == .none ? [] : [role.rawValue] }
+    static func roles(_ role: AnonymousRole) -> [Name] { role == .none ? [] : [Name(role.rawValue)] }
 }

@@ -26,7 +26,7 @@ package struct RateLimiter: Sendable {
         var refilled: Instant
     }
 
-    private var accounts: [String: Account] = [:]
+    private var accounts: [Name: Account] = [:]
     private var nextSweep = Instant(microseconds: 0)
     /// The number of refusals since the start.
     private(set) var refused = 0
@@ -74,8 +74,9 @@ package struct RateLimiter: Sendable {
         accounts[key(rights)]?.steps -= steps
     }
 
-    private func key(_ rights: Rights) -> String {
-        accounts.count < Self.maximumAccounts || accounts[rights.account] != nil ? rights.account : ""
+    private func key(_ rights: Rights) -> Name {
+        let name = Name(rights.account)
+        return accounts.count < Self.maximumAccounts || accounts[name] != nil ? name : ""
     }
 
     private mutating func refusal(_ rights: Rights, _ limit: String, _ waitMs: UInt64) -> NodeError {

@@ -50,7 +50,7 @@ package struct RefusalAudit: Sendable {
             error.message, now)
     }
 
-    /// Notes a credential that the shell has refused.
+    /// Notes a credential that the server has refused.
     package mutating func note(failedFrom host: String, _ reason: String, _ now: Instant) {
         note(Origin(type: "authentication.failed", field: "host", name: host), reason, now)
     }
@@ -67,7 +67,7 @@ package struct RefusalAudit: Sendable {
     }
 
     /// The events to publish now.
-    mutating func takeDue(_ now: Instant) -> [(type: String, fields: [(key: String, value: JSONValue)])] {
+    mutating func takeDue(_ now: Instant) -> [(type: String, fields: JSONValue)] {
         guard let wake, wake <= now else { return [] }
         let isOver = windowEnd.map { $0 <= now } ?? true
         let due = isOver ? origins.keys.sorted() : new
@@ -80,7 +80,7 @@ package struct RefusalAudit: Sendable {
             guard let (count, reason) = origins[origin], count > 0 else { return nil }
             return (
                 origin.type,
-                [(origin.field, .string(origin.name)), ("count", .number(count)), ("last", .string(reason))]
+                .object([(origin.field, .string(origin.name)), ("count", .number(count)), ("last", .string(reason))])
             )
         }
     }

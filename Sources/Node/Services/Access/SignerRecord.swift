@@ -16,6 +16,7 @@ import Kit
 /// | `node/<name>` | the signers that this node trusts |
 struct SignerRecord: Sendable {
     private static let document = DocumentKind.access.name("signers")
+    private static let nodes = Table(.access, "node", .list(of: .text))
 
     private var removed: Set<String> = []
     /// A signer has vouched for a client. Until then there is no work to stop, and nothing is recorded.
@@ -55,21 +56,22 @@ struct SignerRecord: Sendable {
 
     mutating func write(_ tx: inout Transaction) {
         guard isStale, !tx.cluster.isCatchingUp, (try? tx.cluster.checkWritable()) != nil else { return }
-        let (field, trusted) = ("node/\(tx.settings.name)", Self.trusted(tx.settings))
-        let stored = tx.documents.value(of: field, in: Self.document).flatMap { try? JSONValue($0) }
-        let recorded = Set(stored?.elements?.compactMap(\.string) ?? [])
-        let now = JSONValue.number(Int(tx.nowMs)).encoded()
-        var changes = removed.union(recorded).subtracting(trusted).sorted().map {
-            DocumentMap.Change.set(field: $0, value: now)
-        }
-        if recorded != trusted, isNeeded || stored != nil {
-            changes.append(.set(field: field, value: JSONValue.texts(trusted.sorted()).encoded()))
-            changes += trusted.subtracting(recorded).sorted().map { .unset(field: $0) }
-        }
-        (removed, isStale) = ([], false)
-        guard !changes.isEmpty else { return }
-        do throws(NodeError) { try tx.putOrCreate(Self.document, changes) } catch {
-            tx.log(.warning, "work that was signed with a removed key continues: \(error.message)")
+        defer { (removed, isStale) = ([], false) }
+        do throws(NodeError) {
+            let (field, trusted) = (Self.nodes[Name(tx.settings.name)], Self.trusted(tx.settings))
+            let stored = try field.value(of: "signers", tx)
+            let recorded = Set(stored ?? [])
+            let now = JSONValue.number(Int(tx.nowMs)).encoded()
+            var changes = removed.union(recorded).subtracting(trusted).sorted().map {
+                DocumentMap.Change.set(field: $0, value: now)
+            }
+            if recorded != trusted, isNeeded || stored != nil {
+                changes.append(field.set(trusted.sorted()))
+                changes += trusted.subtracting(recorded).sorted().map { .unset(field: $0) }
+            }
+            if !changes.isEmpty { try tx.putOrCreate(Self.document, changes) }
+        } catch {
+            tx.report(error, while: "work that was signed with a removed key continues")
         }
     }
 }

@@ -1,90 +1,125 @@
 import CRDT
 import Context
 import Engine
-import Graph
 import JSON
 import Kit
 
 /// Several writes in one request, of which every node applies all or none.
 ///
-/// The engine joins the entries of one request. The batch stages its writes in a transaction, and commits them once none was
-/// refused. Each write goes through the function that a request of its own would call.
+/// The engine joins the entries of one request. The batch stages its writes, and commits them once none was refused. Each
+/// write goes through the function that a request of its own would call.
 package struct Batch: Service {
-    package typealias Request = BatchRequest
-
-    /// The most writes of one batch.
     static let maximumWrites = 1_000
+    /// The same limit as for an event in a request of its own.
+    private static let maximumEventBytes = 1 << 20
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .post, "/api/batch", "Write several things at once",
+            about: """
+                Every node applies all of the writes or none of them, and so does every disk. Each write does what the \
+                request of the same method would do on its own, and may depend on earlier ones of the batch. If one of \
+                them would be refused, nothing is written. With ids of your own, events and nodes may be sent again.
+                """, tag: Tag("Batches", label: "batch"), needs: [],
+            statuses: [
+                200: "The result of each write, in the same order.",
+                404: "A write changes something that does not exist.",
+                413: "The batch has more than 1,000 writes or 4 MiB, or would add more than 10 MiB to the log.",
+                422: "The batch takes more work than one request may use.",
+            ], rawBody: NewBatch.self
+        ) { (_, _: NoInput, body, tx) in .ok(try run(body, &tx)) }.with { $0.maximumBodyBytes = 4 << 20 }
+    ]
 
     package init() {}
 
-    package func answer(
-        _ request: BatchRequest, _ call: Call, _ body: RawSpan, _ context: inout Contexts, _ graph: Graph,
-        _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.cluster.checkWritable()
-        let writes = try Write.all(body)
-        tx.beginTransaction()
-        var results: [Outcome] = []
-        for write in writes {
-            do throws(NodeError) {
-                try tx.meter.require(for: "a batch with this write")
-                results.append(try Self.stage(write, tx.caller, &context, graph, &tx))
-            } catch {
-                tx.endRehearsal()
-                // The service has noted namespaces that do not exist after all.
-                for case .context(_, let namespace, _) in writes.map(\.action) {
-                    context.apply(.document(.context, key: Array(namespace.utf8)), tx)
+    /// The body is scanned in place, so that no tree is built for events.
+    private static func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> [WriteResult] {
+        let writes = try elements(of: body)
+        var namespaces: [Name] = []
+        do throws(NodeError) {
+            let (results, stamps) = try tx.staged { tx in
+                var results: [WriteResult] = []
+                for (index, value) in writes.enumerated() {
+                    var location = "writes[\(index)]"
+                    do throws(NodeError) {
+                        let (kind, method, thing) = try identify(value, body)
+                        location += "." + kind.thing
+                        try tx.meter.require(for: "a batch with this write")
+                        let write = try kind.read(body.extracting(thing.range))
+                        if let write = write as? Contexts.Write { namespaces.append(write.key.namespace) }
+                        results.append(try write.stage(method, &tx))
+                    } catch {
+                        throw error.located(at: location)
+                    }
                 }
-                throw error.located(at: write.location)
+                return results
             }
+            // A stamp of an earlier request is final already.
+            return results.map { WriteResult(status: $0.status, id: $0.id, stamp: $0.stamp.map { stamps[$0] ?? $0 }) }
+        } catch {
+            // The service has noted namespaces that do not exist after all.
+            try tx.with(Contexts.self) { contexts, tx in
+                for namespace in namespaces { contexts.apply(.document(.context, key: namespace), tx) }
+            }
+            throw error
         }
-        let stamps = tx.commitTransaction()
-        reaction.reply(call.id, .array(results.map { Self.json($0, stamps) }))
     }
 
-    /// The head of the response that a write would get on its own, and the id of its event or node.
-    private typealias Outcome = (reply: Reply, id: String?)
-
-    private static func stage(
-        _ write: Write, _ caller: Caller, _ context: inout Contexts, _ graph: Graph, _ tx: inout Transaction
-    ) throws(NodeError) -> Outcome {
-        let body = write.body.span.bytes
-        let node: Graph.Answer
-        switch write.action {
-        case .event: break
-        case .context(_, let namespace, _): try tx.check(.write, .context, namespace)
-        case .postNode, .patchNode, .deleteNode, .postEdge, .deleteEdges: try tx.check(.write, .memory, "graph")
+    private static func elements(of body: RawSpan) throws(NodeError) -> [JSONScanner.Value] {
+        let fields = try Members(body)
+        try fields.checkNames(["writes"])
+        guard let list = fields["writes"], list.kind == .array else {
+            throw .invalid(field: "writes", "required, an array of 1 to \(maximumWrites) writes")
         }
-        switch write.action {
-        case .event:
-            let (status, id) = try tx.stage(event: body)
-            return (Reply(status: status), id?.text)
-        case .context(let action, let namespace, let key):
-            return (try context.write(action, key, in: namespace, caller, body, &tx).reply, nil)
-        case .postNode: node = try graph.post(body, &tx)
-        case .patchNode(let id): node = try graph.patch(id, body, &tx)
-        case .deleteNode(let id): node = try graph.delete(id, &tx)
-        case .postEdge(let from): node = try graph.postEdge(from: from, body, &tx)
-        case .deleteEdges(let from, let to, let type):
-            node = try graph.deleteEdges(from: from, to: to, type, &tx)
+        var found: [JSONScanner.Value] = []
+        do throws(JSONError) {
+            var scanner = JSONScanner(list.range)
+            _ = try scanner.array(body) { (scanner) throws(JSONError) in found.append(try scanner.value(body)) }
+        } catch {
+            throw .invalid(error, in: body)
         }
-        return (node.reply, node.node.dropping(bytes: DocumentKind.node.prefix.utf8.count))
+        guard (1...maximumWrites).contains(found.count) else {
+            throw NodeError(
+                status: found.isEmpty ? 400 : 413,
+                message: "writes: a batch has 1 to \(maximumWrites) writes, and this one has \(found.count)"
+                    + (found.isEmpty ? "" : "; split it into several batches"))
+        }
+        return found
     }
 
-    /// `stamps` maps provisional stamps to final ones. A stamp of an earlier request is not among them.
-    private static func json(_ outcome: Outcome, _ stamps: [HybridTimestamp: HybridTimestamp]) -> JSONValue {
-        var fields: [(key: String, value: JSONValue)] = [("status", .number(Int(outcome.reply.status)))]
-        if let id = outcome.id { fields.append(("id", .string(id))) }
-        if let stamp = outcome.reply.stamp { fields.append(("stamp", .string((stamps[stamp] ?? stamp).description))) }
-        return .object(fields)
+    /// The kind and the method of a write, and the object that describes it.
+    private static func identify(
+        _ value: JSONScanner.Value, _ body: RawSpan
+    ) throws(NodeError) -> (kind: any Write.Type, method: String, thing: JSONScanner.Value) {
+        let names = ["event", "context", "node", "edge"]
+        guard value.kind == .object else { throw .invalid("expected an object, found \(value.kind.phrase)") }
+        let fields = try Members(value, body)
+        try fields.checkNames(names + ["method"])
+        let things = fields.all.filter { $0.name != "method" }
+        guard things.count == 1, let (name, thing) = things.first else {
+            throw .invalid("expected one of \(names.joined(separator: ", ")), found \(things.count) of them")
+        }
+        guard thing.kind == .object else { throw .invalid("\(name): expected an object, found \(thing.kind.phrase)") }
+        let kinds = NewBatch.kinds.filter { $0.thing == name }
+        var method = kinds[0].methods[0]
+        if let given = fields["method"], given.kind != .null {
+            method = given.kind == .string ? JSONText.text(given, body) : ""
+        }
+        guard let kind = kinds.first(where: { $0.methods.contains(method) }) else {
+            throw .invalid(
+                field: "method", "expected \(kinds.flatMap { $0.methods }.joined(separator: " or ")) with \(name)")
+        }
+        guard name != "event" || thing.range.count <= maximumEventBytes else {
+            throw NodeError(status: 413, message: "an event may have \(maximumEventBytes) bytes; shorten its payload")
+        }
+        return (kind, method, thing)
     }
 }
 
-/// What a client can ask of a batch.
-package enum BatchRequest: ServiceRequest {
-    /// `POST /api/batch`; the body is `{writes}`.
-    case write
-
-    package var needs: [Need] { [] }
-    package var traits: RequestTraits { .write }
+extension Members {
+    fileprivate func checkNames(_ known: [String]) throws(NodeError) {
+        if let other = all.first(where: { !known.contains($0.name) }) {
+            throw .unknown(field: other.name, known: known)
+        }
+    }
 }

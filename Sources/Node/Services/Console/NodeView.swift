@@ -13,23 +13,14 @@ struct NodeView: Equatable, Sendable {
     static func == (a: Self, b: Self) -> Bool {
         a.read == b.read && a.states.elementsEqual(b.states) { $0 == $1 }
     }
-
-    /// The members of its answer.
-    var members: [(key: String, value: JSONValue)] {
-        [
-            ("read", .number(Int(clamping: read))),
-            ("sees", .object(states.map { ($0.member.description, .string("\($0.state)")) })),
-        ]
-    }
 }
 
 extension NodeView {
     /// What a node takes these members for.
     init(_ tx: borrowing Transaction, of members: [ReplicaID]) {
-        let membership = tx.cluster.membership
         self.init(
             read: tx.events.vector.entries.reduce(0) { $0 + $1.sequence },
-            states: members.compactMap { membership.member($0) }.map { ($0.replica, $0.state) })
+            states: members.compactMap { tx.cluster.member($0) }.map { ($0.replica, $0.state) })
     }
 }
 

@@ -14,8 +14,8 @@ struct ContextSearch: Sendable {
         var index = TextIndex()
         /// The document's version that was read last.
         var version: UInt64?
-        var keys: [(name: [UInt8], stamp: HybridTimestamp)?] = []
-        var numbers: [[UInt8]: UInt32] = [:]
+        var keys: [(name: Name, stamp: HybridTimestamp)?] = []
+        var numbers: [Name: UInt32] = [:]
         var free: [UInt32] = []
 
         mutating func remove(_ number: UInt32) {
@@ -25,7 +25,7 @@ struct ContextSearch: Sendable {
             free.append(number)
         }
 
-        mutating func set(_ name: [UInt8], _ stamp: HybridTimestamp, _ parts: [String]) {
+        mutating func set(_ name: Name, _ stamp: HybridTimestamp, _ parts: [String]) {
             let number = numbers[name] ?? free.popLast() ?? UInt32(keys.count)
             if Int(number) == keys.count { keys.append(nil) }
             (numbers[name], keys[Int(number)]) = (number, (name, stamp))
@@ -33,7 +33,7 @@ struct ContextSearch: Sendable {
         }
     }
 
-    private var namespaces: [String: Namespace] = [:]
+    private var namespaces: [Name: Namespace] = [:]
 
     /// How much memory the indexes take, in bytes.
     var byteCount: Int { namespaces.values.reduce(0) { $0 + $1.index.byteCount } }
@@ -43,32 +43,31 @@ struct ContextSearch: Sendable {
     /// - Throws: 503 if the meter interrupts indexing. The next search continues where this one stopped.
     mutating func find(
         _ query: String, in document: String, prefix: String, _ documents: borrowing DocumentMap, _ meter: Meter
-    ) throws(NodeError) -> [String] {
-        var namespace = namespaces.removeValue(forKey: document) ?? Namespace()
+    ) throws(NodeError) -> [Name] {
+        var namespace = namespaces.removeValue(forKey: Name(document)) ?? Namespace()
         if namespace.version != documents.version(of: document) {
             Self.refresh(&namespace, document, prefix, documents, meter)
         }
-        var found: [(name: [UInt8], score: Double)] = []
+        var found: [(name: Name, score: Double)] = []
         namespace.index.forEachMatch(query) { number, score in
             if let (name, _) = namespace.keys[Int(number)] { found.append((name, score)) }
         }
         if byteCount + namespace.index.byteCount > Self.maximumBytes { namespaces.removeAll() }
-        namespaces[document] = namespace
+        namespaces[Name(document)] = namespace
         guard namespace.version == documents.version(of: document) else {
             throw NodeError(status: 503, message: "this node is still indexing the namespace; repeat the search")
         }
-        return found.sorted { $0.score != $1.score ? $0.score > $1.score : $0.name.lexicographicallyPrecedes($1.name) }
-            .map { String(decoding: $0.name, as: UTF8.self) }
+        return found.sorted { $0.score != $1.score ? $0.score > $1.score : $0.name < $1.name }.map(\.name)
     }
 
     private static func refresh(
         _ namespace: inout Namespace, _ document: String, _ prefix: String, _ documents: borrowing DocumentMap,
         _ meter: Meter
     ) {
-        var present: Set<[UInt8]> = []
-        var changed: [(name: [UInt8], stamp: HybridTimestamp)] = []
+        var present: Set<Name> = []
+        var changed: [(name: Name, stamp: HybridTimestamp)] = []
         _ = documents.readFields(of: Array(document.utf8).span.bytes) { field, _, stamp in
-            let name = field.withUnsafeBytes { Array($0.dropFirst(prefix.utf8.count)) }
+            let name = field.withUnsafeBytes { Name(bytes: $0.dropFirst(prefix.utf8.count)) }
             present.insert(name)
             guard namespace.numbers[name].flatMap({ namespace.keys[Int($0)]?.stamp }) != stamp else { return }
             changed.append((name, stamp))
@@ -80,9 +79,8 @@ struct ContextSearch: Sendable {
                 namespace.version = nil
                 return
             }
-            let key = String(decoding: name, as: UTF8.self)
-            let stored = documents.value(of: prefix + key, in: document) ?? []
-            var parts = [key]
+            let stored = documents.value(of: prefix + name.text, in: document) ?? []
+            var parts = [name.text]
             if let value = meter.parse(stored.span.bytes)?["value"] { collect(value, into: &parts) }
             meter.charge(steps: stored.count / TextIndex.bytesPerStep)
             namespace.set(name, stamp, parts)

@@ -11,51 +11,53 @@ extension Contexts {
     private static let removalsPerTurn = 256
 
     /// Notes when a key expires, in milliseconds since the Unix epoch.
-    func note(
-        _ key: String, in namespace: String, expiresAt untilMs: UInt64, _ tx: inout Transaction
-    ) throws(NodeError) {
-        try tx.putOrCreate(
-            DocumentKind.contextExpiry.name(namespace), [.set(field: key, value: Array("\(untilMs)".utf8))])
+    static func note(_ key: Key, expiresAt untilMs: UInt64, _ tx: inout Transaction) throws(NodeError) {
+        try tx.set(Stored(.contextExpiry, key.name.text, .count), in: key.namespace, to: untilMs)
     }
 
-    /// Removes what has expired in a namespace, if this node decides that, and sets the next timer.
-    mutating func expire(_ namespaceKey: [UInt8], _ tx: inout Transaction) {
-        let namespace = String(decoding: namespaceKey, as: UTF8.self)
+    /// Removes the expired keys of a namespace if this node is its coordinator.
+    func expire(_ namespace: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let name = DocumentKind.contextExpiry.name(namespace)
         let fields = tx.documents.fields(of: name)
-        guard !fields.isEmpty else { return expiries.forget(namespaceKey, reaction) }
+        guard !fields.isEmpty else { return .onChange }
         tx.meter.charge(steps: 4 * fields.count)
-        let nowMs = tx.nowMs
-        let decides = tx.cluster.coordinator(of: namespaceKey, preferred: nil) == tx.cluster.me && tx.cluster.canDecide
-        let doubtMs = tx.cluster.clockDoubtMs
+        let (nowMs, doubtMs) = (tx.nowMs, tx.cluster.clockDoubtMs)
+        let decides =
+            tx.cluster.coordinator(of: namespace.text, preferred: nil) == tx.cluster.me && tx.cluster.canDecide
         var next = UInt64.max
         var due: [DocumentMap.Field] = []
         for field in fields {
-            let untilMs = UInt64(String(decoding: field.value, as: UTF8.self)) ?? 0
+            guard let untilMs = UInt64(Name(bytes: field.value).text) else {
+                throw .unreadable(name, "it is not a time")
+            }
             if decides, doubtMs == nil, untilMs <= nowMs, due.count < Self.removalsPerTurn {
                 due.append(field)
             } else {
                 next = min(next, untilMs <= nowMs ? doubtMs ?? untilMs : untilMs)
             }
         }
-        expiries.follow(namespaceKey, isLive: true, dueMs: next == .max ? nil : next, tx)
-        guard !due.isEmpty else { return }
-        tx.beginRequest()
-        defer { tx.endRequest() }
-        do throws(NodeError) {
-            var removed: [DocumentMap.Change] = []
-            let slice = tx.meter.slice()
-            for field in due where !tx.meter.isOver(slice) {
-                // It may have been written again since, and not expire any more.
-                try remove(expired: field.name, in: namespace, nowMs: nowMs, &tx)
-                removed.append(.expire(field: field.name, written: field.stamp))
+        if !due.isEmpty {
+            try tx.atomically { tx in
+                var removed: [DocumentMap.Change] = []
+                let slice = tx.meter.slice()
+                for field in due where !tx.meter.isOver(slice) {
+                    try remove(expired: Key(namespace, Name(field.name)), &tx)
+                    removed.append(.expire(field: field.name, written: field.stamp))
+                }
+                // After this write the namespace is checked again, which finds the keys that were left.
+                try tx.put(name, removed)
             }
-            // After this write the namespace is checked again, which finds the keys that were left.
-            try tx.put(name, removed)
-        } catch {
-            tx.log(.warning, "expired keys of namespace \(namespace.shown): \(error.message)")
-            expiries.forget(namespaceKey, reaction)
         }
+        return NextCheck(atMs: next == .max ? nil : next, isLive: true)
+    }
+
+    /// Removes a key, unless it was written again and has not expired.
+    private func remove(expired key: Key, _ tx: inout Transaction) throws(NodeError) {
+        guard let entry = try key.field.value(of: key.namespace, tx), entry.untilMs ?? .max <= tx.nowMs,
+            let written = key.stamp(tx)
+        else { return }
+        try tx.put(key.document, [.expire(field: key.field.name, written: written)])
+        try Self.publish(.expire, key, from: entry.value, to: .null, by: nil, &tx)
     }
 }
 

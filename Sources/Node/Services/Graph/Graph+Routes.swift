@@ -1,82 +1,137 @@
+import Engine
 import JSON
 import Kit
 
 extension Graph {
-    private static let reading = Tag(name: "Graph", label: "nodes", asksWho: false)
-    private static let writing = Tag(name: "Graph", label: "nodes_write", asksWho: false)
+    private static let reading = Tag("Graph", label: "nodes", readsAgent: false)
+    private static let writing = Tag("Graph", label: "nodes_write", readsAgent: false)
+    private static let read = Need.read(.memory, "graph"), write = Need.write(.memory, "graph")
+    private static let unknown = "No such graph node exists here."
 
-    private static let id = Operation.Parameter.path("id", .uuid, "The graph node's id.")
-    private static let unknown = Operation.Answer.refusal(404, "No such graph node exists here.")
-
-    package static let routes: [Endpoint<GraphRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/nodes", tag: reading, summary: "The graph's nodes", about: "The newest first.",
-            parameters: [.limit(default: Paging.defaultLimit)],
-            answers: [.ok("The nodes.", .array(.named("GraphNode")))],
-            make: { _, query, _ in .nodes(limit: try query.page().limit) }),
-        Endpoint(
-            method: .post, path: "/api/nodes", tag: writing, summary: "Make a graph node",
-            about: "With an `id` of your own it may be sent again.",
-            body: Operation.Content(schema: .named("NewGraphNode")),
-            answers: [
-                .created("The node.", .named("GraphNode")),
-                .ok("It exists already, just like this.", .named("GraphNode")),
-                .refusal(409, "It exists with another content, or `ack` asks for more nodes than there are."),
-            ],
-            make: { _, _, _ in .postNode }),
-        Endpoint(
-            method: .get, path: "/api/nodes/{id}", tag: reading, summary: "One graph node", parameters: [id],
-            answers: [.ok("The node with its edges.", .named("GraphNode")), unknown],
-            make: { path, _, _ in .node(id: path["id"] ?? "") }),
-        Endpoint(
-            method: .patch, path: "/api/nodes/{id}", tag: writing, summary: "Change a graph node",
+    package static let routes: [Route<Self>] = [
+        Route(.get, "/api/nodes", "List the graph's nodes", about: "The newest first.", tag: reading, needs: [read]) {
+            (_, query: ListQuery, tx) in try list(query.limit, tx)
+        },
+        Route(
+            .post, "/api/nodes", "Create a graph node", about: "With an `id` of your own, the request can be repeated.",
+            tag: writing, needs: [write],
+            statuses: [
+                201: "The node.", 200: "The node exists already with this content.",
+                409: "It exists with another content, or `ack` asks for more nodes than there are.",
+            ]
+        ) { try response(post($1, &$2), $2) },
+        Route(.get, "/api/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown]) {
+            (_, node: NodeID, tx) in .ok(try Node(existing(node.id, tx), tx))
+        },
+        // The response shows the whole node, so it needs `read`, too.
+        Route(
+            .patch, "/api/nodes/{id}", "Change a graph node",
             about: """
-                A merge patch (RFC 7396) of the type and the data: null removes a member, an object is merged into the one \
-                that is there. Changes of different members at two sides of a partition both stay.
-                """,
-            parameters: [id], body: Operation.Content(schema: .named("GraphPatch")),
-            answers: [.ok("The node as it is now.", .named("GraphNode")), unknown],
-            make: { path, _, _ in .patchNode(id: path["id"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/nodes/{id}", tag: writing, summary: "Remove a graph node",
-            about: "Edges to it stay where they are.", parameters: [id], answers: [.noContent("It is gone."), unknown],
-            make: { path, _, _ in .deleteNode(id: path["id"] ?? "") }),
-        Endpoint(
-            method: .post, path: "/api/nodes/{id}/edges", tag: writing, summary: "Add an edge",
-            about: "An edge that exists already is not written again. Its target need not be known here.",
-            parameters: [id], body: Operation.Content(schema: .named("Edge")),
-            answers: [.created("The node with its edges.", .named("GraphNode")), unknown],
-            make: { path, _, _ in .postEdge(node: path["id"] ?? "") }),
-        Endpoint(
-            method: .delete, path: "/api/nodes/{id}/edges/{target}", tag: writing, summary: "Remove edges",
-            about: "Those of one type, or all that lead to the target.",
-            parameters: [
-                id, .path("target", .uuid, "The node that they lead to."),
-                .query("type", .text(), "Only edges of this type."),
-            ],
-            answers: [.noContent("They are gone."), .refusal(404, "There is no such node or edge here.")],
-            make: { path, query, _ in
-                .deleteEdges(node: path["id"] ?? "", to: path["target"] ?? "", type: query["type"])
-            }),
+                A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into the \
+                existing one. Changes of different fields at two sides of a partition both stay.
+                """, tag: writing, needs: [write, read], statuses: [404: unknown]
+        ) { (_, request: PatchRequest, tx) in try response(patch(request.patch, &tx), tx) },
+        Route(
+            .delete, "/api/nodes/{id}", "Remove a graph node", about: "Edges to it stay.", tag: writing, needs: [write],
+            statuses: [404: unknown]
+        ) { (_, node: NodeID, tx) -> Response<NoContent> in .noContent(stamp: try delete(node, &tx).reply.stamp) },
+        Route(
+            .post, "/api/nodes/{id}/edges", "Add an edge",
+            about: "An edge that exists already is not written again. Its target need not be known here.", tag: writing,
+            needs: [write], statuses: [201: "The node with its edges.", 404: unknown]
+        ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) },
+        Route(
+            .delete, "/api/nodes/{id}/edges/{target}", "Remove edges",
+            about: "Those of one type, or all that lead to the target.", tag: writing, needs: [write],
+            statuses: [404: "There is no such node or edge here."]
+        ) { (_, edges: EdgeQuery, tx) -> Response<NoContent> in
+            .noContent(stamp: try deleteEdges(from: edges.node.id, to: edges.target, edges.type, &tx).reply.stamp)
+        },
     ]
 
-    package static let schemas: [NamedSchema] = [
-        NamedSchema(
-            name: "NewGraphNode",
-            schema: .object(
-                [
-                    .required("type", .name), .maybe("data", .object([]), "At most 4,000 members."),
-                    .maybe("id", .uuid, "Your own, else one is made."),
-                ], isOpen: false)),
-        NamedSchema(
-            name: "GraphPatch",
-            schema: .object([.maybe("type", .name), .maybe("data", .optional(.object([])))], isOpen: false)),
-        NamedSchema(
-            name: "GraphNode",
-            schema: .object([
-                .required("id", .uuid), .required("type", .name), .required("data", .object([])),
-                .required("edges", .array(.named("Edge"))),
-            ])),
-        NamedSchema(name: "Edge", schema: .object([.required("to", .uuid), .required("type", .name)], isOpen: false)),
-    ]
+    /// A write must not show the rest of a node to a caller who may not read it.
+    private static func response(_ written: Written, _ tx: borrowing Transaction) throws(NodeError) -> Response<Node> {
+        guard tx.may(.read, .memory, "graph") else { return .other(written.reply, NodeID(id: written.id.text)) }
+        return .with(written.reply, try Node(written.id, tx))
+    }
+
+    // MARK: - Shapes
+
+    /// The id of a node that is only looked up. If it is not a UUID, there is no such node.
+    package static let reference = JSONType.text(bytes: 0...Int.max, format: "uuid")
+
+    package typealias Data = [(key: Name, value: JSONValue)]
+    private static let data = JSONType<Data>.entries(of: .json, atMost: maximumFields, keyBytes: 0...Name.maximumBytes)
+
+    package struct NodeID: JSONRecord {
+        var id: String
+        package static let fields: [JSONField<Self>] = [.required("id", \.id, reference, "The graph node's id.")]
+    }
+
+    package struct NewNode: JSONRecord {
+        var type: Name = "", data: Data = [], id: UUID?
+
+        package static let requestSchemaName: String? = "NewGraphNode"
+        package static let fields: [JSONField<Self>] = [
+            .required("type", \.type, .name), .field("data", \.data, Graph.data, "At most 4,000 fields."),
+            .field("id", \.id, .optional(.uuid), "Generated by default."),
+        ]
+
+        package init() {}
+    }
+
+    package struct Patch: JSONRecord {
+        var node = NodeID()
+        /// Empty if it does not change.
+        var type: Name = ""
+        var data: Data??
+
+        package static let fields: [JSONField<Self>] = [
+            .inline(\.node), .field("type", \.type, .name).refusingNull,
+            .field("data", \.data, .optional(.nullable(Graph.data))),
+        ]
+
+        package init() {}
+    }
+
+    private struct PatchRequest: JSONRecord {
+        var patch = Patch()
+
+        static let requestSchemaName: String? = "GraphPatch"
+        static let fields: [JSONField<Self>] = [.inline(\.patch)]
+    }
+
+    package struct Edge: JSONRecord {
+        var target = UUID(high: 0, low: 0), type: Name = ""
+
+        package static let schemaName: String? = "Edge"
+        package static let fields: [JSONField<Self>] = [
+            .required("to", \.target, .uuid), .required("type", \.type, .name),
+        ]
+
+        package init() {}
+    }
+
+    private struct EdgeRequest: JSONRecord {
+        var node = NodeID(), edge = Edge()
+        static let fields: [JSONField<Self>] = [.inline(\.node), .inline(\.edge)]
+    }
+
+    private struct EdgeQuery: JSONRecord {
+        var node = NodeID(), target = "", type: Name?
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.node), .required("target", \.target, reference, "The node that they lead to."),
+            .field("type", \.type, .optional(.anyName), "Only edges of this type."),
+        ]
+    }
+
+    private struct ListQuery: JSONRecord {
+        var limit = Paging.defaultLimit
+        static let fields: [JSONField<Self>] = [.limit(\.limit)]
+    }
+}
+
+extension Graph.NodeID {
+    package init() { self.init(id: "") }
 }

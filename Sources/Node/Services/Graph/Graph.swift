@@ -3,23 +3,21 @@ import Engine
 import JSON
 import Kit
 
-/// SEMP's graph. A node is a document; its type, each member of its data and each edge is a field of that document. Two
+/// SEMP's graph. A node is a document; its type, each field of its data and each edge is a field of that document. Two
 /// sides of a partition may change different fields, and both changes stay; of two changes of one field the later stays.
 package struct Graph: Service {
-    package typealias Request = GraphRequest
-    /// The document of a node, and the head of the answer about it.
-    package typealias Answer = (node: String, reply: Reply)
+    /// The node that a write is about, and the head of the response.
+    package typealias Written = (id: UUID, reply: Reply)
 
     package static let declarations = Declarations(reportedFields: [.node: .all])
 
     private static let edgePrefix = "edge/"
     private static let dataPrefix = "data/"
-    /// The most bytes of a node's or edge's type.
-    private static let maximumTypeBytes = 1_024
-    /// The most members of a node's data: one write sets them all.
-    private static let maximumMembers = 4_000
-    /// The most bytes of a member's name.
-    private static let maximumMemberBytes = 1_024
+    /// Holds the type as canonical text without quotes. A document without it is not a node: it remains of a removed
+    /// node when a peer wrote to it before reading of the removal.
+    private static let typeField = "type"
+    /// The most fields of a node's data, because one write sets them all.
+    static let maximumFields = 4_000
     /// The most bytes of a node with its data and edges. Each response shows the whole node.
     private static let maximumNodeBytes = 8 << 20
     /// No body describes a node whose data are larger than this.
@@ -27,168 +25,171 @@ package struct Graph: Service {
 
     package init() {}
 
-    package func answer(
-        _ request: GraphRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        if request.traits.kind == .write { try tx.cluster.checkWritable() }
-        let answer: Answer
-        switch request {
-        case .nodes(let limit):
-            let (documents, meter) = (tx.documents, tx.meter)
-            let newest = documents.newest(limit, prefix: DocumentKind.node.prefix).filter { documents.isNode($0) }
-            return reaction.reply(call.id, list: newest, atMost: Paging.maximumBulkBytes, within: meter) { name, out in
-                meter.charge(steps: 10 * documents.fieldCount(of: name))
-                Self.append(name, documents, into: &out)
-                return true
+    /// A node as clients see it. Its data and edges are copied without being parsed.
+    struct Node: JSONView {
+        let id: UUID, type: Name, data: [(key: Name, value: Encoded<JSONValue>)], edges: [Encoded<Edge>]
+
+        static let schemaName: String? = "GraphNode"
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .uuid), .computed("type", \.type, .name),
+            .computed("data", \.data, .entries(of: .record)),
+            .computed("edges", \.edges, .record),
+        ]
+
+        init(_ id: UUID, _ tx: borrowing Transaction) throws(NodeError) {
+            let (name, text) = (document(id), tx.documents.value(of: typeField, in: document(id)) ?? [])
+            guard let type = Name(canonical: text.span.bytes) else { throw .unreadable(name, "its type is not text") }
+            (self.id, self.type) = (id, type)
+            data = tx.documents.fields(of: name, prefix: dataPrefix).map { (key(of: $0), Encoded(bytes: $0.value)) }
+            edges = tx.documents.fields(of: name, prefix: edgePrefix).sorted { $0.stamp < $1.stamp }.map {
+                Encoded(bytes: $0.value)
             }
-        case .node(let id): answer = (try tx.documents.node(id), Reply(status: 200))
-        case .postNode: answer = try post(body, &tx)
-        case .patchNode(let id): answer = try patch(id, body, &tx)
-        case .postEdge(let id): answer = try postEdge(from: id, body, &tx)
-        case .deleteNode(let id): answer = try delete(id, &tx)
-        case .deleteEdges(let id, let target, let type):
-            answer = try deleteEdges(from: id, to: target, type, &tx)
         }
-        if answer.reply.status == 204 { return reaction.reply(call.id, answer.reply) }
-        // A write must not show the rest of a node to a caller who may not read it.
-        guard tx.may(.read, .memory, "graph") else {
-            let id = answer.node.dropping(bytes: DocumentKind.node.prefix.utf8.count)
-            return reaction.reply(call.id, answer.reply, JSONValue.object([("id", .string(id))]))
-        }
-        reaction.reply(call.id, answer.reply) { Self.append(answer.node, tx.documents, into: &$0) }
     }
 
-    private static func append(_ name: String, _ documents: DocumentMap, into out: inout [UInt8]) {
-        out.append(constant: "{\"id\":\"")
-        out += name.dropping(bytes: DocumentKind.node.prefix.utf8.count).utf8
-        out.append(UInt8(ascii: "\""))
-        out.append(member: "type", canonical: documents.value(of: "type", in: name) ?? [])
-        out.append(key: "data")
-        var data = JSONObjectWriter(&out)
-        for member in documents.fields(of: name, prefix: dataPrefix) {
-            data.key(member.name.dropping(bytes: dataPrefix.utf8.count), into: &out)
-            out += member.value
+    private static func document(_ id: UUID) -> String { DocumentKind.node.name(Name(id.text)) }
+
+    private static func key(of field: DocumentMap.Field) -> Name {
+        Name(field.name.dropping(bytes: dataPrefix.utf8.count))
+    }
+
+    private static func exists(_ id: UUID, _ tx: borrowing Transaction) -> Bool {
+        tx.documents.value(of: typeField, in: document(id)) != nil
+    }
+
+    static func existing(_ text: String, _ tx: borrowing Transaction) throws(NodeError) -> UUID {
+        guard let id = UUID(text), exists(id, tx) else { throw .notFound("no graph node \(text.shown) exists here") }
+        return id
+    }
+
+    static func list(_ limit: Int, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Node]> {
+        let prefix = DocumentKind.node.prefix
+        return try .list(tx.documents.newest(limit, prefix: prefix), tx.meter, atMost: Paging.maximumBulkBytes) {
+            name in
+            guard let id = UUID(name.dropping(bytes: prefix.utf8.count)), exists(id, tx) else { return nil }
+            tx.meter.charge(steps: 10 * tx.documents.fieldCount(of: name))
+            return try Node(id, tx)
         }
-        data.close(into: &out)
-        out.append(key: "edges")
-        out.append(UInt8(ascii: "["))
-        let edges = documents.fields(of: name, prefix: edgePrefix).sorted { $0.stamp < $1.stamp }
-        out += edges.map(\.value).joined(separator: [UInt8(ascii: ",")])
-        out.append(constant: "]}")
     }
 
     // MARK: - Nodes
 
-    package func post(
-        _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let members = try Members(body)
-        let type = try Self.text(members["type"], "type", body)
-        let data = try members["data"].map { (value) throws(NodeError) in try Self.data(value, body) } ?? []
-        var id = tx.newID()
-        if let value = members["id"] {
-            guard value.kind == .string, let given = UUID(body.extracting(value.inner)) else {
-                throw .invalid(field: "id", "expected a UUID; leave it out to get one made")
-            }
-            id = given
-        }
-        let name = DocumentKind.node.name(id.text)
-        if tx.documents.isNode(name), let created = tx.documents.created(name) {
-            let known = tx.documents.fields(of: name, prefix: Self.dataPrefix)
+    package static func post(_ new: NewNode, _ tx: inout Transaction) throws(NodeError) -> Written {
+        let id = new.id ?? tx.newID()
+        let name = document(id)
+        if exists(id, tx), let created = tx.documents.created(name) {
+            let known = tx.documents.fields(of: name, prefix: dataPrefix)
             let size = known.reduce(0) { $0 + $1.value.count }
             var stored: [(key: String, value: JSONValue)] = []
-            for field in known where size <= Self.maximumPostedBytes {
-                let value = tx.meter.parse(field.value.span.bytes) ?? .null
-                stored.append((field.name.dropping(bytes: Self.dataPrefix.utf8.count), value))
+            for field in known where size <= maximumPostedBytes {
+                stored.append((key(of: field).text, try value(of: field, tx)))
             }
-            let given = members["data"].flatMap { try? JSONValue(body.extracting($0.range)) } ?? .object([])
-            guard stored.count == known.count, tx.documents.value(of: "type", in: name) == type,
-                given.means(.object(stored))
+            guard stored.count == known.count, tx.documents.value(of: typeField, in: name) == new.type.canonical,
+                JSONValue.object(new.data.map { ($0.text, $1) }).means(.object(stored))
             else {
                 throw .conflict("node \(id.text) exists with another content; use a new id, or PATCH it")
             }
-            return (name, Reply(status: 200, stamp: created))
+            return (id, Reply(status: 200, stamp: created))
         }
-        let fields = data.map { member in
-            DocumentMap.Change.set(field: Self.dataPrefix + member.name, value: Self.compact(member.value, body))
-        }
-        // What somebody drew who had not read of a removal stays: its client was told so.
-        let stamp = try tx.put(name, [.create, .set(field: "type", value: type)] + fields)
-        return (name, Reply(status: 201, stamp: stamp))
+        let fields = new.data.map { set($0, to: $1, tx) }
+        // Edges that a peer added before it read of a removal stay, because its client was told of them.
+        let stamp = try tx.put(name, [.create, .set(field: typeField, value: new.type.canonical)] + fields)
+        return (id, Reply(status: 201, stamp: stamp))
     }
 
-    /// Changes what the body names and nothing else.
-    package func patch(
-        _ id: String, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let name = try tx.documents.node(id)
-        let members = try Members(body)
-        if let other = members.all.map(\.name).filter({ $0 != "type" && $0 != "data" }).min() {
-            throw .invalid("\(other.shown): a patch may change type and data; edges are posted and deleted")
-        }
-        var changes: [DocumentMap.Change] = []
-        if let type = members["type"] {
-            guard type.kind != .null else { throw .invalid(field: "type", "required, so null cannot remove it") }
-            changes.append(.set(field: "type", value: try Self.text(type, "type", body)))
-        }
-        if let patch = members["data"] {
-            let stored = tx.documents.fields(of: name, prefix: Self.dataPrefix)
+    package static func patch(_ patch: Patch, _ tx: inout Transaction) throws(NodeError) -> Written {
+        let id = try existing(patch.node.id, tx)
+        let name = document(id)
+        var changes: [DocumentMap.Change] =
+            patch.type.isEmpty ? [] : [.set(field: typeField, value: patch.type.canonical)]
+        if let data = patch.data {
+            let stored = tx.documents.fields(of: name, prefix: dataPrefix)
             tx.meter.charge(steps: 10 * stored.count, bytes: stored.reduce(0) { $0 + $1.value.count })
-            changes += try Self.changes(of: stored, by: patch, body, tx.meter)
+            changes += try merge(data, into: stored, tx)
         }
-        try tx.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
-        return (name, Reply(status: 200, stamp: changes.isEmpty ? nil : try tx.put(name, changes)))
+        try tx.checkSize(of: name, after: changes, atMost: maximumNodeBytes, "a graph node")
+        return (id, Reply(status: 200, stamp: changes.isEmpty ? nil : try tx.put(name, changes)))
     }
 
-    package func delete(
-        _ id: String, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let name = try tx.documents.node(id)
-        return (name, Reply(status: 204, stamp: try tx.put(name, [.remove])))
+    package static func delete(_ node: NodeID, _ tx: inout Transaction) throws(NodeError) -> Written {
+        let id = try existing(node.id, tx)
+        return (id, Reply(status: 204, stamp: try tx.put(document(id), [.remove])))
+    }
+
+    /// The changes that a merge patch (RFC 7396) makes to a node's data.
+    private static func merge(
+        _ patch: Data?, into stored: [DocumentMap.Field], _ tx: borrowing Transaction
+    ) throws(NodeError) -> [DocumentMap.Change] {
+        guard let patch else { return stored.map { .unset(field: $0.name) } }
+        let known = Dictionary(uniqueKeysWithValues: stored.map { (key(of: $0), $0) })
+        var count = known.count
+        var changes: [DocumentMap.Change] = []
+        for (key, new) in patch {
+            let old = known[key]
+            if old != nil { count -= 1 }
+            switch new {
+            case .null:
+                if let old { changes.append(.unset(field: old.name)) }
+                continue
+            case .object:
+                try tx.meter.require(for: "merging this patch")
+                var whole = JSONValue.null
+                if let old { whole = try value(of: old, tx) }
+                changes.append(set(key, to: whole.merging(new), tx))
+            default: changes.append(set(key, to: new, tx))
+            }
+            count += 1
+        }
+        guard count <= maximumFields else {
+            throw .invalid(field: "data", "may have at most \(maximumFields) members; put more inside one of them")
+        }
+        return changes
+    }
+
+    private static func set(_ key: Name, to value: JSONValue, _ tx: borrowing Transaction) -> DocumentMap.Change {
+        tx.meter.charge(steps: value.valueCount)
+        return .set(field: dataPrefix + key.text, value: value.encoded())
+    }
+
+    private static func value(of field: DocumentMap.Field, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue {
+        guard let value = tx.meter.parse(field.value.span.bytes) else {
+            throw .unreadable(field.name, "it is not JSON")
+        }
+        return value
     }
 
     // MARK: - Edges
 
-    package func postEdge(
-        from id: String, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let name = try tx.documents.node(id)
-        let members = try Members(body)
-        guard let to = members["to"] else { throw .invalid(field: "to", "required, the id of a node") }
-        guard to.kind == .string, let target = UUID(body.extracting(to.inner)) else {
-            throw .invalid(field: "to", "expected the id of a node, a UUID")
-        }
-        let type = try Self.text(members["type"], "type", body)
-        let field = Self.edgeField(to: target, type)
+    package static func post(_ edge: Edge, from source: String, _ tx: inout Transaction) throws(NodeError) -> Written {
+        let id = try existing(source, tx)
+        let (name, field) = (document(id), edgeField(to: edge.target, edge.type.canonical))
         // An edge that exists is not written again.
-        if let known = tx.documents.field(field, of: name) { return (name, Reply(status: 201, stamp: known.stamp)) }
-        var value = Array("{\"to\":\"\(target.text)\"".utf8)
-        value.append(member: "type", canonical: type)
-        value.append(UInt8(ascii: "}"))
-        let changes = [DocumentMap.Change.set(field: field, value: value)]
-        try tx.checkSize(of: name, after: changes, atMost: Self.maximumNodeBytes, "a graph node")
-        return (name, Reply(status: 201, stamp: try tx.put(name, changes)))
+        if let known = tx.documents.field(field, of: name) { return (id, Reply(status: 201, stamp: known.stamp)) }
+        let changes = [DocumentMap.Change.set(field: field, value: edge.encoded())]
+        try tx.checkSize(of: name, after: changes, atMost: maximumNodeBytes, "a graph node")
+        return (id, Reply(status: 201, stamp: try tx.put(name, changes)))
     }
 
     /// Removes the edges to a target: those of one type, or with nil all of them.
-    package func deleteEdges(
-        from id: String, to target: String, _ type: String?, _ tx: inout Transaction
-    ) throws(NodeError) -> Answer {
-        let name = try tx.documents.node(id)
-        let type = type.map { JSONText.canonical($0) }
+    package static func deleteEdges(
+        from source: String, to target: String, _ type: Name?, _ tx: inout Transaction
+    ) throws(NodeError) -> Written {
+        let id = try existing(source, tx)
         var found: [String] = []
         if let target = UUID(target) {
-            let field = Self.edgeField(to: target, type ?? [])
-            found = tx.documents.fields(of: name, prefix: field).map(\.name).filter { type == nil || $0 == field }
+            let field = edgeField(to: target, type?.canonical ?? [])
+            found = tx.documents.fields(of: document(id), prefix: field).map(\.name).filter {
+                type == nil || $0 == field
+            }
         }
         guard !found.isEmpty else {
-            let kind = type.map { " of type \"\(String(decoding: $0.prefix(64), as: UTF8.self))\"" } ?? ""
-            throw .notFound("no edge\(kind) from graph node \(id.lowercased()) to \(target.shown) exists here")
+            let kind = type.map { " of type \"\($0.shown)\"" } ?? ""
+            throw .notFound("no edge\(kind) from graph node \(id.text) to \(target.shown) exists here")
         }
         guard found.count <= DocumentMap.maximumChanges else {
             throw .conflict("\(found.count) edges are too many for one request; name their types one by one: ?type=")
         }
-        return (name, Reply(status: 204, stamp: try tx.put(name, found.map { .unset(field: $0) })))
+        return (id, Reply(status: 204, stamp: try tx.put(document(id), found.map { .unset(field: $0) })))
     }
 
     /// The field of an edge. Its type is written in ASCII: Swift takes strings for equal that look alike in Unicode, and two
@@ -202,88 +203,9 @@ package struct Graph: Service {
             }
         }
     }
-
-    // MARK: - Members of a body
-
-    /// What a merge patch (RFC 7396) does to the members of a node's data: null removes a member, an object is merged into
-    /// the one that is there, and anything else takes its place.
-    private static func changes(
-        of stored: [DocumentMap.Field], by patch: JSONScanner.Value, _ body: RawSpan, _ meter: Meter
-    ) throws(NodeError) -> [DocumentMap.Change] {
-        guard patch.kind != .null else { return stored.map { .unset(field: $0.name) } }
-        let known = Dictionary(uniqueKeysWithValues: stored.map { (Array($0.name.utf8), $0.value) })
-        var count = known.count
-        var changes: [DocumentMap.Change] = []
-        for (name, value) in try data(patch, body) {
-            let field = dataPrefix + name
-            let old = known[Array(field.utf8)]
-            if value.kind == .object, let new = try? JSONValue(body.extracting(value.range)) {
-                try meter.require(for: "merging this patch")
-                let whole = old.flatMap { meter.parse($0.span.bytes) } ?? .null
-                changes.append(.set(field: field, value: whole.merging(new).encoded()))
-            } else if value.kind != .null {
-                changes.append(.set(field: field, value: compact(value, body)))
-            } else if old != nil {
-                changes.append(.unset(field: field))
-            }
-            count += (value.kind == .null ? 0 : 1) - (old == nil ? 0 : 1)
-        }
-        guard count <= maximumMembers else { throw tooManyMembers }
-        return changes
-    }
-
-    /// The members of a node's data in a body.
-    private static func data(_ value: JSONScanner.Value, _ body: RawSpan) throws(NodeError) -> [Members.Member] {
-        guard value.kind == .object else {
-            throw .invalid(field: "data", "expected an object, found \(value.kind.phrase)")
-        }
-        let members = try Members(value, body).all
-        guard members.count <= maximumMembers else { throw tooManyMembers }
-        guard members.allSatisfy({ $0.name.utf8.count <= maximumMemberBytes }) else {
-            throw .invalid(field: "data", "a name may have at most \(maximumMemberBytes) bytes")
-        }
-        return members
-    }
-
-    private static var tooManyMembers: NodeError {
-        .invalid(field: "data", "may have at most \(maximumMembers) members; put more inside one of them")
-    }
-
-    private static func compact(_ value: JSONScanner.Value, _ body: RawSpan) -> [UInt8] {
-        var out: [UInt8] = []
-        JSONText.compact(value, body, into: &out)
-        return out
-    }
-
-    private static func text(
-        _ value: JSONScanner.Value?, _ field: StaticString, _ body: RawSpan
-    ) throws(NodeError) -> [UInt8] {
-        guard let value else { throw .invalid(field: field, "required, a non-empty string") }
-        guard value.kind == .string else {
-            throw .invalid(field: field, "expected a non-empty string, found \(value.kind.phrase)")
-        }
-        guard (1...maximumTypeBytes).contains(value.inner.count) else {
-            throw .invalid(field: field, "must have 1 to \(maximumTypeBytes) bytes")
-        }
-        return JSONText.canonical(value, body)
-    }
 }
 
 extension DocumentKind {
     /// A node of the graph, by its id.
     package static let node = DocumentKind(rawValue: "node")
-}
-
-extension DocumentMap {
-    /// Whether a document is a node. Each node has a type. A document without one is what remains of a removed node when
-    /// somebody who had not read of the removal wrote to it.
-    fileprivate func isNode(_ name: String) -> Bool { value(of: "type", in: name) != nil }
-
-    /// The document of a node that must exist.
-    fileprivate func node(_ id: String) throws(NodeError) -> String {
-        guard let name = UUID(id).map({ DocumentKind.node.name($0.text) }), isNode(name) else {
-            throw .notFound("no graph node \(id.shown) exists here")
-        }
-        return name
-    }
 }

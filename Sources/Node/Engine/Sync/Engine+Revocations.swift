@@ -1,5 +1,4 @@
 import CRDT
-import Engine
 import Gossip
 import JSON
 
@@ -9,7 +8,7 @@ extension Engine {
 
     /// Notes what was written by callers whose last token had been revoked on the other side of a partition.
     mutating func noteWritesOfRevoked() {
-        let ended = revokedCallers()
+        guard let ended = try? declarations.revocations?(documents) ?? [:] else { return notePartialHeal() }
         guard !ended.isEmpty else { return }
         let first = max(cluster.log.start, cluster.log.end - Self.maximumReviewed)
         if first > cluster.log.start || lacksPartitionHistory { notePartialHeal() }
@@ -21,7 +20,7 @@ extension Engine {
                 by.append(copying: bytes.extracting(entry.by))
                 return (entry.kind, by, entry.body)
             }
-            guard let (kind, by, body) = found, let end = ended[by], stamp > end else { continue }
+            guard let (kind, by, body) = found, let end = ended[Name(bytes: by)], stamp > end else { continue }
             let subject =
                 kind == .put
                 ? cluster.log.read(position) { (try? DocumentMap.decode($0.extracting(body)))?.document }
@@ -32,21 +31,5 @@ extension Engine {
                     kind: .wroteAfterRevocation, subject: subject, detail: String(decoding: by, as: UTF8.self),
                     kept: "what it wrote", lost: ""))
         }
-    }
-
-    /// When the last token of each caller was revoked who has no other.
-    private func revokedCallers() -> [[UInt8]: HybridTimestamp] {
-        var ended: [[UInt8]: HybridTimestamp] = [:]
-        var accepted: Set<[UInt8]> = []
-        for token in Access.tokens(documents) {
-            let subject = Array(token.subject.utf8)
-            guard token.revokedMs != nil, let write = documents.write(to: "revoked", of: Token.document(token.id))
-            else {
-                accepted.insert(subject)
-                continue
-            }
-            ended[subject] = max(ended[subject] ?? write.stamp, write.stamp)
-        }
-        return ended.filter { !accepted.contains($0.key) }
     }
 }

@@ -4,27 +4,24 @@ import JSON
 
 /// What must hold of a key for a request to be carried out (RFC 9110, section 13.1). The entity tag of a key is the stamp of
 /// its last write.
-package struct ContextCondition: Equatable, Sendable {
-    /// The values of `If-Match` and `If-None-Match`; empty for a header that did not come.
-    let match: String
-    let noneMatch: String
+struct Condition: JSONRecord {
+    /// Empty if the header is missing.
+    private var match = "", noneMatch = ""
 
-    /// Nil without such headers.
-    package init?(match: String?, noneMatch: String?) {
-        guard match != nil || noneMatch != nil else { return nil }
-        (self.match, self.noneMatch) = (match ?? "", noneMatch ?? "")
-    }
+    /// `*`, or a list of entity tags (RFC 9110, section 8.8.3).
+    private static let tags = JSONType.text(
+        bytes: 1...Int.max, pattern: #"^(\*|(W/)?"[!#-+\x2d-~]*"(, ?(W/)?"[!#-+\x2d-~]*")*)$"#)
+    static let fields: [JSONField<Self>] = [
+        .field("If-Match", \.match, tags, "Only if the key's `ETag` is one of these.").inHeader,
+        .field("If-None-Match", \.noneMatch, tags, "Only if it is none of these. `*`: only if there is no such key.")
+            .inHeader,
+    ]
 
-    /// Whether the key, last written at `stamp`, is as `If-Match` wants it; nil if there is no such key.
-    private func isMatched(_ stamp: HybridTimestamp?) throws(NodeError) -> Bool {
-        if match.isEmpty { return true }
-        return try Self.names(match, stamp, "If-Match")
-    }
+    var isEmpty: Bool { match.isEmpty && noneMatch.isEmpty }
 
-    /// Whether it is one that the client has already.
+    /// Whether the client has the key's current version already. `stamp` is nil if there is no such key.
     func isKnown(_ stamp: HybridTimestamp?) throws(NodeError) -> Bool {
-        if noneMatch.isEmpty { return false }
-        return try Self.names(noneMatch, stamp, "If-None-Match")
+        noneMatch.isEmpty ? false : try Self.names(noneMatch, stamp, "If-None-Match")
     }
 
     /// Whether a list of entity tags names this one; `*` names any key that exists.
@@ -45,9 +42,10 @@ package struct ContextCondition: Equatable, Sendable {
     }
 
     /// Refuses a request whose condition does not hold. A read of what the client has already is none of these.
-    func check(_ key: String, _ stamp: HybridTimestamp?, isRead: Bool = false) throws(NodeError) {
+    func check(_ key: Name, _ stamp: HybridTimestamp?, isRead: Bool = false) throws(NodeError) {
         let isKnown = try isRead ? false : isKnown(stamp)
-        if try isMatched(stamp), !isKnown { return }
+        let isMatched = match.isEmpty ? true : try Self.names(match, stamp, "If-Match")
+        if isMatched, !isKnown { return }
         let now = stamp.map { "its ETag is \"\($0)\" now" } ?? "it does not exist"
         throw NodeError(
             status: 412, message: "key \(key.shown) is not as the condition says: \(now); read it and try again")

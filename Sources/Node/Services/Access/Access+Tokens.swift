@@ -1,0 +1,105 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+
+/// Issues and revokes tokens.
+extension Access {
+    static let maximumTokens = 10_000
+    /// How long a token is listed after its end, in milliseconds.
+    private static let memoryMs: UInt64 = 7 * 86_400_000
+
+    /// Stores a token that the server has drawn, and returns its text. It ends with `principal` (`revoke(for:)`).
+    package func issue(
+        _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
+        for principal: Name? = nil, _ tx: inout Transaction
+    ) throws(NodeError) -> String {
+        guard let new else { throw .unavailable("tokens need OpenSSL 3 on this machine: apt-get install libssl3") }
+        guard (1...LogEntry.maximumByBytes).contains(subject.text.utf8.count) else {
+            throw .invalid("the name of somebody with a token has 1 to \(LogEntry.maximumByBytes) bytes")
+        }
+        for role in roles where try Role(role, tx.documents) == nil {
+            throw .notFound("there is no role \(role.shown); hypha role list shows them")
+        }
+        for grant in grants { _ = try Grant(grant, me: subject.text) }
+        let now = tx.nowMs
+        var count = 0
+        for token in try Token.all(tx.documents) {
+            let end = min(token.revokedMs ?? .max, token.untilMs)
+            if end < now, now - end > Self.memoryMs, tx.cluster.clockDoubtMs == nil {
+                try tx.put(Token.document(token.id), [.remove])
+            } else {
+                count += 1
+            }
+        }
+        guard count < Self.maximumTokens else {
+            throw NodeError(
+                status: 507, message: "there are \(count) tokens, which is the most; revoke some that nobody needs")
+        }
+        typealias Field = Token.Field
+        var changes: [DocumentMap.Change] = [
+            .create, Field.subject.set(subject), .set(field: Field.digest, value: new.digest), Field.roles.set(roles),
+            Field.grants.set(grants), Field.created.set(now),
+        ]
+        if let untilMs { changes.append(Field.until.set(untilMs)) }
+        if let principal { changes.append(Field.principal.set(principal)) }
+        try tx.put(Token.document(Name(new.id)), changes)
+        let data: JSONValue = [
+            "id": .string(new.id), "subject": .string(subject.text), "roles": roles.json, "grants": .texts(grants),
+        ]
+        Self.audit("token.created", data, &tx)
+        return new.text
+    }
+
+    @discardableResult
+    package func revoke(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
+        let subject = try Token(id, tx.documents)?.subject ?? ""
+        let stamp = try tx.put(Token.document(id), [Token.Field.revoked.set(tx.nowMs)])
+        Self.audit("token.revoked", ["id": .string(id.text), "subject": .string(subject.text)] as JSONValue, &tx)
+        return stamp
+    }
+
+    /// Revokes all tokens of a principal.
+    package func revoke(for principal: Name, _ tx: inout Transaction) throws(NodeError) {
+        for token in try Token.all(tx.documents) where token.principal == principal && token.revokedMs == nil {
+            try revoke(token.id, &tx)
+        }
+    }
+
+    /// The token that a caller has presented, if any.
+    static func token(of caller: Caller, _ tx: borrowing Transaction) -> Token? {
+        guard case .token(let id, _)? = caller.credential else { return nil }
+        do { return try Token(Name(id), tx.documents) } catch { tx.report(error, while: "token \(id)") }
+        return nil
+    }
+
+    /// The principal for whom the caller's token was issued, if any.
+    package static func principal(of caller: Caller, _ tx: borrowing Transaction) -> Name? {
+        token(of: caller, tx)?.principal
+    }
+
+    /// The principals of a subject's valid tokens; nil for a token that an operator made.
+    package func principals(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Name?] {
+        try Self.validTokens(of: subject, tx).map(\.principal)
+    }
+
+    static func validTokens(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Token] {
+        let now = tx.nowMs
+        return try Token.all(tx.documents).filter { $0.subject == subject && !$0.isOver(atMs: now) }
+    }
+
+    /// For each subject whose tokens are all revoked, the stamp of the last revocation.
+    @Sendable static func revocations(_ documents: DocumentMap) throws -> [Name: HybridTimestamp] {
+        var (ended, accepted) = ([Name: HybridTimestamp](), Set<Name>())
+        for token in try Token.all(documents) {
+            guard token.revokedMs != nil, let write = documents.write(to: "revoked", of: Token.document(token.id))
+            else {
+                accepted.insert(token.subject)
+                continue
+            }
+            ended[token.subject] = max(ended[token.subject] ?? write.stamp, write.stamp)
+        }
+        return ended.filter { !accepted.contains($0.key) }
+    }
+}

@@ -1,0 +1,213 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension Contexts {
+    /// The longest life of a key that expires, in milliseconds: ten years.
+    package static let maximumTTL = 10 * 366 * 86_400_000
+
+    /// A segment of a topic that is not a wildcard.
+    private static let segment = "([^.*>][^.]*|[*>][^.]+)"
+    private static let namespaceAbout = "Segments between dots, for example `global` or `team.alpha`."
+    private static let namespacePattern = JSONType.name(bytes: 1...1_010, pattern: "^\(segment)(\\.\(segment))*$")
+    private static let namespace = namespacePattern.converting(
+        read: { name in
+            let topic = JSONText.canonical(topic(of: name))
+            guard topic.count > Name.maximumBytes || AddressPattern(topic)?.address == nil else { return name }
+            throw NodeError.invalid(
+                "expected segments between dots, as in global or team.alpha, without * and >, of at most "
+                    + "\(Name.maximumBytes - topicPrefix.utf8.count) bytes in all")
+        }, write: { $0 })
+
+    /// Keys and writers become parts of an event, whose limits apply to the escaped text.
+    private static func check(_ name: Name, _ field: StaticString) throws(NodeError) {
+        guard (1...Name.maximumBytes).contains(name.canonical.count) else {
+            throw .invalid(field: field, "must have 1 to \(Name.maximumBytes) bytes")
+        }
+    }
+
+    // MARK: - Keys
+
+    /// A key in its namespace.
+    package struct Key: JSONRecord {
+        package private(set) var namespace: Name = "", name: Name = ""
+
+        package static let fields: [JSONField<Self>] = [
+            .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
+            .required("key", \.name, .name, "`history` and `watch` are reserved."),
+        ]
+
+        package init() {}
+
+        init(_ namespace: Name, _ name: Name) { (self.namespace, self.name) = (namespace, name) }
+
+        package func validate() throws(NodeError) {
+            guard name != "history", name != "watch" else {
+                throw .invalid(
+                    "key: history and watch are what a namespace's history and its stream of changes are called; "
+                        + "choose another key")
+            }
+            try check(name, "key")
+        }
+
+        var document: String { DocumentKind.context.name(namespace) }
+        var field: Stored<Entry> { entries[name] }
+        var unknown: NodeError { .notFound("no key \(name.shown) in namespace \(namespace.shown); PUT sets one") }
+
+        /// Nil if the key does not exist or has expired.
+        func entry(_ tx: borrowing Transaction) throws(NodeError) -> Entry? {
+            guard let entry = try field.value(of: namespace, tx), entry.untilMs ?? .max > tx.nowMs else { return nil }
+            return entry
+        }
+
+        /// The stamp of its last write.
+        func stamp(_ tx: borrowing Transaction) -> HybridTimestamp? {
+            tx.documents.field(field.name, of: document)?.stamp
+        }
+    }
+
+    /// The stored value of a key. Times are in milliseconds since the Unix epoch.
+    struct Entry: JSONRecord {
+        var value = JSONValue.null, agent: Name?, atMs: UInt64 = 0, untilMs: UInt64?
+
+        static let fields: [JSONField<Self>] = [
+            .required("value", \.value, .json), .field("agent_name", \.agent, .optional(.anyName)),
+            .field("at", \.atMs, .count), .field("until", \.untilMs, .optional(.count)).omittingNull,
+        ]
+    }
+
+    // MARK: - Requests
+
+    /// A new value for a key, or a merge patch of its value.
+    package struct Write: JSONRecord {
+        package private(set) var key = Key()
+        private(set) var value = JSONValue.null, agent: Name?, ttlMs: UInt64?
+
+        package static let fields: [JSONField<Self>] = [
+            .inline(\.key), .required("value", \.value, .json),
+            .field("agent_name", \.agent, .optional(.name), "The writer. By default the agent in `Hypha-Agent`."),
+            .field(
+                "ttl_ms", \.ttlMs, .optional(.integer(1...maximumTTL)), "The key expires after so many milliseconds."),
+        ]
+
+        package init() {}
+
+        package init(deleting key: Key) { self.key = key }
+
+        func writer(_ tx: borrowing Transaction) throws(NodeError) -> Name? {
+            let writer = try tx.caller.agent(or: agent, "agent_name")
+            if let writer { try check(writer, "agent_name") }
+            return writer
+        }
+    }
+
+    struct KeyRequest: JSONRecord {
+        var key = Key(), condition = Condition()
+        static let fields: [JSONField<Self>] = [.inline(\.key), .inline(\.condition)]
+    }
+
+    struct WriteRequest: JSONRecord {
+        var write = Write(), condition = Condition()
+
+        static let requestSchemaName: String? = "ContextValue"
+        static let fields: [JSONField<Self>] = [.inline(\.write), .inline(\.condition)]
+    }
+
+    struct Page: JSONRecord {
+        var after: Name?, limit = Paging.defaultLimit
+
+        static let fields: [JSONField<Self>] = [
+            .field("after", \.after, .optional(.anyName), "Only names that follow this one."), .limit(\.limit),
+        ]
+
+        func of(_ names: [Name]) -> ArraySlice<Name> { names.drop { $0 <= after ?? "" }.prefix(limit) }
+    }
+
+    struct ListQuery: JSONRecord {
+        var namespace: Name = "", words: String?, hasValues = true, page = Page()
+
+        static let fields: [JSONField<Self>] = [
+            .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
+            .field(
+                "q", \.words, .optional(.text(bytes: 1...Int.max)),
+                "Only keys whose name or value has one of these words, the best first."),
+            .field("values", \.hasValues, .bool, "`false` leaves the values out."), .inline(\.page),
+        ]
+
+        func validate() throws(NodeError) {
+            guard words != nil, page.after != nil else { return }
+            throw .badQuery("after", "the best keys come first, so there is no next page of them")
+        }
+    }
+
+    struct HistoryQuery: JSONRecord {
+        var namespace: Name = "", key: Name?, before: String?, limit = Paging.defaultLimit
+
+        static let fields: [JSONField<Self>] = [
+            .required("namespace", \.namespace, Contexts.namespace, namespaceAbout),
+            .field("key", \.key, .optional(.anyName), "Only changes of this key."),
+            .field(
+                "before", \.before, .optional(.text),
+                "Only changes before this one: its id, its stamp, or a time like 2026-01-31T12:00:00Z."),
+            .limit(\.limit),
+        ]
+    }
+
+    struct WatchQuery: JSONRecord {
+        var namespace: Name = "", cursor: String?, lastEventID = "", agents: [String] = []
+
+        static let fields: [JSONField<Self>] = [
+            .required("namespace", \.namespace, namespacePattern, namespaceAbout),
+            .field("cursor", \.cursor, .optional(.text), "Where to continue. By default the stream starts now."),
+            .field("Last-Event-ID", \.lastEventID, .text, "The same, from browsers. It overrides `cursor`.").inHeader,
+            .field("agents", \.agents, .list(of: .text), "Only changes by these agents."),
+        ]
+    }
+
+    // MARK: - Responses
+
+    struct NamespaceView: JSONView {
+        let name: Name, keyCount: Int
+
+        static let schemaName: String? = "ContextNamespace"
+        static let fields: [JSONField<Self>] = [
+            .computed("namespace", \.name, .anyName), .computed("keys", \.keyCount, .count),
+        ]
+    }
+
+    struct EntryView: JSONView {
+        let key: Name, entry: Entry
+        var hasValue = true
+
+        static let schemaName: String? = "ContextEntry"
+        static let fields: [JSONField<Self>] = [
+            .computed("key", \.key, .anyName),
+            .computed("value", { $0.hasValue ? .some($0.entry.value) : .none }, .optional(.json)),
+            .computed("agent_name", \.entry.agent, .optional(.anyName)), .computed("timestamp", \.entry.atMs, .time),
+            .computed("expires_at", \.entry.untilMs, .optional(.time)).omittingNull,
+        ]
+    }
+
+    /// Read from the event about a change, and written with the fields of its `data` at the top level.
+    struct HistoryEntry: JSONRecord {
+        struct Change: JSONRecord {
+            var action = Action.set, key: Name = "", old = JSONValue.null, new = JSONValue.null, agent: Name?
+
+            static let fields: [JSONField<Self>] = [
+                .required("action", \.action, .choice), .required("key", \.key, .anyName),
+                .field("old_value", \.old, .json), .field("new_value", \.new, .json),
+                .field("agent_name", \.agent, .optional(.anyName)),
+            ]
+        }
+
+        var id = "", stamp = "", atMs: UInt64 = 0, change = Change()
+
+        static let schemaName: String? = "ContextChange"
+        static let fields: [JSONField<Self>] = [
+            .required("id", \.id, .text(bytes: 0...Int.max, format: "uuid")), .required("stamp", \.stamp, .text),
+            .required("timestamp", \.atMs, .time), .required("data", \.change, .record).inputOnly,
+            .inline(computed: \.change),
+        ]
+    }
+}
