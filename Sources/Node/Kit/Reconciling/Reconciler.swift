@@ -42,7 +42,7 @@ package struct Reconciler<Owner: Sendable>: Sendable {
             do { next = try reconcile(&owner, key, dueMs, &tx) } catch {
                 tx.report(NodeError(error), while: "\(owner[keyPath: queue].kind.rawValue) \(key.shown)")
             }
-            owner[keyPath: queue].schedule(key, next, tx)
+            if !next.isUnchanged { owner[keyPath: queue].schedule(key, next, tx) }
         }
     }
 }
@@ -53,9 +53,17 @@ package struct NextCheck: Sendable {
     let dueMs: UInt64?
     /// Whether something is in progress that a new coordinator has to take over.
     let isLive: Bool
+    fileprivate var isUnchanged = false
 
     package init(atMs dueMs: UInt64?, isLive: Bool) { (self.dueMs, self.isLive) = (dueMs, isLive) }
 
     /// The document is gone, or nothing in it has to be decided.
     package static let onChange = NextCheck(atMs: nil, isLive: false)
+
+    /// The call has written to the document, so another one follows. Until then its timer keeps running.
+    package static let unchanged = {
+        var next = onChange
+        next.isUnchanged = true
+        return next
+    }()
 }

@@ -6,7 +6,7 @@ import JSON
 /// Both sides of a partition continue an execution, and the merge may change the outcome of a step. So every claim,
 /// result, child and ending is written with its basis, and is void while the merged outcomes give another one. Nothing
 /// has to be taken back, and all nodes agree whatever the order in which they read the fields.
-struct Basis: Hashable, Sendable {
+struct Basis: Hashable, JSONRepresentable {
     /// The basis of a step that depends on no other.
     static let start = Basis(hash: 0)
 
@@ -14,17 +14,13 @@ struct Basis: Hashable, Sendable {
 
     private init(hash: UInt64) { self.hash = hash }
 
-    /// Nil for a value that is no basis.
-    init?(_ value: JSONValue?) {
-        guard let hash = value?.string.flatMap({ UInt64($0, radix: 36) }) else { return nil }
-        self.hash = hash
-    }
+    static let jsonType = JSONType<String>.text.converting(
+        expecting: "a hash", read: { UInt64($0, radix: 36).map { Basis(hash: $0) } }, write: { $0.text })
 
     init(digesting value: JSONValue) { self.init(digesting: value.encoded()) }
     init(digesting text: [UInt8]) { hash = XXH64.hash(text.span.bytes) }
 
     var text: String { String(hash, radix: 36) }
-    var json: JSONValue { .string(text) }
 
     func adding(_ other: Basis) -> Basis { adding(bits: other.hash) }
     func adding(_ number: Int) -> Basis { adding(bits: UInt64(truncatingIfNeeded: number)) }

@@ -17,13 +17,13 @@ struct CronTimes: Equatable, Sendable {
         let parts = text.split(separator: " ")
         guard parts.count == 5 else {
             throw .invalid(
-                field: "cron",
+
                 "expected 5 fields, such as \"30 8 * * 1-5\" for 08:30 UTC on working days, found \(text.shown)")
         }
         for (number, part) in parts.enumerated() {
             guard let bits = Self.bits(part, Self.ranges[number]) else {
                 throw .invalid(
-                    field: "cron",
+
                     "\(Self.names[number]): expected *, numbers from \(Self.ranges[number].lowerBound) to \(Self.ranges[number].upperBound), "
                         + "ranges such as 1-5 or steps such as */10, found \(String(part).shown)")
             }

@@ -12,7 +12,7 @@ package struct Execution: Sendable {
     }
 
     /// How a step is.
-    enum StepStatus: String, Sendable { case pending, running, waiting, completed, failed, skipped }
+    enum StepStatus: String, CaseIterable, Sendable { case pending, running, waiting, completed, failed, skipped }
 
     struct StepView: Sendable {
         var status = StepStatus.pending
@@ -41,14 +41,14 @@ package struct Execution: Sendable {
         let index: Int?
         var isUndo = false
         /// For an open part: the agent or topic that its step names, and the correlation id that it waits for.
-        var target: String?
-        var correlation: String?
+        var target: Name?
+        var correlation: Name?
     }
 
     /// The most steps of the `Meter` for parsing one execution: 16 MiB of text, or 500,000 values.
     static let maximumWeight = 1_000_000
 
-    let id: String
+    let id: Name
     let terms: ExecutionTerms
     let created: HybridTimestamp
     /// The wall time of `created`.
@@ -63,7 +63,7 @@ package struct Execution: Sendable {
     private(set) var usages: [String: [JSONValue]] = [:]
     /// What agents noted for the next attempt.
     private var notes: [String: [(value: JSONValue, basis: Basis?, stamp: HybridTimestamp)]] = [:]
-    private var wish: (state: String, by: String, stamp: HybridTimestamp)?
+    private var wish: (state: Status, by: Name, stamp: HybridTimestamp)?
     private var orphan = (isSet: false, stamp: HybridTimestamp.none)
     /// All endings that nodes have written, and the earliest one that follows from the merged results.
     private var ends: [ExecutionEnd] = []
@@ -88,38 +88,44 @@ package struct Execution: Sendable {
     private(set) var outcome: ExecutionEnd?
 
     init(
-        _ id: String, _ terms: ExecutionTerms, _ workflow: Workflow, created: HybridTimestamp,
+        _ id: Name, _ terms: ExecutionTerms, _ workflow: Workflow, created: HybridTimestamp,
         _ fields: [DocumentMap.Field]
-    ) {
+    ) throws(NodeError) {
         (self.id, self.terms, self.workflow, self.created) = (id, terms, workflow, created)
         createdMs = fields.wallMs(of: created)
         (updatedMs, byteCount, weight) = (createdMs, fields.byteCount, fields.parseSteps)
         steps = .init(repeating: StepView(), count: workflow.steps.count)
         for field in fields where field.name != ExecutionField.terms {
-            guard let value = try? JSONValue(field.value) else { continue }
+            func read<Value>(_ type: JSONType<Value>) throws(NodeError) -> Value {
+                try type.read(stored: field.value, at: "\(field.name) of execution \(id.shown)")
+            }
             updatedMs = max(updatedMs, field.wallMs)
             if let (node, part) = ExecutionField.split(field.name, ExecutionField.claim) {
-                if let claim = PartClaim(node: node, value) { claims[part, default: []].append(claim) }
+                var claim = try read(PartClaim.jsonType)
+                claim.node = node
+                claims[part, default: []].append(claim)
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.result) {
-                if var result = PartResult(value, at: field.stamp) {
-                    result.atMs = field.wallMs
-                    results[part, default: []].append(result)
-                }
+                var result = try read(PartResult.jsonType)
+                (result.stamp, result.atMs) = (field.stamp, field.wallMs)
+                results[part, default: []].append(result)
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.usage) {
-                usages[part, default: []] += value.elements ?? []
+                usages[part, default: []] += try read([JSONValue].jsonType)
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.note) {
-                notes[part, default: []].append((value["value"] ?? .null, Basis(value["basis"]), field.stamp))
+                let note = try read(PartNote.jsonType)
+                notes[part, default: []].append((note.value, note.basis, field.stamp))
             } else if ExecutionField.split(field.name, ExecutionField.wish) != nil {
-                guard let state = value["state"]?.string else { continue }
+                let other = try read(ExecutionWish.jsonType)
                 // A cancellation outranks a later pause or resumption from the other side of a partition.
-                let rank = (state == Status.cancelled.rawValue ? 1 : 0, field.stamp)
+                let rank = (other.state == .cancelled ? 1 : 0, field.stamp)
                 if rank > (cancellation != nil ? 1 : 0, wish?.stamp ?? .none) {
-                    wish = (state, value["by"]?.string ?? "", field.stamp)
+                    wish = (other.state, other.by, field.stamp)
                 }
             } else if ExecutionField.split(field.name, ExecutionField.orphan) != nil {
-                if field.stamp > orphan.stamp { orphan = (value == .bool(true), field.stamp) }
+                if field.stamp > orphan.stamp { orphan = (try read(.bool), field.stamp) }
             } else if ExecutionField.split(field.name, ExecutionField.end) != nil {
-                if let end = ExecutionEnd(value, field) { ends.append(end) }
+                var end = try read(ExecutionEnd.jsonType)
+                end.stamp = field.stamp
+                ends.append(end)
             }
         }
         fold()
@@ -127,11 +133,11 @@ package struct Execution: Sendable {
 
     var status: Status {
         if let end { return end.status }
-        return wish?.state == Status.paused.rawValue ? .paused : .running
+        return wish?.state == .paused ? .paused : .running
     }
 
-    private var cancellation: (by: String, stamp: HybridTimestamp)? {
-        wish.flatMap { $0.state == Status.cancelled.rawValue ? ($0.by, $0.stamp) : nil }
+    private var cancellation: (by: Name, stamp: HybridTimestamp)? {
+        wish.flatMap { $0.state == .cancelled ? ($0.by, $0.stamp) : nil }
     }
 
     /// Its parent started it on a basis that no longer holds. It is cancelled for as long as that is so.
@@ -211,7 +217,7 @@ package struct Execution: Sendable {
             let (kept, counted) = (result(part), claim(part))
             func note(_ kind: Conflict.Kind, lost: String) {
                 let state = kept.map(describe) ?? counted.map { $0.reason ?? $0.state.rawValue } ?? "not done"
-                found.append(Conflict(kind: kind, subject: id, detail: part, kept: state, lost: lost))
+                found.append(Conflict(kind: kind, subject: id.text, detail: part, kept: state, lost: lost))
             }
             for other in (results[part] ?? []) + (voidResults[part] ?? [])
             where other.value != nil && other.stamp != kept?.stamp && other.atMs >= sinceMs {
@@ -222,7 +228,8 @@ package struct Execution: Sendable {
                 !isOrphan
             {
                 found.append(
-                    Conflict(kind: .voidResult, subject: id, detail: part, kept: "not needed", lost: describe(kept)))
+                    Conflict(
+                        kind: .voidResult, subject: id.text, detail: part, kept: "not needed", lost: describe(kept)))
             }
             for other in claims[part] ?? []
             where other.isProvisional && other.state == .failed && other.atMs >= sinceMs
@@ -273,7 +280,7 @@ package struct Execution: Sendable {
             case "input": return terms.input
             case "item": return item
             case "index": return index.map { .number($0) }
-            case "execution": return .object([("id", .string(id)), ("workflow", .string(terms.workflow))])
+            case "execution": return .object([("id", .name(id)), ("workflow", .name(terms.workflow))])
             default: break
             }
             guard let at = numbers[name] else { return nil }
@@ -450,10 +457,10 @@ package struct Execution: Sendable {
 
     /// A part with its target and correlation id.
     private func named(_ part: Part, _ budget: Budget) throws(NodeError) -> Part {
-        func text(_ template: Template?) throws(NodeError) -> String? {
+        func text(_ template: Template?) throws(NodeError) -> Name? {
             guard let template else { return nil }
-            if let constant = template.constant { return constant }
-            return try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes).plain
+            if let constant = template.constant { return Name(constant) }
+            return Name(try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes).plain)
         }
         var named = part
         named.target = try text(work(part).target)

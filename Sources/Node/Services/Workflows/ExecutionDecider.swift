@@ -36,7 +36,7 @@ struct ExecutionDecider: Sendable {
         /// The part is to be given to an agent, if one has room: then `give` is next.
         case offer(Execution.Part, attempt: Int, lost: Int)
         /// Another execution begins for this part.
-        case begin(Execution.Part, workflow: String)
+        case begin(Execution.Part, workflow: Name)
         /// Somebody is asked.
         case ask(Execution.Part, question: Template)
         /// An agent is asked by an event of this type.
@@ -104,7 +104,7 @@ struct ExecutionDecider: Sendable {
 
     /// Lets an agent do a part.
     func give(
-        _ part: Execution.Part, to agent: String, at seat: ConsumerID, attempt: Int, lost: Int
+        _ part: Execution.Part, to agent: Name, at seat: ConsumerID, attempt: Int, lost: Int
     ) -> PartClaim {
         var claim = new(part, .running)
         (claim.agent, claim.seat, claim.attempt, claim.lost) = (agent, seat, attempt, lost)
@@ -168,7 +168,7 @@ struct ExecutionDecider: Sendable {
         claim.voidToken = known.isEmpty ? void.map(\.token).max() : execution.claim(part)?.voidToken
         if let last = execution.claim(part) {
             let agents =
-                last.earlierAgents.filter { !$0.isSame(as: last.agent) } + (last.agent.isEmpty ? [] : [last.agent])
+                last.earlierAgents.filter { $0 != last.agent } + (last.agent.isEmpty ? [] : [last.agent])
             claim.earlierAgents = agents.suffix(Self.maximumEarlierAgents)
         }
         return claim

@@ -7,9 +7,9 @@ import Kit
 
 extension DocumentKind {
     /// One run of a workflow.
-    static let execution = DocumentKind(rawValue: "execution")
+    package static let execution = DocumentKind(rawValue: "execution")
     /// A workflow by name: each version of its definition, and which one is new.
-    static let workflow = DocumentKind(rawValue: "workflow")
+    package static let workflow = DocumentKind(rawValue: "workflow")
 }
 
 extension HybridTimestamp {
@@ -27,7 +27,7 @@ extension HybridTimestamp {
 /// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
 /// | `note/<log>/<part>` | the node at which the agent spoke | `{basis, value}`: the checkpoint for the next attempt |
 /// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[{model, promptTokens, …}]` |
-/// | `wish/<log>` | the node that was asked | `{state, by, at}`: cancelled, paused or running |
+/// | `wish/<log>` | the node that was asked | `{state, by}`: cancelled, paused or running |
 /// | `orphan/<log>` | a node that decided | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>` | a node that decided | `ExecutionEnd` |
 ///
@@ -57,23 +57,37 @@ enum ExecutionField {
     }
 }
 
-/// What was asked for when an execution began.
-struct ExecutionTerms: Equatable, Sendable {
-    let workflow: String
+extension JSONField {
+    /// A stored flag, which is left out while it is false.
+    fileprivate static func flag(_ name: String, _ path: Path<Bool>) -> Self {
+        field(name, path, .bool).omitting(json: "false")
+    }
+
+    /// A stored value, which is left out while it is nil.
+    static func ifSet<Value>(_ name: String, _ path: Path<Value?>, _ type: JSONType<Value>, _ about: String = "")
+        -> Self
+    {
+        field(name, path, .nullable(type), about).omittingNull
+    }
+}
+
+/// The request with which an execution began.
+struct ExecutionTerms: Equatable, JSONRecord {
+    var workflow: Name = ""
     /// The version of the definition.
-    let version: String
-    let input: JSONValue
-    let by: String
+    var version = ""
+    var input = JSONValue.null
+    var by: Name = ""
     /// The caller who started it, its parent or its schedule.
-    let author: Author
+    var author = Author()
     /// The callers who defined the workflows above it and, last, its own workflow (`Mandate`).
-    let definers: [Author]
+    var definers: [Author] = []
     /// The workflow itself, for an execution that brings its own.
     var definition: JSONValue?
     /// The execution whose results it began with.
-    var forkOf: String?
+    var forkOf: Name?
     /// The schedule that began it, and the time for which it did, in milliseconds since the Unix epoch.
-    var schedule: String?
+    var schedule: Name?
     var scheduledMs: UInt64 = 0
     /// The part of another execution that waits for this one, `ID/PART`, and how deep it lies.
     var parent: String?
@@ -83,42 +97,33 @@ struct ExecutionTerms: Equatable, Sendable {
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
     /// children, so the size of a tree is limited without any node having to count it.
     var descendants = Workflows.maximumDescendants
-}
 
-extension ExecutionTerms {
-    init?(_ value: JSONValue) {
-        guard let workflow = value["workflow"]?.string, let version = value["version"]?.string else { return nil }
-        let author = Author(value["author"])
-        self.init(
-            workflow: workflow, version: version, input: value["input"] ?? .null, by: value["by"]?.string ?? "",
-            author: author, definers: value["definers"]?.elements?.map { Author($0) } ?? [author],
-            definition: value["definition"], forkOf: value["fork_of"]?.string, parent: value["parent"]?.string)
-        (schedule, scheduledMs) = (value["schedule"]?.string, value["scheduled_at"]?.whole ?? 0)
-        depth = Int(value["depth"]?.whole ?? 0)
-        basis = Basis(value["basis"]) ?? .start
-        if let given = value["descendants"]?.whole { descendants = Int(given) }
+    /// The author is the only definer unless others are stored.
+    private var storedAuthor: Author {
+        get { author }
+        set { (author, definers) = (newValue, definers.isEmpty ? [newValue] : definers) }
     }
 
-    var json: JSONValue {
-        var members: [(key: String, value: JSONValue)] = [
-            ("workflow", .string(workflow)), ("version", .string(version)), ("input", input), ("by", .string(by)),
-            ("author", author.json),
-        ]
-        if definers != [author] { members.append(("definers", .array(definers.map(\.json)))) }
-        if let parent {
-            members += [("parent", .string(parent)), ("depth", .number(depth)), ("descendants", .number(descendants))]
-        }
-        if basis != .start { members.append(("basis", basis.json)) }
-        if let definition { members.append(("definition", definition)) }
-        if let schedule { members += [("schedule", .string(schedule)), ("scheduled_at", .number(Int(scheduledMs)))] }
-        if let forkOf { members.append(("fork_of", .string(forkOf))) }
-        return .object(members)
+    private var storedDefiners: [Author]? {
+        get { definers == [author] ? nil : definers }
+        set { definers = newValue ?? definers }
     }
+
+    static let fields: [JSONField<Self>] = [
+        .required("workflow", \.workflow, .anyName), .required("version", \.version, .text),
+        .field("input", \.input, .json), .field("by", \.by, .anyName), .field("author", \.storedAuthor, .record),
+        .ifSet("definers", \.storedDefiners, .list(of: .record)), .ifSet("parent", \.parent, .text),
+        .field("depth", \.depth, .count).omitting(json: "0"),
+        .field("descendants", \.descendants, .count).omitting(json: "\(Workflows.maximumDescendants)"),
+        .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
+        .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
+        .ifSet("fork_of", \.forkOf, .anyName),
+    ]
 }
 
 /// What a node decided last about one part of an execution.
-struct PartClaim: FencedDecision, Equatable {
-    enum State: String, Sendable {
+struct PartClaim: FencedDecision, JSONRecord, Equatable {
+    enum State: String, CaseIterable, Sendable {
         /// An agent does it, or another execution.
         case running
         /// It is tried again at `untilMs`, or time, an answer or an event has to come until then.
@@ -127,12 +132,17 @@ struct PartClaim: FencedDecision, Equatable {
         case failed
     }
 
-    let node: ReplicaID
-    var token: FencingToken
-    var state: State
-    var agent = ""
+    /// It is stored in the name of the field.
+    var node = ReplicaID(0)
+    var token = FencingToken.lowest
+    var state = State.running
+    var agent: Name = ""
     /// The connection over which the agent works; nil for one that asks for work by HTTP, and while it is gone.
-    var seat: ConsumerID?
+    var seat: ConsumerID? {
+        get { connection.consumer }
+        set { connection = GrantConnection(newValue) }
+    }
+    var connection = GrantConnection()
     /// Until when the claim or the pause lasts, in milliseconds since the Unix epoch; 0 for ever.
     var untilMs: UInt64 = 0
     /// Which attempt it is, from 1 on, and how often its agent was lost: that is no failure.
@@ -143,7 +153,7 @@ struct PartClaim: FencedDecision, Equatable {
     var atMs: UInt64 = 0
     var seen = SeenTokens()
     /// Other agents that had the part before, the latest last. Their results may still come.
-    var earlierAgents: [String] = []
+    var earlierAgents: [Name] = []
     var isProposal = false
     var confirmed: GrantVersion?
     var basis = Basis.start
@@ -159,54 +169,28 @@ struct PartClaim: FencedDecision, Equatable {
     /// No decision revokes a losing claim, because its agent's node withdraws it. So `seen` lists every claim.
     func holds(at nowMs: UInt64) -> Bool { false }
 
-    init(node: ReplicaID, token: FencingToken, state: State) {
-        (self.node, self.token, self.state) = (node, token, state)
+    private var otherAgents: [Name] {
+        get { earlierAgents.filter { $0 != agent } }
+        set { earlierAgents = newValue }
     }
 
-    init?(node: ReplicaID, _ value: JSONValue) {
-        guard let token = FencingToken(value["token"]),
-            let state = value["state"]?.string.flatMap({ State(rawValue: $0) })
-        else { return nil }
-        self.init(node: node, token: token, state: state)
-        func number(_ name: String) -> UInt64 { value[name]?.whole ?? 0 }
-        (agent, reason) = (value["agent"]?.string ?? "", value["reason"]?.string)
-        (untilMs, atMs) = (number("until"), number("at"))
-        (attempt, lost) = (max(1, Int(min(number("attempt"), 1 << 31))), Int(min(number("lost"), 1 << 31)))
-        seen = SeenTokens(value["seen"])
-        seat = ConsumerID(value)
-        earlierAgents = value["earlier"]?.elements?.compactMap(\.string) ?? []
-        (isProposal, confirmed) = (value["proposal"] == .bool(true), GrantVersion(value["confirmed"]))
-        (basis, voidToken) = (Basis(value["basis"]) ?? .start, FencingToken(value["void"]))
-        (acts, isProvisional) = (Int(min(number("acts"), 1 << 31)), value["provisional"] == .bool(true))
-        childEnding = Basis(value["child"])
-    }
-
-    var json: JSONValue {
-        var members: [(key: String, value: JSONValue)] = [
-            ("token", .number(token.rawValue)), ("state", .string(state.rawValue)), ("agent", .string(agent)),
-            ("until", .number(Int(untilMs))), ("attempt", .number(attempt)), ("at", .number(Int(atMs))),
-        ]
-        if let seat { members += seat.members }
-        if isProposal { members.append(("proposal", .bool(true))) }
-        if let confirmed { members.append(("confirmed", .object(confirmed.members))) }
-        if basis != .start { members.append(("basis", basis.json)) }
-        if let voidToken { members.append(("void", .number(voidToken.rawValue))) }
-        if acts > 0 { members.append(("acts", .number(acts))) }
-        if isProvisional { members.append(("provisional", .bool(true))) }
-        if let childEnding { members.append(("child", childEnding.json)) }
-        if lost > 0 { members.append(("lost", .number(lost))) }
-        if let reason { members.append(("reason", .string(reason))) }
-        let earlier = earlierAgents.filter { !$0.isSame(as: agent) }
-        if !earlier.isEmpty { members.append(("earlier", .texts(earlier))) }
-        if seen != SeenTokens() { members.append(("seen", seen.json)) }
-        return .object(members)
-    }
+    static let fields: [JSONField<Self>] = [
+        .required("token", \.token, .record), .required("state", \.state, .choice), .field("agent", \.agent, .anyName),
+        .field("until", \.untilMs, .count), .field("attempt", \.attempt, .integer(1...1 << 31)),
+        .field("at", \.atMs, .count), .inline(\.connection), .flag("proposal", \.isProposal),
+        .ifSet("confirmed", \.confirmed, .record), .field("basis", \.basis, .record).omitting(json: #""0""#),
+        .ifSet("void", \.voidToken, .record), .field("acts", \.acts, .integer(0...1 << 31)).omitting(json: "0"),
+        .flag("provisional", \.isProvisional), .ifSet("child", \.childEnding, .record),
+        .field("lost", \.lost, .integer(0...1 << 31)).omitting(json: "0"), .ifSet("reason", \.reason, .text),
+        .field("earlier", \.otherAgents, .list(of: .anyName)).omitting(json: "[]"),
+        .field("seen", \.seen, .record).omitting(json: "{}"),
+    ]
 }
 
 /// What an agent said about a part, at whichever node.
-struct PartResult: Equatable, Sendable {
-    let token: FencingToken
-    let agent: String
+struct PartResult: Equatable, JSONRecord {
+    var token = FencingToken.lowest
+    var agent: Name = ""
     /// What came out; nil for a failure.
     var value: JSONValue?
     /// Why it failed, when to try again, and whether that is of any use.
@@ -220,7 +204,7 @@ struct PartResult: Equatable, Sendable {
     /// Nil for a result that a fork began with, which always counts.
     var basis: Basis?
     /// A hash of `value`. It is stored, so that reading an execution does not encode its results.
-    private(set) var digest = Basis.start
+    var digest = Basis.start
     /// A timer has ended the part. Any other result outranks this one.
     var isTimeout = false
     /// For a child's output: its `Execution.ending`, and the `PartClaim.acts` of the part. Further acts make it void.
@@ -231,43 +215,44 @@ struct PartResult: Equatable, Sendable {
     /// The wall time of `stamp`.
     var atMs: UInt64 = 0
 
-    init(token: FencingToken, agent: String, value: JSONValue?) {
-        (self.token, self.agent, self.value) = (token, agent, value)
-    }
+    static let fields: [JSONField<Self>] = [
+        .required("token", \.token, .record), .field("agent", \.agent, .anyName),
+        .field("value", \.value, .optional(.json)), .field("digest", \.digest, .record).omitting(json: #""0""#),
+        .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout), .ifSet("child", \.childEnding, .record),
+        .field("acts", \.acts, .integer(0...1 << 31)).omitting(json: "0"), .ifSet("reason", \.reason, .text),
+        .ifSet("retry_ms", \.retryMs, .count), .flag("final", \.isFinal), .flag("lost", \.isLost),
+        .field("usage", \.usage, .json).omittingNull,
+    ]
 
-    init?(_ json: JSONValue, at stamp: HybridTimestamp) {
-        guard let token = FencingToken(json["token"]) else { return nil }
-        let reason = json["reason"]?.string
-        self.init(token: token, agent: json["agent"]?.string ?? "", value: reason == nil ? json["value"] ?? .null : nil)
-        (self.reason, isFinal, self.stamp) = (reason, json["final"] == .bool(true), stamp)
-        isLost = json["lost"] == .bool(true)
-        retryMs = json["retry_ms"]?.whole
-        usage = json["usage"] ?? .null
-        (basis, digest) = (Basis(json["basis"]), Basis(json["digest"]) ?? .start)
-        (childEnding, acts) = (Basis(json["child"]), Int(min(json["acts"]?.whole ?? 0, 1 << 31)))
-        isTimeout = json["timeout"] == .bool(true)
-    }
-
-    var json: JSONValue {
-        var members: [(key: String, value: JSONValue)] = [
-            ("token", .number(token.rawValue)), ("agent", .string(agent)),
-        ]
-        if let value { members += [("value", value), ("digest", Basis(digesting: value).json)] }
-        if let basis { members.append(("basis", basis.json)) }
-        if isTimeout { members.append(("timeout", .bool(true))) }
-        if let childEnding { members += [("child", childEnding.json), ("acts", .number(acts))] }
-        if let reason { members.append(("reason", .string(reason))) }
-        if let retryMs { members.append(("retry_ms", .number(Int(retryMs)))) }
-        if isFinal { members.append(("final", .bool(true))) }
-        if isLost { members.append(("lost", .bool(true))) }
-        if usage != .null { members.append(("usage", usage)) }
-        return .object(members)
+    /// Its JSON, with the digest of its value.
+    var stored: [UInt8] {
+        var result = self
+        result.digest = value.map { Basis(digesting: $0) } ?? .start
+        return result.encoded()
     }
 }
 
+/// A checkpoint for the next attempt at a part.
+struct PartNote: JSONRecord {
+    var basis: Basis?
+    var value = JSONValue.null
+
+    static let fields: [JSONField<Self>] = [
+        .field("basis", \.basis, .optional(.record)), .field("value", \.value, .json),
+    ]
+}
+
+/// A client's request to cancel, pause or resume an execution.
+struct ExecutionWish: JSONRecord {
+    var state = Execution.Status.running
+    var by: Name = ""
+
+    static let fields: [JSONField<Self>] = [.required("state", \.state, .choice), .field("by", \.by, .anyName)]
+}
+
 /// How a node has ended an execution. The output is not stored, because it follows from the results.
-struct ExecutionEnd: Sendable {
-    let status: Execution.Status
+struct ExecutionEnd: JSONRecord {
+    var status = Execution.Status.failed
     var error: String?
     /// The course that led to a completion, or the failure of a step. `start` for a cancellation. Nil for an ending that
     /// the node has imposed, which always holds.
@@ -276,23 +261,10 @@ struct ExecutionEnd: Sendable {
     var isProvisional = false
     var atMs: UInt64 = 0
     var stamp = HybridTimestamp.none
-}
 
-extension ExecutionEnd {
-    init?(_ value: JSONValue, _ field: DocumentMap.Field) {
-        guard let status = value["status"]?.string.flatMap({ Execution.Status(rawValue: $0) }) else { return nil }
-        self.init(
-            status: status, error: value["error"]?.string, basis: Basis(value["basis"]),
-            isProvisional: value["provisional"] == .bool(true), atMs: value["at"]?.whole ?? field.wallMs,
-            stamp: field.stamp)
-    }
-
-    var json: JSONValue {
-        var members: [(key: String, value: JSONValue)] = [
-            ("status", .string(status.rawValue)), ("error", .optional(error)), ("at", .number(Int(atMs))),
-        ]
-        if let basis { members.append(("basis", basis.json)) }
-        if isProvisional { members.append(("provisional", .bool(true))) }
-        return .object(members)
-    }
+    static let fields: [JSONField<Self>] = [
+        .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
+        .field("at", \.atMs, .count),
+        .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
+    ]
 }

@@ -1,29 +1,30 @@
 import Access
 import CRDT
+import JSON
 import Kit
 
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {
     /// The part of another execution for which a child was started.
     struct ParentLink: Sendable {
-        let id: String
+        let id: Name
         let part: String
         let basis: Basis
 
         init?(_ terms: ExecutionTerms) {
             guard let names = terms.parent?.split(separator: "/"), names.count == 2 else { return nil }
-            (id, part, basis) = (String(names[0]), String(names[1]), terms.basis)
+            (id, part, basis) = (Name(String(names[0])), String(names[1]), terms.basis)
         }
     }
 
     struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: Execution.Status
-        let workflow: String
+        let workflow: Name
         let version: String
         let bytes: Int
         /// The account of its author; nil for an operator.
-        let account: String?
+        let account: Name?
         let parent: ParentLink?
         /// See `Execution.ending`.
         let ending: Basis?
@@ -42,21 +43,21 @@ struct ExecutionIndex: Sendable {
     private(set) var bytes = 0
     private(set) var runningBytes = 0
     /// The executions under way of each account.
-    private(set) var running: [String: (count: Int, bytes: Int)] = [:]
+    private(set) var running: [Name: (count: Int, bytes: Int)] = [:]
 
     /// The children of each execution, by its id.
-    private(set) var children: [String: [[UInt8]: ParentLink]] = [:]
+    private(set) var children: [Name: [Name: ParentLink]] = [:]
     /// For each child whose parent was read: whether that no longer leads to it.
-    var isUnneeded: [[UInt8]: Bool] = [:]
+    var isUnneeded: [Name: Bool] = [:]
 
-    private var reserved: [[UInt8]: (bytes: Int, account: String?)] = [:]
+    private var reserved: [Name: (bytes: Int, account: Name?)] = [:]
 
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) }
     /// The versions of workflows that executions under way began with.
     var versions: Set<String> { Set(byVersion.keys) }
 
     /// Those that have ended, the oldest first, until they take so many bytes.
-    func oldestEnded(_ bytes: Int) -> [[UInt8]] {
+    func oldestEnded(_ bytes: Int) -> [Name] {
         var left = bytes
         return all.oldest(where: { $0.status.isFinal }) {
             left -= $0.bytes
@@ -65,19 +66,19 @@ struct ExecutionIndex: Sendable {
     }
 
     /// Counts a write to an execution until `release`. Many executions may be decided before any is read again.
-    mutating func reserve(_ bytes: Int, for key: [UInt8], of account: String?) {
+    mutating func reserve(_ bytes: Int, for key: Name, of account: Name?) {
         reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), account)
         add(bytes, executions: 0, to: account)
     }
 
     /// Ends a reservation, because the execution is read again.
-    mutating func release(_ key: [UInt8]) {
+    mutating func release(_ key: Name) {
         guard let (bytes, account) = reserved.removeValue(forKey: key) else { return }
         add(-bytes, executions: 0, to: account)
     }
 
     /// Notes what has become of an execution; nil if it is gone.
-    mutating func note(_ key: [UInt8], _ entry: Entry?) {
+    mutating func note(_ key: Name, _ entry: Entry?) {
         let before = all.note(key, entry)
         if let link = entry?.parent {
             children[link.id, default: [:]][key] = link
@@ -100,7 +101,7 @@ struct ExecutionIndex: Sendable {
         }
     }
 
-    private mutating func add(_ bytes: Int, executions: Int, to account: String?) {
+    private mutating func add(_ bytes: Int, executions: Int, to account: Name?) {
         runningBytes += bytes
         guard let account else { return }
         let before = running[account] ?? (0, 0)

@@ -25,11 +25,11 @@ struct TracedEvent: Sendable {
 
     /// A part of an execution.
     init(
-        _ kind: String, _ id: String, _ name: String, agent: String, from atMs: UInt64, to endMs: UInt64?,
+        _ kind: String, _ id: String, _ name: String, agent: Name, from atMs: UInt64, to endMs: UInt64?,
         below parent: String?,
         input: JSONValue = .null, output: JSONValue = .null, error: String? = nil, usage: Usage? = nil
     ) {
-        (self.kind, self.id, type, self.agent, self.atMs) = (kind, id, name, agent, atMs)
+        (self.kind, self.id, type, self.agent, self.atMs) = (kind, id, name, agent.text, atMs)
         (address, parents, payload) = ("", parent.map { [$0] } ?? [], input)
         (self.endMs, isOpen, self.output, self.error, self.usage) = (endMs, endMs == nil, output, error, usage)
     }
@@ -93,7 +93,7 @@ struct TraceTree: Sendable {
                 output: event.output,
                 [("agent", .string(event.agent)), ("address", .string(event.address))]
                     + (event.error.map { [("error", .string($0))] } ?? [])
-                    + (event.usage.map { [("tokenUsage", .object($0.json))] } ?? []),
+                    + (event.usage.map { [("tokenUsage", $0.json)] } ?? []),
                 (below[index] ?? []).map(node))
         }
         let roots = below[nil] ?? []
@@ -182,7 +182,7 @@ struct TraceTree: Sendable {
         case "llm":
             found += [
                 Self.attribute("gen_ai.operation.name", "chat"),
-                Self.attribute("gen_ai.request.model", event.usage?.model ?? ""),
+                Self.attribute("gen_ai.request.model", event.usage?.model.text ?? ""),
                 Self.attribute("gen_ai.usage.input_tokens", event.usage?.promptTokens ?? 0),
                 Self.attribute("gen_ai.usage.output_tokens", event.usage?.completionTokens ?? 0),
             ]

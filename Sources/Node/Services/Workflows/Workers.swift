@@ -12,27 +12,29 @@ struct Workers: Sendable {
     private static let pollBit: UInt64 = 1 << 63
 
     struct Worker: Sendable {
-        let agent: String
+        let agent: Name
         let limit: Int
         /// The parts that it does.
-        var parts: Set<String> = []
+        var parts: Set<Name> = []
         var room: Int { max(0, limit - parts.count) }
     }
 
     /// Who can do a task.
     struct Need: Hashable, Sendable {
         /// One of these; any if there are none.
-        var agents: [String] = []
-        var skills: [String] = []
+        var agents: [Name] = []
+        var skills: [Name] = []
         /// It has told the cluster about itself.
         var isIntroduced = false
         /// Each of these must allow `write agent` for it.
         var restrictions: [Grants] = []
 
-        func fits(_ agent: String, _ tx: borrowing Transaction) -> Bool {
-            guard agents.isEmpty || agents.contains(agent), !isIntroduced || tx.agents.exists(agent) else { return false }
+        func fits(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+            guard agents.isEmpty || agents.contains(agent), !isIntroduced || tx.agents.exists(agent) else {
+                return false
+            }
             for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
-            return restrictions.allSatisfy { $0.allows(.write, .agent, JSONText.canonical(agent).span.bytes) }
+            return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
         }
 
         /// For messages.
@@ -44,14 +46,14 @@ struct Workers: Sendable {
     }
 
     private(set) var workers: [ConsumerID: Worker] = [:]
-    private var byAgent: [String: Set<ConsumerID>] = [:]
+    private var byAgent: [Name: Set<ConsumerID>] = [:]
     /// Where each part of each execution is done.
-    private var seats: [[UInt8]: [String: ConsumerID]] = [:]
+    private var seats: [Name: [String: ConsumerID]] = [:]
     /// What executions wait for.
-    private var wanted: [[UInt8]: Set<Need>] = [:]
+    private var wanted: [Name: Set<Need>] = [:]
     /// Executions that wait for an agent, the first first, and some that do so no more.
-    private var queues: [Need: [[UInt8]]] = [:]
-    private var queued: [Need: Set<[UInt8]>] = [:]
+    private var queues: [Need: [Name]] = [:]
+    private var queued: [Need: Set<Name>] = [:]
     /// When `refresh` may look at them again.
     private var mayRefresh = Instant(microseconds: 0)
     /// When it wants to.
@@ -61,9 +63,9 @@ struct Workers: Sendable {
 
     var count: Int { workers.count }
     /// The names of those that take work.
-    var agents: some Collection<String> { byAgent.keys }
+    var agents: some Collection<Name> { byAgent.keys }
     /// Whether an agent has something to do.
-    func isBusy(_ agent: String) -> Bool { byAgent[agent]?.contains { workers[$0]?.parts.isEmpty == false } ?? false }
+    func isBusy(_ agent: Name) -> Bool { byAgent[agent]?.contains { workers[$0]?.parts.isEmpty == false } ?? false }
     var waitingCount: Int { wanted.count }
 
     static func poll(_ request: RequestID) -> SessionID { SessionID(request.rawValue | pollBit) }
@@ -73,7 +75,8 @@ struct Workers: Sendable {
     mutating func noteChange() { isStale = true }
 
     /// Follows who is connected. Returns executions that may go on.
-    mutating func refresh(_ tx: borrowing Transaction, _ now: Instant) -> [[UInt8]] {
+    mutating func refresh(_ tx: borrowing Transaction) -> [Name] {
+        let now = tx.now
         guard isStale, now >= mayRefresh else { return [] }
         isStale = false
         let sessions = tx.clients.presence.sessions(now: now)
@@ -89,7 +92,7 @@ struct Workers: Sendable {
             workers[seat] = Worker(agent: agent, limit: limit, parts: before[seat]?.parts ?? [])
             byAgent[agent, default: []].insert(seat)
         }
-        var concerned: Set<[UInt8]> = []
+        var concerned: Set<Name> = []
         // A restarted node may give a connection's number to another agent.
         func hasChanged(_ seat: ConsumerID) -> Bool {
             workers[seat] == nil || workers[seat]?.agent != before[seat]?.agent
@@ -100,22 +103,21 @@ struct Workers: Sendable {
             concerned.formUnion(orphans[worker.agent] ?? [])
             concerned.formUnion(take(for: seat, tx))
         }
-        return concerned.sorted { $0.lexicographicallyPrecedes($1) }
+        return concerned.sorted()
     }
 
     /// Executions with a part whose agent is gone, by agent.
-    private var orphans: [String: Set<[UInt8]>] = [:]
+    private var orphans: [Name: Set<Name>] = [:]
 
     /// Notes who does which parts of an execution now. Returns executions that may go on, as somebody has room again.
     mutating func note(
-        _ key: [UInt8], _ parts: [String: ConsumerID], orphans lost: Set<String>, _ tx: borrowing Transaction
-    ) -> [[UInt8]] {
+        _ key: Name, _ parts: [String: ConsumerID], orphans lost: Set<Name>, _ tx: borrowing Transaction
+    ) -> [Name] {
         var freed: Set<ConsumerID> = []
-        let id = String(decoding: key, as: UTF8.self)
         for (part, seat) in seats[key] ?? [:] where parts[part] != seat {
-            if workers[seat]?.parts.remove("\(id):\(part)") != nil { freed.insert(seat) }
+            if workers[seat]?.parts.remove("\(key):\(part)") != nil { freed.insert(seat) }
         }
-        for (part, seat) in parts { workers[seat]?.parts.insert("\(id):\(part)") }
+        for (part, seat) in parts { workers[seat]?.parts.insert("\(key):\(part)") }
         seats[key] = parts.isEmpty ? nil : parts
         if !orphans.isEmpty {
             for agent in orphans.keys where !lost.contains(agent) { orphans[agent]?.remove(key) }
@@ -126,7 +128,7 @@ struct Workers: Sendable {
     }
 
     /// Agents that can do something and have room, each where it has most, in order of their names.
-    func free(_ need: Need, _ tx: borrowing Transaction) -> [(seat: ConsumerID, agent: String, load: Int)] {
+    func free(_ need: Need, _ tx: borrowing Transaction) -> [(seat: ConsumerID, agent: Name, load: Int)] {
         (need.agents.isEmpty ? Array(byAgent.keys) : need.agents).sorted().compactMap { agent in
             guard let seats = byAgent[agent], need.fits(agent, tx) else { return nil }
             func rank(_ seat: ConsumerID) -> (Int, Int) {
@@ -143,7 +145,7 @@ struct Workers: Sendable {
     /// `given` is the number of parts that each is about to be given besides.
     func find(
         _ need: Need, given: [ConsumerID: Int] = [:], _ tx: borrowing Transaction
-    ) -> (seat: ConsumerID, agent: String)? {
+    ) -> (seat: ConsumerID, agent: Name)? {
         let me = tx.cluster.me
         let agents = need.agents.isEmpty ? byAgent.keys.sorted() : need.agents
         tx.meter.charge(steps: 4 * agents.count)
@@ -157,7 +159,7 @@ struct Workers: Sendable {
     }
 
     /// Where an agent is connected, with or without room.
-    func seat(of agent: String) -> ConsumerID? { byAgent[agent]?.min() }
+    func seat(of agent: Name) -> ConsumerID? { byAgent[agent]?.min() }
     func isThere(_ need: Need, _ tx: borrowing Transaction) -> Bool {
         (need.agents.isEmpty ? Array(byAgent.keys) : need.agents).contains {
             byAgent[$0] != nil && need.fits($0, tx)
@@ -165,7 +167,7 @@ struct Workers: Sendable {
     }
 
     /// Lets an execution wait for an agent.
-    mutating func wait(_ key: [UInt8], for need: Need) {
+    mutating func wait(_ key: Name, for need: Need) {
         wanted[key, default: []].insert(need)
         guard queued[need, default: []].insert(key).inserted else { return }
         queues[need, default: []].append(key)
@@ -175,13 +177,13 @@ struct Workers: Sendable {
     }
 
     /// Before an execution is looked at again. If it still waits afterwards, it keeps its place.
-    mutating func stopWaiting(_ key: [UInt8]) { wanted[key] = nil }
+    mutating func stopWaiting(_ key: Name) { wanted[key] = nil }
 
     /// Takes out as many executions as a worker has room for.
-    private mutating func take(for seat: ConsumerID, _ tx: borrowing Transaction) -> [[UInt8]] {
+    private mutating func take(for seat: ConsumerID, _ tx: borrowing Transaction) -> [Name] {
         guard let worker = workers[seat], worker.room > 0 else { return [] }
         let needs = queues.keys.filter { $0.fits(worker.agent, tx) }
-        var found: [[UInt8]] = []
+        var found: [Name] = []
         for need in needs.map({ ($0.text + "\($0.restrictions.map(\.all))", $0) }).sorted(by: { $0.0 < $1.0 }).map(\.1)
         {
             var (count, seen) = (0, 0)

@@ -27,15 +27,14 @@ struct Workflow: Sendable {
     }
 
     /// Reads a definition. Throws what is wrong with it, and in which step.
-    init(_ value: JSONValue) throws(NodeError) {
-        for field in ["steps", "tasks"] {
-            guard let count = value[field]?.elements?.count, count > Self.maximumSteps else { continue }
-            throw .invalid("\(field): there are \(count), and may be \(Self.maximumSteps)")
-        }
-        definition = try Self.normal(value)
-        guard let list = definition["steps"]?.elements, !list.isEmpty else {
+    init(_ value: JSONValue) throws(NodeError) { try self.init(WorkflowDefinition(json: value)) }
+
+    init(_ given: WorkflowDefinition) throws(NodeError) {
+        let list = try given.normalSteps()
+        guard !list.isEmpty else {
             throw .invalid(field: "steps", "required, an array of steps; or agents, an array of names")
         }
+        definition = ["steps": .array(list)]
         let expressionBytes = list.reduce(0) { sum, step in
             sum + Self.expressionBytes(in: step)
                 + ["when", "forEach"].reduce(0) { $0 + (step[$1]?.string?.utf8.count ?? 0) }
@@ -126,135 +125,5 @@ struct Workflow: Sendable {
             }
         }
         return order
-    }
-
-    // MARK: - Other forms
-
-    /// The definition in our own form. Others are agents in a row, side by side or by choice, steps that name the next one, and plans
-    /// of Soorma's SDK.
-    private static func normal(_ value: JSONValue) throws(NodeError) -> JSONValue {
-        guard case .object(let members) = value else {
-            throw .invalid("a workflow is an object, found \(value.phrase)")
-        }
-        let body = try RequestBody(members: members)
-        if let list = body["agents"]?.elements {
-            // One agent may come twice.
-            let agents = list.compactMap(\.string)
-            guard agents.count == list.count, (1...maximumSteps).contains(agents.count) else {
-                throw .invalid(field: "agents", "expected 1 to \(maximumSteps) names")
-            }
-            return .object([("steps", .array(try row(agents, body)))])
-        }
-        if let tasks = body["tasks"]?.elements {
-            var steps: [JSONValue] = []
-            for (number, task) in tasks.enumerated() {
-                do throws(NodeError) {
-                    steps.append(try plan(task))
-                } catch {
-                    throw error.located(at: "tasks[\(number)]")
-                }
-            }
-            return .object([("steps", .array(steps))])
-        }
-        guard let steps = body["steps"]?.elements else { return value }
-        let isLinked = steps.contains { $0["next"] != nil || $0["condition"] != nil } || body["entryPoint"] != nil
-        return .object([
-            ("steps", isLinked ? .array(try linked(steps, from: try body.text("entryPoint"))) : .array(steps))
-        ])
-    }
-
-    /// The step for a task of a `Plan` of Soorma's SDK. Its agent gets an event of the task's name, with the results of the tasks
-    /// that it depends on beside the task's own data.
-    private static func plan(_ task: JSONValue) throws(NodeError) -> JSONValue {
-        guard case .object(let members) = task else { throw .invalid("expected an object, found \(task.phrase)") }
-        let body = try RequestBody(members: members)
-        func id(_ name: String) -> String {
-            String(
-                decoding: name.utf8.map { byte in
-                    (0x61...0x7a).contains(byte | 0x20) || (0x30...0x39).contains(byte) ? byte : UInt8(ascii: "_")
-                }, as: UTF8.self)
-        }
-        let (name, before) = (try body.requiredText("name"), try body.texts("depends_on") ?? [])
-        var step: [(key: String, value: JSONValue)] = [
-            ("id", .string(id(name))), ("event", .string(name)), ("dependsOn", .texts(before.map(id))),
-            (
-                "input",
-                .object(
-                    (try body.object("data") ?? []) + before.map { ($0, .string("{{\(id($0)).output}}")) })
-            ),
-        ]
-        if let agent = try body.text("assigned_to") { step.append(("agent", .string(agent))) }
-        if let seconds = try body.double("timeout", 0...1e9) {
-            step.append(("timeout_ms", .number(max(1, Int(seconds * 1_000)))))
-        }
-        return .object(step)
-    }
-
-    /// How many agents an adaptive run may ask, one after the other.
-    private static let maximumHops = 25
-
-    private static func row(_ agents: [String], _ body: RequestBody) throws(NodeError) -> [JSONValue] {
-        func step(_ id: String, _ agent: String, _ input: String, _ more: [(key: String, value: JSONValue)] = [])
-            -> JSONValue
-        {
-            .object(
-                [
-                    ("id", .string(id)), ("agent", .string(agent)), ("input", .string(input)),
-                    ("onFail", .string("continue")),
-                ]
-                    + more)
-        }
-        func name(_ number: Int) -> String { "agent\(number + 1)" }
-        let mode = try body.text("mode") ?? "sequential"
-        switch mode {
-        case "sequential":
-            // Each is given what the one before it has said.
-            return agents.enumerated().map { number, agent in
-                step(name(number), agent, number == 0 ? "{{input}}" : "{{\(name(number - 1)).output}}")
-            }
-        case "parallel": return agents.enumerated().map { step(name($0), $1, "{{input}}") }
-        case "adaptive":
-            let choice = JSONValue.texts(agents).encoded()
-            let list = String(decoding: choice, as: UTF8.self)
-            let first = step(name(0), try body.text("decide") ?? agents.first ?? "", "{{input}}")
-            return [first]
-                + (1..<maximumHops).map { number in
-                    let before = name(number - 1)
-                    return step(
-                        name(number), "{{\(before).output.next}}", "{{\(before).output}}",
-                        [("when", .string("\(before).output.next in \(list)"))])
-                }
-        default: throw .invalid(field: "mode", "expected sequential, parallel or adaptive, found \(mode.shown)")
-        }
-    }
-
-    /// Steps that name those that come next, with the condition under which one of them is done.
-    private static func linked(_ steps: [JSONValue], from entry: String?) throws(NodeError) -> [JSONValue] {
-        func next(_ step: JSONValue) -> [String] {
-            step["next"]?.string.map { [$0] } ?? step["next"]?.elements?.compactMap(\.string) ?? []
-        }
-        var (successors, predecessors): ([String: [String]], [String: [String]]) = ([:], [:])
-        for step in steps {
-            guard let id = step["id"]?.string, successors[id] == nil else { continue }
-            successors[id] = next(step)
-            for other in next(step) where predecessors[other]?.last != id {
-                predecessors[other, default: []].append(id)
-            }
-        }
-        var reached: Set<String> = []
-        var open = [entry ?? steps.first?["id"]?.string ?? ""]
-        while let id = open.popLast() { if reached.insert(id).inserted { open += successors[id] ?? [] } }
-        return steps.map { step in
-            guard case .object(let members) = step, let id = step["id"]?.string else { return step }
-            let before = predecessors[id] ?? []
-            var kept = members.filter { !["next", "condition", "parallel"].contains($0.key) }
-            if !before.isEmpty { kept.append(("dependsOn", .texts(before))) }
-            if entry != nil, !reached.contains(id) {
-                kept.append(("when", .string("false")))
-            } else if let condition = step["condition"], condition != .null {
-                kept.append(("when", condition))
-            }
-            return .object(kept)
-        }
     }
 }

@@ -7,19 +7,21 @@ import Kit
 
 /// Lets executions go on for which this node decides.
 extension Workflows {
-    mutating func check(_ key: [UInt8], _ timerMs: UInt64?, _ tx: inout Transaction) {
-        let id = String(decoding: key, as: UTF8.self)
+    mutating func check(_ key: Name, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        refreshWorkers(tx)
         workers.stopWaiting(key)
         index.release(key)
-        guard let execution = try? execution(id, for: .node, tx) else {
+        let execution: Execution
+        do throws(NodeError) { execution = try self.execution(key, for: .node, tx) } catch {
             index.note(key, nil)
             expiredWaits.note(key, [])
             for other in workers.note(key, [:], orphans: [], tx) { goOn(other) }
-            return documents.forget(key, reaction)
+            guard error.status == 404 else { throw error }
+            return .onChange
         }
-        let name = DocumentKind.execution.name(id)
+        let name = DocumentKind.execution.name(key)
         noteSeats(key, execution, tx)
-        let decides = tx.cluster.coordinator(of: Array(name.utf8), preferred: execution.created.replica) == tx.cluster.me
+        let decides = tx.cluster.coordinator(of: name, preferred: execution.created.replica) == tx.cluster.me
         reviewChildren(of: execution, tx)
         let keptUntilMs = execution.end.flatMap {
             documents.keptUntilMs(key, dueMs: $0.atMs + Self.keptMs, keptMs: Self.keptMs, tx)
@@ -32,11 +34,11 @@ extension Workflows {
         if decides, tx.cluster.canDecide {
             if execution.end != nil, keptUntilMs == nil {
                 _ = try? tx.cluster.forgetFinished(name)
-                return
+                return .unchanged
             }
             let isStrict = execution.end == nil && execution.workflow.steps.contains(where: \.isStrict)
             var decider = ExecutionDecider(
-                execution, ClusterView(&tx, decides: true, isStrict: isStrict, dueMs: timerMs, reaction))
+                execution, ClusterView(&tx, decides: true, isStrict: isStrict, dueMs: timerMs))
             var retryMs: UInt64?
             do throws(NodeError) {
                 // The write comes back as a change of the document. Lists and agents must not wait for the last of many.
@@ -44,16 +46,17 @@ extension Workflows {
                 if !hasWritten { hasWritten = try revise(decider, key, &tx) }
                 if !hasWritten, execution.end == nil { hasWritten = try decide(&decider, key, &tx) }
                 if hasWritten {
-                    return follow(key, execution, &tx)
+                    follow(key, execution, &tx)
+                    return .unchanged
                 }
             } catch {
-                tx.log(.warning, "execution \(id.shown): \(error.message)")
+                tx.log(.warning, "execution \(key.shown): \(error.message)")
                 retryMs = tx.nowMs + 1_000
             }
             dueMs = retryMs ?? keptUntilMs ?? decider.dueMs
         }
         follow(key, execution, &tx)
-        documents.follow(key, isLive: execution.end == nil, dueMs: dueMs, tx)
+        return NextCheck(atMs: dueMs, isLive: execution.end == nil)
     }
 
     /// Decides the next steps of an execution and writes them. Returns whether it wrote anything.
@@ -63,7 +66,7 @@ extension Workflows {
     ///
     /// - Throws: 503 if this node cannot write now.
     private mutating func decide(
-        _ decider: inout ExecutionDecider, _ key: [UInt8], _ tx: inout Transaction
+        _ decider: inout ExecutionDecider, _ key: Name, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         do throws(NodeError) {
@@ -78,7 +81,7 @@ extension Workflows {
             for part in execution.open where decider.cluster.majority.isHere {
                 guard let claim = execution.claim(part.name), claim.isProposal else { continue }
                 let field = "\(ExecutionField.claim)\(claim.node)/\(part.name)"
-                if tx.isStoredByMajority(field, of: .execution, execution.id) {
+                if tx.cluster.isStoredByMajority(field, of: .execution, execution.id) {
                     facts.stored.insert(part.name)
                 }
             }
@@ -93,7 +96,7 @@ extension Workflows {
     }
 
     /// Notes the topics on which an execution waits for events.
-    private mutating func listen(_ key: [UInt8], _ execution: Execution) {
+    private mutating func listen(_ key: Name, _ execution: Execution) {
         for part in execution.open {
             switch execution.work(part) {
             case .event: listening[part.target ?? "", default: []].insert(key)
@@ -105,9 +108,9 @@ extension Workflows {
 
     /// Notes who does what of an execution, besides what was just given. Others may go on with whoever is free.
     mutating func noteSeats(
-        _ key: [UInt8], _ execution: Execution, given: [String: ConsumerID] = [:], _ tx: borrowing Transaction
+        _ key: Name, _ execution: Execution, given: [String: ConsumerID] = [:], _ tx: borrowing Transaction
     ) {
-        var (seats, orphans) = (given, Set<String>())
+        var (seats, orphans) = (given, Set<Name>())
         for part in execution.open where given[part.name] == nil {
             guard let claim = execution.claim(part.name), claim.state == .running, !claim.agent.isEmpty else {
                 continue
@@ -123,20 +126,20 @@ extension Workflows {
 
     /// Updates the lists, and serves the agents and clients of this node.
     private mutating func follow(
-        _ key: [UInt8], _ execution: Execution, _ tx: inout Transaction
+        _ key: Name, _ execution: Execution, _ tx: inout Transaction
     ) {
         let (before, entry) = (index.all[key], ExecutionIndex.Entry(execution))
         index.note(key, entry)
         expiredWaits.note(key, execution.expiredWaits)
         if execution.isOrphan || !isUnneeded(key, execution, tx) { deliver(execution, &tx) }
         if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
-            documents.note(Array(parent.id.utf8))
+            documents.recheck(parent.id)
         }
         guard execution.end != nil else { return }
         for topic in listening.keys where listening[topic]?.remove(key) != nil && listening[topic]?.isEmpty == true {
             listening[topic] = nil
         }
-        waits.hurry(all: .end(execution.id), tx.now)
+        tx.wake(Self.end(of: execution.id))
     }
 
     /// Finds the outcomes of children and events, and the parts that the authors may not do.
@@ -188,7 +191,7 @@ extension Workflows {
         ofChildFor part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction
     ) -> ExecutionDecider.PartOutcome? {
         let id = Self.child(for: part, execution)
-        guard index.all[Array(id.utf8)]?.status.isFinal == true,
+        guard index.all[id]?.status.isFinal == true,
             let child = try? self.execution(id, for: .node, tx),
             let end = child.end, let ending = child.ending, !child.isOrphan
         else { return nil }
@@ -200,24 +203,21 @@ extension Workflows {
     }
 
     /// The topics on which agents are asked by events, and on which they answer.
-    static let requestTopic = "action-requests"
-    static let answerTopic = "action-results"
+    static let requestTopic: Name = "action-requests"
+    static let answerTopic: Name = "action-results"
 
     /// The correlation id under which an agent is asked by an event: the id of the task, and which attempt it is after the first.
-    static func correlation(_ execution: Execution, _ part: Execution.Part, _ attempt: Int) -> String {
-        "\(execution.id):\(part.name)" + (attempt > 1 ? ":\(attempt)" : "")
+    static func correlation(_ execution: Execution, _ part: Execution.Part, _ attempt: Int) -> Name {
+        "\(execution.id):\(part.name)\(attempt > 1 ? ":\(attempt)" : "")"
     }
 
     /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same basis.
-    static func child(for part: Execution.Part, _ execution: Execution) -> String {
+    static func child(for part: Execution.Part, _ execution: Execution) -> Name {
         let basis = execution.basis(part)
         return child(execution.id, basis == .start ? part.name : "\(part.name)/\(basis.text)")
     }
 
-    static func child(_ execution: String, _ part: String) -> String {
-        let seed = Array("\(execution)/\(part)".utf8).span.bytes
-        return UUID(computed: XXH64.hash(seed), XXH64.hash(seed, seed: 1)).text
-    }
+    static func child(_ execution: Name, _ part: String) -> Name { id(of: "\(execution)/\(part)") }
 
     /// Who can do a part. Where its agent is a model and a prompt, and no program takes work under that name, a gateway does it.
     func need(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Workers.Need {

@@ -4,7 +4,6 @@ import Engine
 import Gossip
 import JSON
 import Kit
-import Soorma
 
 /// Carries out the decisions about an execution.
 extension Workflows {
@@ -35,15 +34,20 @@ extension Workflows {
     /// Carries out as many effects as fit into one put and one turn. The put leads to the next decision, which finds the
     /// others again. A part whose effect is refused fails. Returns whether anything was written.
     mutating func carryOut(
-        _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
+        _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider, _ key: Name, _ mandate: Mandate,
         _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         guard !effects.isEmpty else { return false }
+        return try tx.atomically { try write(effects, of: decider, key, mandate, &$0) }
+    }
+
+    private mutating func write(
+        _ effects: [ExecutionDecider.Effect], of decider: ExecutionDecider, _ key: Name, _ mandate: Mandate,
+        _ tx: inout Transaction
+    ) throws(NodeError) -> Bool {
         let (execution, slice) = (decider.execution, tx.meter.slice())
         var decided = Decided()
         var (current, failed): (String?, String?) = (nil, nil)
-        tx.beginRequest()
-        defer { tx.endRequest() }
         for effect in effects where failed == nil || effect.part != failed {
             let isFull = decided.bytes > Self.maximumOtherBytes || tx.meter.isOver(slice)
             if effect.part != current, isFull, !decided.changes.isEmpty { break }
@@ -55,7 +59,7 @@ extension Workflows {
                 failed = part
                 decided.set(
                     ExecutionField.own(ExecutionField.claim, part, tx),
-                    decider.fail(part, error.message).json.encoded())
+                    decider.fail(part, error.message).encoded())
             }
         }
         guard !decided.changes.isEmpty else { return false }
@@ -70,15 +74,15 @@ extension Workflows {
     }
 
     private mutating func carryOut(
-        _ effect: ExecutionDecider.Effect, of decider: ExecutionDecider, _ key: [UInt8], _ mandate: Mandate,
+        _ effect: ExecutionDecider.Effect, of decider: ExecutionDecider, _ key: Name, _ mandate: Mandate,
         _ decided: inout Decided, _ tx: inout Transaction
     ) throws(NodeError) {
         let execution = decider.execution
         switch effect {
         case .claim(let part, let claim):
-            decided.set(ExecutionField.own(ExecutionField.claim, part, tx), claim.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.claim, part, tx), claim.encoded())
         case .result(let part, let result):
-            let value = try Self.encode(result.json, "the result")
+            let value = try Self.limited(result.stored, "the result")
             try execution.checkRoom(for: value, added: decided.weight)
             if value.count > 1_024 { try checkRoom(for: execution.terms.author, isNew: false, tx) }
             decided.set(ExecutionField.own(ExecutionField.result, part, tx), value)
@@ -101,7 +105,7 @@ extension Workflows {
             counters.given += 1
             if lost > 0 { counters.lost += 1 }
             let claim = decider.give(part, to: agent, at: seat, attempt: attempt, lost: lost)
-            decided.set(ExecutionField.own(ExecutionField.claim, part.name, tx), claim.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.claim, part.name, tx), claim.encoded())
             decided.seats[part.name] = seat
             decided.given[seat, default: 0] += 1
         case .begin(let part, let workflow): try begin(child: workflow, for: part, execution, &tx)
@@ -112,18 +116,19 @@ extension Workflows {
             tx.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
         case .end(var end):
-            if end.status == .completed { _ = try Self.encode(execution.output, "the output") }
+            if end.status == .completed { _ = try Self.limited(execution.output.encoded(), "the output") }
             end.atMs = decider.cluster.nowMs
-            decided.set(ExecutionField.own(ExecutionField.end, nil, tx), end.json.encoded())
+            decided.set(ExecutionField.own(ExecutionField.end, nil, tx), end.encoded())
             decided.events.append(
                 ("ended", [("status", .string(end.status.rawValue)), ("error", .optional(end.error))]))
         }
     }
 
     static let maximumQuestionBytes = 1 << 20
+    /// Agents that are asked by events expect a tenant. The nil UUID stands for none.
+    private static let defaultTenant = "00000000-0000-0000-0000-000000000000"
 
-    private static func encode(_ value: JSONValue, _ subject: String) throws(NodeError) -> [UInt8] {
-        let text = value.encoded()
+    private static func limited(_ text: [UInt8], _ subject: String) throws(NodeError) -> [UInt8] {
         guard text.count > maximumValueBytes else { return text }
         throw NodeError(
             status: 413,
@@ -132,10 +137,10 @@ extension Workflows {
 
     /// Starts the execution that does a part, with an equal share of its parent's allowance of descendants.
     private mutating func begin(
-        child name: String, for part: Execution.Part, _ execution: Execution, _ tx: inout Transaction
+        child name: Name, for part: Execution.Part, _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) {
         let (id, parent) = (Self.child(for: part, execution), execution.terms)
-        guard !tx.documents.exists(DocumentKind.execution.name(id)) else { return documents.note(Array(id.utf8)) }
+        guard !tx.documents.exists(DocumentKind.execution.name(id)) else { return documents.recheck(id) }
         guard parent.depth < Self.maximumDepth else {
             throw .conflict("workflows within workflows may be \(Self.maximumDepth) deep")
         }
@@ -147,7 +152,7 @@ extension Workflows {
                     + "them left; use fewer levels or shorter lists")
         }
         let (version, _) = try workflow(name, tx)
-        let definer = Self.definer(of: name, tx)
+        let definer = try Self.definer(of: name, tx)
         let terms = ExecutionTerms(
             workflow: name, version: version, input: try execution.input(part, tx.meter), by: parent.by,
             author: parent.author,
@@ -157,7 +162,7 @@ extension Workflows {
         try begin(id, terms, &tx)
     }
 
-    /// Asks an agent by an event, as agents of Soorma's SDK are asked. Only an operator's events have the workflow's name
+    /// Asks an agent by an event. Only an operator's events have the workflow's name
     /// as their source.
     private func request(
         _ part: Execution.Part, _ type: String, _ attempt: Int, _ execution: Execution, as author: Caller,
@@ -167,20 +172,18 @@ extension Workflows {
         var data: [(key: String, value: JSONValue)] = [("input", input)]
         if case .object(let members) = input { data = members }
         let asked = Self.correlation(execution, part, attempt)
-        var more: [(key: String, value: JSONValue)] = [("task_id", .string(asked)), ("task_name", .string(type))]
-        if let agent = part.target { more.append(("assigned_to", .string(agent))) }
+        var more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]
+        if let agent = part.target { more.append(("assigned_to", .name(agent))) }
         data = more.filter { member in !data.contains { $0.key == member.key } } + data
-        let source = author.isOperator ? execution.terms.workflow : author.agent ?? author.rights.subject
+        let source = author.isOperator ? execution.terms.workflow : author.agent ?? Name(author.rights.subject)
         let event = JSONValue.object([
-            ("topic", .string(Self.requestTopic)), ("type", .string(type)), ("source", .string(source)),
-            ("correlation_id", .string(asked)), ("response_event", .string("\(type).done")),
-            ("response_topic", .string(Self.answerTopic)),
-            ("tenant_id", .string(Tenancy.defaultTenant)),
-            ("user_id", .string(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by)),
+            ("topic", .name(Self.requestTopic)), ("type", .string(type)), ("source", .name(source)),
+            ("correlation_id", .name(asked)), ("response_event", .string("\(type).done")),
+            ("response_topic", .name(Self.answerTopic)),
+            ("tenant_id", .string(Self.defaultTenant)),
+            ("user_id", .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by)),
             ("data", .object(data)),
         ]).encoded()
-        _ = try tx.acting(as: author) { (tx) throws(NodeError) in
-            try tx.posting.post(event.span.bytes)
-        }
+        try tx.acting(as: author) { _ = try $0.posting.post(event.span.bytes) }
     }
 }

@@ -6,13 +6,24 @@ import Kit
 
 /// A new execution that takes over what another one has: to go on after a mistake, or to see what would have been.
 extension Workflows {
-    mutating func fork(
-        _ id: String, _ call: Call, _ body: RequestBody, _ tx: inout Transaction
-    ) throws(NodeError) {
+    struct Fork: JSONRecord {
+        var id: Name = ""
+        var from = ""
+        var input: JSONValue?
+        var outputs: [(key: Name, value: JSONValue)] = []
+
+        static let fields: [JSONField<Self>] = [
+            .execution(\.id), .required("from", \.from, .shortText, "The first step that runs again."),
+            .ifSet("input", \.input, .json, "The input; by default the same."),
+            .field("outputs", \.outputs, .entries(of: .json), "Outputs that steps count as having returned."),
+        ]
+    }
+
+    mutating func fork(_ request: Fork, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
+        let (id, from) = (request.id, request.from)
         let old = try execution(id, for: tx.caller, tx)
         try tx.check(.write, .task, old.terms.workflow)
         let steps = old.workflow.steps
-        let from = try body.requiredText("from")
         guard let first = steps.firstIndex(where: { $0.id == from }) else {
             throw .invalid(field: "from", "execution \(id.shown) has no step \(from.shown)")
         }
@@ -20,12 +31,12 @@ extension Workflows {
         var isNew = steps.indices.map { $0 == first }
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         let terms = ExecutionTerms(
-            workflow: old.terms.workflow, version: old.terms.version, input: body["input"] ?? old.terms.input,
-            by: tx.caller.agent ?? tx.caller.subject ?? "", author: Author(tx.caller, tx),
+            workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
+            by: tx.caller.name ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: old.terms.definition, forkOf: id)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
-        var visited: [String: Bool] = [:]
+        var visited: [Name: Bool] = [:]
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
         var results: [(part: String, result: PartResult)] = []
         for part in old.results.keys.sorted() {
@@ -36,41 +47,36 @@ extension Workflows {
             }
             results.append((part, result))
         }
-        if let given = body["outputs"] {
-            guard case .object(let members) = given else {
-                throw .invalid(field: "outputs", "expected an object: {step: output}")
+        for (name, value) in request.outputs {
+            let step = name.text
+            guard let at = old.workflow.numbers[step] else {
+                throw .invalid(field: "outputs", "execution \(id.shown) has no step \(step.shown)")
             }
-            for (step, value) in try RequestBody(members: members).members {
-                guard let at = old.workflow.numbers[step] else {
-                    throw .invalid(field: "outputs", "execution \(id.shown) has no step \(step.shown)")
-                }
-                guard !asks[at] else {
-                    throw NodeError(
-                        status: 403,
-                        message: "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
-                }
-                results.removeAll { $0.part == step }
-                let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
-                results.append((step, PartResult(token: token, agent: terms.by, value: value)))
+            guard !asks[at] else {
+                throw NodeError(
+                    status: 403,
+                    message: "outputs: step \(step) needs an approval, which the fork asks for again; leave it out")
             }
+            results.removeAll { $0.part == step }
+            let token = old.claim(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
+            results.append((step, PartResult(token: token, agent: terms.by, value: value)))
         }
-        let new = tx.newID().text
+        let new = Name(tx.newID().text)
         let fields = results.map { part, result in
             // The tokens were counted when they were used.
             var free = result
             free.usage = .null
             (free.basis, free.childEnding) = (nil, nil)
             return DocumentMap.Change.set(
-                field: ExecutionField.own(ExecutionField.result, part, tx), value: free.json.encoded())
+                field: ExecutionField.own(ExecutionField.result, part, tx), value: free.stored)
         }
         let stamp = try begin(new, terms, fields: fields, &tx)
-        reaction.reply(
-            call.id, Reply(status: 201, stamp: stamp), view(of: try execution(new, for: tx.caller, tx), tx))
+        return .created(view(of: try execution(new, for: tx.caller, tx), tx), stamp: stamp)
     }
 
     /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so far.
     private mutating func asks(
-        _ work: Step.Work, _ known: inout [String: Bool], depth: Int = 0, _ tx: borrowing Transaction
+        _ work: Step.Work, _ known: inout [Name: Bool], depth: Int = 0, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
         guard case .workflow(let name) = work else { return if case .approval = work { true } else { false } }
         if let answer = known[name] { return answer }

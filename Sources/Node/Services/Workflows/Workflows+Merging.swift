@@ -8,7 +8,7 @@ import Kit
 /// the events that it has stopped waiting for.
 extension Workflows {
     /// Whether an execution's parent no longer leads to it. The parent is read once; `reviewChildren` has later changes.
-    mutating func isUnneeded(_ key: [UInt8], _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+    mutating func isUnneeded(_ key: Name, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         guard let link = ExecutionIndex.ParentLink(execution.terms) else { return false }
         if let known = index.isUnneeded[key] { return known }
         guard let parent = try? self.execution(link.id, for: .node, tx) else { return execution.isOrphan }
@@ -19,7 +19,7 @@ extension Workflows {
 
     /// Writes that a child has become an orphan, or is needed again. Returns whether it wrote anything.
     mutating func markOrphan(
-        _ key: [UInt8], _ execution: Execution, _ tx: inout Transaction
+        _ key: Name, _ execution: Execution, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let isUnneeded = isUnneeded(key, execution, tx)
         guard isUnneeded != execution.isOrphan else { return false }
@@ -34,17 +34,17 @@ extension Workflows {
     mutating func reviewChildren(of execution: Execution, _ tx: borrowing Transaction) {
         guard let children = index.children[execution.id] else { return }
         tx.meter.charge(steps: 2 * children.count)
-        var changed: [[UInt8]] = []
+        var changed: [Name] = []
         for (key, link) in children {
             let isUnneeded = !execution.needsChild(for: link.part, basis: link.basis)
             if index.isUnneeded.updateValue(isUnneeded, forKey: key) != isUnneeded { changed.append(key) }
         }
-        for key in changed.sorted(by: { $0.lexicographicallyPrecedes($1) }) { documents.note(key) }
+        for key in changed.sorted() { documents.recheck(key) }
     }
 
     /// Corrects the parts whose outcome came from outside and no longer holds. Returns whether it wrote anything.
     mutating func revise(
-        _ decider: ExecutionDecider, _ key: [UInt8], _ tx: inout Transaction
+        _ decider: ExecutionDecider, _ key: Name, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
         var effects: [ExecutionDecider.Effect] = []
@@ -71,10 +71,10 @@ extension Workflows {
         let suspects = (index.children[execution.id] ?? [:]).filter { key, link in
             execution.copiedEnding(link.part).map { $0 != index.all[key]?.ending } ?? false
         }
-        return suspects.sorted { $0.key.lexicographicallyPrecedes($1.key) }.compactMap { key, link in
+        return suspects.sorted { $0.key < $1.key }.compactMap { key, link in
             // The index may be behind. A child without any ending was forgotten and started again, which changes nothing.
             guard let part = execution.part(link.part), execution.basis(part) == link.basis,
-                let child = try? self.execution(String(decoding: key, as: UTF8.self), for: .node, tx),
+                let child = try? self.execution(key, for: .node, tx),
                 child.hasEverEnded, !child.isOrphan, child.ending != execution.copiedEnding(link.part)
             else { return nil }
             return part
@@ -85,18 +85,18 @@ extension Workflows {
 /// The waits for events that have timed out. An event that was posted in time may still arrive from another node.
 struct ExpiredWaits: Sendable {
     private struct Topic {
-        var executions: Set<[UInt8]> = []
+        var executions: Set<Name> = []
         /// No deadline of `executions` is later, so a new event takes one comparison.
         var latestMs: UInt64 = 0
     }
 
-    private var topics: [String: Topic] = [:]
-    private var byExecution: [[UInt8]: [String]] = [:]
+    private var topics: [Name: Topic] = [:]
+    private var byExecution: [Name: [Name]] = [:]
 
     var isEmpty: Bool { topics.isEmpty }
 
     /// Replaces the waits of an execution.
-    mutating func note(_ key: [UInt8], _ waits: [(part: Execution.Part, untilMs: UInt64)]) {
+    mutating func note(_ key: Name, _ waits: [(part: Execution.Part, untilMs: UInt64)]) {
         for topic in byExecution.removeValue(forKey: key) ?? [] {
             topics[topic]?.executions.remove(key)
             if topics[topic]?.executions.isEmpty == true { topics[topic] = nil }
@@ -112,7 +112,7 @@ struct ExpiredWaits: Sendable {
     }
 
     /// The executions for which an event of this time may have been in time.
-    func executions(on topic: String, atMs: UInt64) -> Set<[UInt8]> {
+    func executions(on topic: Name, atMs: UInt64) -> Set<Name> {
         topics[topic].flatMap { atMs <= $0.latestMs ? $0.executions : nil } ?? []
     }
 }

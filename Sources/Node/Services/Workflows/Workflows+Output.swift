@@ -12,9 +12,9 @@ struct TaskOutput: Sendable {
     /// No more than so much is held back.
     static let maximumBytes = 64 << 10
 
-    let agent: String
+    let agent: Name
     /// The name that grants know the task by: its id, or the workflow of which it is a step.
-    let subject: String
+    let subject: Name
     var due: Instant
     var pieces: [JSONValue] = []
     var bytes = 0
@@ -34,41 +34,31 @@ struct TaskOutput: Sendable {
 extension Workflows {
     /// Publishes output, a question or a line of the log.
     mutating func say(
-        _ task: String, _ verb: WorkflowRequest.Verb, _ body: RequestBody, _ execution: Execution?, by agent: String,
-        _ tx: inout Transaction
+        _ remark: Remark, about task: Name, _ execution: Execution?, by agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
         let output = TaskOutput(agent: agent, subject: execution?.terms.workflow ?? task, due: tx.now)
-        switch verb {
-        case .output:
-            guard let piece = body["text"] ?? body["data"] else {
-                throw .invalid(field: "text", "required, what the agent has to say; or data, any JSON")
-            }
-            try add(piece, to: task, like: output, &tx)
-        case .ask:
-            switch body["question"] {
-            case .string?, .object?: break
-            default: throw .invalid(field: "question", "required, what the agent wants to know: a text or an object")
-            }
+        switch remark {
+        case .output(let piece): try add(piece, to: task, like: output, &tx)
+        case .question(let question):
             flush(task, &tx)
-            try publish("question", task, [("question", body["question"] ?? .null)], like: output, &tx)
-        case .log, .complete, .fail, .checkpoint:
-            try log(body, execution, postedTask: execution == nil ? task : nil, by: agent, &tx)
+            try publish("question", task, [("question", question)], like: output, &tx)
+        case .log(let line): try log(line, execution, postedTask: execution == nil ? task : nil, by: agent, &tx)
         }
     }
 
     private func publish(
-        _ type: String, _ task: String, _ fields: [(key: String, value: JSONValue)], like output: TaskOutput,
+        _ type: String, _ task: Name, _ fields: [(key: String, value: JSONValue)], like output: TaskOutput,
         _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
             subject: output.subject,
-            [("taskId", .string(task))] + fields)
+            JSONValue.object([("taskId", .name(task))] + fields))
     }
 
     /// The first piece is published at once; those that follow soon are collected.
     private mutating func add(
-        _ piece: JSONValue, to task: String, like empty: TaskOutput, _ tx: inout Transaction
+        _ piece: JSONValue, to task: Name, like empty: TaskOutput, _ tx: inout Transaction
     ) throws(NodeError) {
         var output = outputs[task] ?? empty
         output.pieces.append(piece)
@@ -81,7 +71,7 @@ extension Workflows {
     }
 
     /// Publishes what is held back of a task.
-    mutating func flush(_ task: String, _ tx: inout Transaction) {
+    mutating func flush(_ task: Name, _ tx: inout Transaction) {
         guard let output = outputs.removeValue(forKey: task), !output.pieces.isEmpty else { return }
         do throws(NodeError) {
             try publish("chunk", task, output.fields, like: output, &tx)
@@ -110,10 +100,10 @@ extension Workflows {
                 for task in tasks.keys.sorted() where event["topic"]?.string == Tasks.topic(of: task, .input) {
                     // Several ids map to one topic, and a posted task may have the id of a step.
                     let isStep = Self.part(task, tx) != nil
-                    guard event["subject"]?.string.map({ $0.isSame(as: task) && !isStep }) ?? true else { continue }
+                    guard event["subject"]?.string.map({ Name($0) == task && !isStep }) ?? true else { continue }
                     tx.clients.send("input", to: session, ref: nil) { out in
                         out.append(key: "task")
-                        out.append(json: task)
+                        out.append(json: task.text)
                         out.append(key: "data")
                         out += event.encoded()
                     }

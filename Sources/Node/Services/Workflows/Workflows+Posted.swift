@@ -9,33 +9,38 @@ import Tasks
 /// decides about them; this one knows who has room.
 extension Workflows {
     /// What stands for a posted task where others are executions.
-    private static func key(_ task: [UInt8]) -> [UInt8] { [0] + task }
+    private static let postedPrefix = "\u{0}"
 
-    /// Somebody may have room for it now, or it may go on otherwise.
-    mutating func goOn(_ key: [UInt8]) {
-        if key.first == 0 { posted.note(Array(key.dropFirst())) } else { documents.note(key) }
+    /// `advance` runs it for the tasks that `Tasks` has looked at.
+    static let postedTasks = Reconciler<Self>(\.posted) { service, task, _, tx in
+        try tx.with(Tasks.self) { service.handOut(task, &$0, &$1) }
+        return .onChange
+    }
+
+    /// Looks at an execution or a posted task again, because an agent may have room for it.
+    mutating func goOn(_ key: Name) {
+        if let task = key.text.dropping(prefix: Self.postedPrefix) { return posted.recheck(Name(task)) }
+        documents.recheck(key)
+        hasWokenExecutions = true
     }
 
     /// Gives posted tasks to agents, and brings those to them that they were given.
-    package mutating func handOut(_ tasks: inout Tasks, _ tx: inout Transaction) {
-        for key in tasks.takeChanged() { posted.note(key) }
-        for (key, due) in absent where due <= tx.now { posted.note(key) }
-        while let (key, _) = posted.next(tx) { handOut(key, &tasks, &tx) }
-        answerPolls(&tx)
+    mutating func handOut(_ tx: inout Transaction) {
+        for key in (try? tx.with(Tasks.self) { tasks, _ in tasks.takeChanged() }) ?? [] { posted.recheck(key) }
+        for (key, due) in absent where due <= tx.now { posted.recheck(key) }
+        Self.postedTasks.run(&self, &tx)
     }
 
-    private mutating func handOut(
-        _ key: [UInt8], _ tasks: inout Tasks, _ tx: inout Transaction
-    ) {
-        let (id, own) = (String(decoding: key, as: UTF8.self), Self.key(key))
+    private mutating func handOut(_ key: Name, _ tasks: inout Tasks, _ tx: inout Transaction) {
+        let own = Name(Self.postedPrefix + key.text)
         workers.stopWaiting(own)
-        let state = try? tasks.state(of: id, tx)
+        let state = try? tasks.state(of: key, tx)
         if state?.status == .open { open.insert(key) } else { open.remove(key) }
         let claim = state?.claimed.flatMap { $0.seat == nil ? nil : $0 }
         note(own, claim, tx)
-        deliver(id, state, claim, tasks, &tx)
-        guard let state, claim?.isProposal != true, tasks.decides(about: id, tx) else { return absent[key] = nil }
-        do throws(NodeError) {
+        deliver(key, state, claim, tasks, &tx)
+        guard let state, claim?.isProposal != true, tasks.decides(about: key, tx) else { return absent[key] = nil }
+        do {
             if let claim, let seat = claim.seat, !Workers.isPoll(seat.session),
                 workers.workers[seat]?.agent != claim.agent
             {
@@ -50,9 +55,9 @@ extension Workflows {
             let agents = state.bids.isEmpty ? state.terms.reservedFor : state.bids.map(\.agent)
             let need = Workers.Need(agents: agents, skills: state.terms.skills, isIntroduced: true)
             guard let (seat, agent) = choose(state, need, tx) else { return workers.wait(own, for: need) }
-            try tasks.give(id, to: agent, at: seat, &tx)
+            try tasks.give(key, to: agent, at: seat, &tx)
             counters.given += 1
-            note(own, try tasks.state(of: id, tx).claimed, tx)
+            note(own, try tasks.state(of: key, tx).claimed, tx)
         } catch {
             // A strict task on the smaller side of a partition, or no room for more documents.
             absent[key] = tx.now.advanced(milliseconds: ExecutionDecider.reconnectMs)
@@ -62,7 +67,7 @@ extension Workflows {
     /// Who gets a task, of those that can do it and have room. Whoever had it last comes last.
     private func choose(
         _ state: TaskState, _ need: Workers.Need, _ tx: borrowing Transaction
-    ) -> (seat: ConsumerID?, agent: String)? {
+    ) -> (seat: ConsumerID?, agent: Name)? {
         let (terms, last) = (state.terms, state.last)
         let all = workers.free(need, tx).filter {
             terms.reward == 0 || tx.agents.price(of: $0.agent) <= Double(terms.reward)
@@ -78,7 +83,7 @@ extension Workflows {
         }
         guard terms.choice == .signals else {
             // Reputations that differ little count as equal, or the first one would get everything.
-            func rank(_ one: (seat: ConsumerID, agent: String, load: Int)) -> (Int, Int, Double, Int) {
+            func rank(_ one: (seat: ConsumerID, agent: Name, load: Int)) -> (Int, Int, Double, Int) {
                 let quality = Int(Reputation(of: one.agent, tx).quality * 10)
                 return (-quality, one.load, tx.agents.price(of: one.agent), one.seat.node == tx.cluster.me ? 0 : 1)
             }
@@ -99,8 +104,8 @@ extension Workflows {
     }
 
     /// Notes who does a posted task, so that its agent is given no more than it takes.
-    private mutating func note(_ own: [UInt8], _ claim: TaskClaim?, _ tx: borrowing Transaction) {
-        var (seats, orphans) = ([String: ConsumerID](), Set<String>())
+    private mutating func note(_ own: Name, _ claim: TaskClaim?, _ tx: borrowing Transaction) {
+        var (seats, orphans) = ([String: ConsumerID](), Set<Name>())
         if let claim, let seat = claim.seat {
             if workers.workers[seat] != nil { seats[""] = seat } else { orphans.insert(claim.agent) }
         }
@@ -110,17 +115,16 @@ extension Workflows {
     /// The agent that has a task is gone. Where it connects again, it gets the task once more; if it stays away, somebody else
     /// does.
     private mutating func wait(
-        for agent: String, _ key: [UInt8], _ tasks: inout Tasks, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let id = String(decoding: key, as: UTF8.self)
+        for agent: Name, _ key: Name, _ tasks: inout Tasks, _ tx: inout Transaction
+    ) throws {
         if let seat = workers.seat(of: agent) {
             absent[key] = nil
-            try tasks.give(id, to: agent, at: seat, &tx)
+            try tasks.give(key, to: agent, at: seat, &tx)
         } else if let due = absent[key] {
             guard due <= tx.now else { return }
             absent[key] = nil
             counters.lost += 1
-            try tasks.takeBack(id, &tx)
+            try tasks.takeBack(key, &tx)
         } else {
             absent[key] = tx.now.advanced(milliseconds: ExecutionDecider.reconnectMs)
         }
@@ -128,7 +132,7 @@ extension Workflows {
 
     /// Sends the agent here the task that it was given, and tells others that they have it no more.
     private mutating func deliver(
-        _ id: String, _ state: TaskState?, _ claim: TaskClaim?, _ tasks: Tasks, _ tx: inout Transaction
+        _ id: Name, _ state: TaskState?, _ claim: TaskClaim?, _ tasks: Tasks, _ tx: inout Transaction
     ) {
         for (session, given) in sent {
             guard let token = given[id] else { continue }
@@ -142,14 +146,11 @@ extension Workflows {
         guard !claim.isProposal else { return holdPoll(seat.session, tx) }
         let isWanted = hand(id, claim.token, to: claim.agent, at: seat.session, &tx) { _ in
             let terms = state.terms
-            return .object([
-                ("id", .string(id)), ("description", .string(terms.description)),
-                ("created_by", .string(terms.createdBy)), ("capability", .optional(terms.skills.first)),
-                ("attempt", .number(claim.attempt)),
-                ("token", .number(claim.token.rawValue)),
-                ("input", terms.extras.last { $0.key == "input" }?.value ?? .string(terms.description)),
-                ("checkpoint", state.note), ("deadline", .time(claim.lease.untilMs)),
-            ])
+            return Assignment(
+                id: id, description: terms.description, createdBy: terms.createdBy, capability: terms.skills.first,
+                attempt: claim.attempt, token: claim.token,
+                input: terms.extras.last { $0.key == "input" }?.value ?? .string(terms.description),
+                checkpoint: state.note, deadlineMs: claim.lease.untilMs)
         }
         if !isWanted, !state.isReturned { try? tasks.giveBack(id, claim.token, &tx) }
     }

@@ -22,7 +22,7 @@ struct Mandate: Sendable {
         guard !callers.allSatisfy(\.isOperator) else { return }
         for step in workflow.steps {
             for work in [step.work] + (step.undo.map { [$0.work] } ?? []) {
-                do throws(NodeError) { try check(work, target: work.target?.constant, tx) } catch {
+                do throws(NodeError) { try check(work, target: work.target?.constant.map { Name($0) }, tx) } catch {
                     throw error.located(at: "step \(step.id)")
                 }
             }
@@ -30,7 +30,7 @@ struct Mandate: Sendable {
     }
 
     /// Refuses work that an author may not do. `target` is its agent or topic; nil if that is not known yet.
-    func check(_ work: Step.Work, target: String?, _ tx: borrowing Transaction) throws(NodeError) {
+    func check(_ work: Step.Work, target: Name?, _ tx: borrowing Transaction) throws(NodeError) {
         for caller in callers where !caller.isOperator {
             switch work {
             case .agent, .capability: try caller.require(.write, .agent, target)
@@ -43,7 +43,9 @@ struct Mandate: Sendable {
                 try caller.require(.read, .task, name)
             case .event:
                 try caller.require(.read, .topic, target)
-                if let target, let grant = tx.missingGrant(toRead: target, caller) { throw caller.lacking(grant) }
+                if let target, let grant = tx.events.missingGrant(toRead: target, caller) {
+                    throw caller.lacking(grant)
+                }
             case .approval, .pause: break
             }
         }
@@ -57,8 +59,11 @@ struct Mandate: Sendable {
 }
 
 extension Caller {
+    /// The agent that it acts as, or else its subject.
+    var name: Name? { agent ?? subject.map { Name($0) } }
+
     /// Refuses the caller unless it has a grant for a name, or for some name if that is nil.
-    fileprivate func require(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
+    fileprivate func require(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?) throws(NodeError) {
         guard !(name.map { may(verb, kind, $0) } ?? grants?.allowsSome(verb, kind) ?? isOperator) else { return }
         throw lacking("\(verb) \(kind)\(name.map { " \($0.shown)" } ?? "")")
     }
@@ -87,7 +92,7 @@ extension Workflows {
     /// The caller that an author is now. Throws 403 if it may no longer run a workflow.
     @discardableResult
     mutating func check(
-        _ author: Author, mayRun workflow: String, _ tx: borrowing Transaction
+        _ author: Author, mayRun workflow: Name, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
         let caller = try authors.caller(author, tx, nowMs: tx.nowMs)
         try caller.require(.write, .task, workflow)
@@ -97,16 +102,16 @@ extension Workflows {
     /// Refuses a caller who may not answer an approval: one who is not named, or, if nobody is named, one who is neither
     /// the workflow's definer nor an operator.
     static func check(
-        _ caller: Caller, as agent: String, mayApprove approvers: [String], _ terms: ExecutionTerms
+        _ caller: Caller, as agent: Name, mayApprove approvers: [Name], _ terms: ExecutionTerms
     ) throws(NodeError) {
         guard approvers.isEmpty else {
-            guard !approvers.contains(where: { $0.isSame(as: agent) }) else { return }
+            guard !approvers.contains(agent) else { return }
             throw NodeError(
                 status: 403,
                 message: "\(approvers.map(\.shown).joined(separator: ", ")) may answer, and not \(agent.shown)")
         }
         let definer = terms.definers.last ?? terms.author
-        let isDefiner = definer.account == caller.rights.account && definer.subject.isSame(as: caller.rights.subject)
+        let isDefiner = definer.account == Name(caller.rights.account) && definer.subject == Name(caller.rights.subject)
         guard !caller.isOperator, !isDefiner else { return }
         throw NodeError(
             status: 403,

@@ -5,188 +5,189 @@ import Gossip
 import JSON
 import Kit
 
-/// What a client can ask about schedules.
-package enum ScheduleRequest: ServiceRequest {
-    /// `GET /api/schedules`.
-    case schedules(NamePage)
-    /// `GET /api/schedules/{name}`.
-    case schedule(String)
-    /// `PUT /api/schedules/{name}`; the body is `{workflow, input, cron, every_ms, overlap, missed}`.
-    case set(String)
-    /// `DELETE /api/schedules/{name}`.
-    case remove(String)
-
-    package var traits: RequestTraits {
-        switch self {
-        case .schedules: .list
-        case .schedule: .read
-        case .set: .write
-        case .remove: .end
-        }
-    }
-
-    // The service checks the workflow that it is about.
-    package var needs: [Need] {
-        switch self {
-        case .schedules, .schedule: [.read(.task)]
-        case .set, .remove: [.write(.task)]
-        }
-    }
-}
-
 /// Workflows that run by themselves at certain times.
 extension Workflows {
-    mutating func answer(
-        _ request: ScheduleRequest, _ call: Call, _ body: RawSpan, _ tx: inout Transaction
-    ) throws(NodeError) {
-        switch request {
-        case .schedules(let page):
-            let list = try page.json(of: tx.keys(of: .schedule), within: tx.meter) { name in
-                guard let schedule = try? Self.schedule(name, tx),
-                    tx.may(.read, .task, schedule.workflow)
-                else { return nil }
-                return Self.view(of: schedule, name)
-            }
-            reaction.reply(call.id) { $0 += list }
-        case .schedule(let name):
-            let schedule = try Self.schedule(name, tx)
-            try tx.check(.read, .task, schedule.workflow)
-            reaction.reply(call.id, Self.view(of: schedule, name))
-        case .set(let name):
-            try Self.check(name: name)
-            let schedule = try Schedule(.object(try RequestBody(body).members))
-            try tx.check(.write, .task, schedule.workflow)
-            let author = Author(tx.caller, tx)
-            let (terms, workflow) = try terms(of: schedule, name, by: author, tx)
-            try mandate(of: terms, tx).check(workflow, tx)
-            if let old = try? Self.schedule(name, tx) { try tx.check(.write, .task, old.workflow) }
-            let document = DocumentKind.schedule.name(name)
-            let isNew = !tx.documents.exists(document)
-            guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
-                throw NodeError(
-                    status: 507, message: "there are \(Self.maximumWorkflows) schedules, which is the most; delete some"
-                )
-            }
-            let changes: [DocumentMap.Change] = [
-                .set(field: "plan", value: JSONValue.object(schedule.json).encoded()),
-                .set(field: "author", value: author.json.encoded()), .unset(field: "stopped"),
-            ]
-            let stamp = try tx.putOrCreate(document, changes)
-            reaction.reply(
-                call.id, Reply(status: isNew ? 201 : 200, stamp: stamp),
-                Self.view(of: try Self.schedule(name, tx), name))
-        case .remove(let name):
-            try tx.check(.write, .task, try Self.schedule(name, tx).workflow)
-            let stamp = try tx.put(DocumentKind.schedule.name(name), [.remove])
-            reaction.reply(call.id, Reply(status: 204, stamp: stamp))
-        }
+    private static let plan = Stored(.schedule, "plan", Schedule.jsonType)
+    private static let scheduler = Stored(.schedule, "author", Author.jsonType)
+    private static let stopped = Stored(.schedule, "stopped", .text)
+    private static let ran = Table<UInt64>(.schedule, "ran", .count)
+    private static let began = Table<UInt64>(.schedule, "began", .count)
+
+    private struct NamedSchedule: JSONRecord {
+        var name: Name = ""
+        var schedule = Schedule()
+
+        static let schemaName: String? = "Schedule"
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .anyName, "The schedule's name."), .inline(\.schedule),
+            .computed(
+                "last_at", \.schedule.lastMs, .time, "The last time that has come; at first, when the schedule was set."
+            ),
+            .computed("next_at", \.nextMs, .optional(.time)),
+            .computed("author", \.schedule.author.name, .anyName, "The caller with whose grants its executions run."),
+            .computed(
+                "stopped", \.schedule.stopped, .optional(.text),
+                "Why it starts no more executions. Setting it again resumes it."),
+            .computed("last_execution", \.lastExecution, .anyName),
+        ]
+
+        var nextMs: UInt64? { schedule.stopped == nil ? schedule.next(after: schedule.lastMs) : nil }
+        var lastExecution: Name { Workflows.execution(of: name, at: schedule.begunMs.max() ?? schedule.lastMs) }
     }
 
-    private static func schedule(
-        _ name: String, _ tx: borrowing Transaction
-    ) throws(NodeError) -> Schedule {
+    static let scheduleRoutes: [Route<Self>] = [
+        Route(.get, "/api/schedules", "List the schedules", tag: tag, needs: [.read(.task)]) {
+            (_, page: NamePage, tx) -> Response<[NamedSchedule]> in
+            try page.response(of: tx.keys(of: .schedule), tx.meter) { name in
+                guard let schedule = try findSchedule(name, tx), tx.may(.read, .task, schedule.workflow) else {
+                    return nil
+                }
+                return NamedSchedule(name: name, schedule: schedule)
+            }
+        },
+        Route(
+            .put, "/api/schedules/{name}", "Run a workflow at certain times",
+            about: "Once for each time, also after a partition: the execution's id follows from the name and the time.",
+            tag: tag, needs: [.write(.task)],
+            statuses: [
+                201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
+                507: "There are too many schedules.",
+            ]
+        ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request.schedule, request.name, &tx) },
+        Route(
+            .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.read(.task)], statuses: [404: unknown]
+        ) {
+            (_, request: ByName, tx) -> Response<NamedSchedule> in
+            let schedule = try schedule(request.name, tx)
+            try tx.check(.read, .task, schedule.workflow)
+            return .ok(NamedSchedule(name: request.name, schedule: schedule))
+        },
+        Route(
+            .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.write(.task)], traits: .end,
+            statuses: [404: unknown]
+        ) { (_, request: ByName, tx) -> Response<NoContent> in
+            try tx.check(.write, .task, try schedule(request.name, tx).workflow)
+            return .noContent(stamp: try tx.put(DocumentKind.schedule.name(request.name), [.remove]))
+        },
+    ]
+
+    private mutating func set(
+        _ schedule: Schedule, _ name: Name, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<NamedSchedule> {
+        try Self.check(name: name)
+        try tx.check(.write, .task, schedule.workflow)
+        let author = Author(tx.caller, tx)
+        let (terms, workflow) = try terms(of: schedule, name, by: author, tx)
+        try mandate(of: terms, tx).check(workflow, tx)
+        if let old = try Self.plan.value(of: name, tx) { try tx.check(.write, .task, old.workflow) }
         let document = DocumentKind.schedule.name(name)
-        guard let plan = tx.documents.field("plan", of: document),
-            let value = tx.meter.parse(plan.value.span.bytes)
-        else {
+        let isNew = !tx.documents.exists(document)
+        guard !isNew || tx.keys(of: .schedule).count < Self.maximumWorkflows else {
+            throw NodeError(
+                status: 507, message: "there are \(Self.maximumWorkflows) schedules, which is the most; delete some")
+        }
+        let stamp = try tx.putOrCreate(
+            document, [Self.plan.set(schedule), Self.scheduler.set(author), Self.stopped.unset])
+        return .with(
+            Reply(status: isNew ? 201 : 200, stamp: stamp),
+            NamedSchedule(name: name, schedule: try Self.schedule(name, tx)))
+    }
+
+    private static func schedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule {
+        guard let schedule = try findSchedule(name, tx) else {
             throw .notFound("there is no schedule \(name.shown); make it with PUT /api/schedules/\(name)")
         }
-        var schedule = try Schedule(value)
-        func stored(_ field: String) -> JSONValue? {
-            tx.documents.value(of: field, in: document).flatMap { try? JSONValue($0) }
-        }
-        (schedule.author, schedule.stopped) = (Author(stored("author")), stored("stopped")?.string)
-        // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
-        let latestMs = tx.nowMs + 60_000
-        func times(_ prefix: String) -> [UInt64] {
-            tx.documents.fields(of: document, prefix: prefix).compactMap { (try? JSONValue($0.value))?.whole }
-                .filter { $0 <= latestMs }
-        }
-        (schedule.lastMs, schedule.begunMs) = (times("ran/").reduce(plan.wallMs, max), times("began/"))
         return schedule
     }
 
-    private static func view(of schedule: Schedule, _ name: String) -> JSONValue {
-        .object(
-            [("name", .string(name))] + schedule.json + [
-                ("last_at", .time(schedule.lastMs)),
-                (
-                    "next_at",
-                    schedule.stopped == nil ? schedule.next(after: schedule.lastMs).map { .time($0) } ?? .null : .null
-                ),
-                ("author", .string(schedule.author.name)), ("stopped", .optional(schedule.stopped)),
-                ("last_execution", .string(execution(of: name, at: schedule.begunMs.max() ?? schedule.lastMs))),
-            ])
+    private static func findSchedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule? {
+        let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
+        tx.meter.charge(steps: fields.parseSteps)
+        guard var schedule = try plan.value(in: fields),
+            let setMs = fields.first(where: { $0.name == plan.name })?.wallMs
+        else { return nil }
+        (schedule.author, schedule.stopped) = (
+            try scheduler.value(in: fields) ?? Author(), try stopped.value(in: fields)
+        )
+        // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
+        let latestMs = tx.nowMs + 60_000
+        schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)
+        schedule.begunMs = try began.entries(in: fields).map(\.value).filter { $0 <= latestMs }
+        return schedule
     }
 
     /// The id follows from the name and the time, so two nodes that both begin one have begun the same.
-    private static func execution(of schedule: String, at ms: UInt64) -> String {
+    private static func execution(of schedule: Name, at ms: UInt64) -> Name {
         child("schedule/\(schedule)", "\(ms)")
     }
 
     /// The terms of a schedule's next execution, and its workflow.
     private mutating func terms(
-        of schedule: Schedule, _ name: String, by author: Author, _ tx: borrowing Transaction
+        of schedule: Schedule, _ name: Name, by author: Author, _ tx: borrowing Transaction
     ) throws(NodeError) -> (ExecutionTerms, Workflow) {
         let (version, workflow) = try workflow(schedule.workflow, tx)
         let terms = ExecutionTerms(
             workflow: schedule.workflow, version: version, input: schedule.input, by: "schedule \(name)",
             author: author,
-            definers: [Self.definer(of: schedule.workflow, tx)])
+            definers: [try Self.definer(of: schedule.workflow, tx)])
         return (terms, workflow)
     }
 
     /// Begins what is due, or stops the schedule if its author may no longer run its workflow.
-    mutating func checkSchedule(_ key: [UInt8], _ dueMs: UInt64?, _ tx: inout Transaction) {
-        let name = String(decoding: key, as: UTF8.self)
+    mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
+    {
         let document = DocumentKind.schedule.name(name)
-        guard let schedule = try? Self.schedule(name, tx),
-            let created = tx.documents.created(document),
+        guard let schedule = try Self.findSchedule(name, tx), let created = tx.documents.created(document),
             schedule.stopped == nil
-        else { return schedules.forget(key, reaction) }
+        else { return .onChange }
         var lastMs = schedule.lastMs
         let decides =
-            tx.cluster.coordinator(of: Array(document.utf8), preferred: created.replica) == tx.cluster.me
+            tx.cluster.coordinator(of: document, preferred: created.replica) == tx.cluster.me
             && tx.cluster.canDecide
         if decides {
             do throws(NodeError) { try check(schedule.author, mayRun: schedule.workflow, tx) } catch {
                 tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
                 _ = try? tx.put(
-                    document, [.set(field: "stopped", value: JSONValue.string(error.message).encoded())])
-                return schedules.forget(key, reaction)
+                    document, [Self.stopped.set(error.message)])
+                return .onChange
             }
         }
-        if decides, let (start, last) = schedule.due(at: max(dueMs ?? 0, tx.nowMs)) {
-            let isUnderWay = schedule.begunMs.contains { ms in
-                (try? execution(Self.execution(of: name, at: ms), for: .node, tx)).map { $0.end == nil } ?? false
-            }
-            var begunMs: UInt64?
-            lastMs = last
-            tx.beginRequest()
-            defer { tx.endRequest() }
-            do throws(NodeError) {
-                var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
-                let slice = tx.meter.slice()
-                for ms in isUnderWay && schedule.overlap == .skip ? [] : start {
-                    let id = Self.execution(of: name, at: ms)
-                    if !tx.documents.exists(DocumentKind.execution.name(id)) {
-                        (terms.schedule, terms.scheduledMs) = (name, ms)
-                        try begin(id, terms, &tx)
-                    }
-                    begunMs = ms
-                    // The next decision begins the other missed ones.
-                    guard tx.meter.isOver(slice) else { continue }
-                    lastMs = ms
-                    break
+        if decides, let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs)) {
+            lastMs = try tx.atomically { run(schedule, name, due, &$0) }
+        }
+        return NextCheck(atMs: decides ? schedule.next(after: lastMs) : nil, isLive: true)
+    }
+
+    /// Begins the executions that are due, and returns the last time that was handled.
+    private mutating func run(
+        _ schedule: Schedule, _ name: Name, _ due: (start: [UInt64], lastMs: UInt64), _ tx: inout Transaction
+    ) -> UInt64 {
+        let isUnderWay = schedule.begunMs.contains { ms in
+            (try? execution(Self.execution(of: name, at: ms), for: .node, tx)).map { $0.end == nil } ?? false
+        }
+        var (begunMs, lastMs) = (UInt64?.none, due.lastMs)
+        do throws(NodeError) {
+            var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
+            let slice = tx.meter.slice()
+            for ms in isUnderWay && schedule.overlap == .skip ? [] : due.start {
+                let id = Self.execution(of: name, at: ms)
+                if !tx.documents.exists(DocumentKind.execution.name(id)) {
+                    (terms.schedule, terms.scheduledMs) = (name, ms)
+                    try begin(id, terms, &tx)
                 }
-            } catch {
-                tx.log(.warning, "schedule \(name.shown): \(error.message)")
+                begunMs = ms
+                // The next decision begins the other missed ones.
+                guard tx.meter.isOver(slice) else { continue }
+                lastMs = ms
+                break
             }
-            var changes = [Self.time(lastMs, in: "ran/", tx)]
-            if let begunMs { changes.append(Self.time(begunMs, in: "began/", tx)) }
-            _ = try? tx.put(document, changes)
+        } catch {
+            tx.log(.warning, "schedule \(name.shown): \(error.message)")
         }
-        schedules.follow(key, isLive: true, dueMs: decides ? schedule.next(after: lastMs) : nil, tx)
+        var changes = [Self.ran["\(tx.cluster.me)"].set(lastMs)]
+        if let begunMs { changes.append(Self.began["\(tx.cluster.me)"].set(begunMs)) }
+        _ = try? tx.put(DocumentKind.schedule.name(name), changes)
+        return lastMs
     }
 
     /// The end of a run that a node began because it had not read the deletion of its schedule. Nil for any other
@@ -201,68 +202,4 @@ extension Workflows {
         }
         return .end(ExecutionEnd(status: .cancelled, error: "its schedule \(name.shown) was deleted before it was due"))
     }
-
-    private static func time(_ ms: UInt64, in prefix: String, _ tx: borrowing Transaction) -> DocumentMap.Change {
-        .set(field: "\(prefix)\(tx.cluster.me)", value: JSONValue.number("\(ms)").encoded())
-    }
-
-    // MARK: - Routes
-
-    private static let scheduleTag = Tag(name: "Workflows", label: "workflows")
-    private static let scheduleName = Operation.Parameter.path("name", .wanted, "The schedule's name.")
-    private static let noSchedule = Operation.Answer.refusal(404, "There is none of that name.")
-
-    static let scheduleRoutes: [Endpoint<WorkflowRequest>] = [
-        Endpoint(
-            method: .get, path: "/api/schedules", tag: scheduleTag, summary: "Workflows that run by themselves",
-            parameters: NamePage.parameters, answers: [.ok("The schedules.", .array(.named("Schedule")))],
-            make: { _, query, _ in .schedule(.schedules(try NamePage(query))) }),
-        Endpoint(
-            method: .put, path: "/api/schedules/{name}", tag: scheduleTag, summary: "Run a workflow at certain times",
-            about: "Once for each time, also after a partition: the execution's id follows from the name and the time.",
-            parameters: [scheduleName],
-            body: Operation.Content(
-                schema: .object(
-                    [
-                        .required("workflow", .name), .maybe("input", .any),
-                        .orNull("cron", .text(), "Minute, hour, day, month and weekday in UTC: `30 8 * * 1-5`."),
-                        .orNull("every_ms", .integer(1_000...31_536_000_000), "Instead of `cron`."),
-                        .orNull(
-                            "overlap", .text(choices: Schedule.Overlap.allCases.map(\.rawValue)),
-                            "While the execution before goes on: `skip` unless told."),
-                        .orNull(
-                            "missed", .text(choices: Schedule.Missed.allCases.map(\.rawValue)),
-                            "Of times at which no node was there: `last` unless told."),
-                    ], isOpen: true)),
-            answers: [
-                .created("It is new.", .named("Schedule")), .ok("It is changed.", .named("Schedule")),
-                .refusal(404, "There is no such workflow."), .refusal(507, "There are too many."),
-            ], make: { path, _, _ in .schedule(.set(path["name"] ?? "")) }),
-        Endpoint(
-            method: .get, path: "/api/schedules/{name}", tag: scheduleTag, summary: "One schedule",
-            parameters: [scheduleName],
-            answers: [.ok("The schedule.", .named("Schedule")), noSchedule],
-            make: { path, _, _ in .schedule(.schedule(path["name"] ?? "")) }),
-        Endpoint(
-            method: .delete, path: "/api/schedules/{name}", tag: scheduleTag, summary: "Delete a schedule",
-            parameters: [scheduleName],
-            answers: [.noContent("It is gone."), noSchedule],
-            make: { path, _, _ in .schedule(.remove(path["name"] ?? "")) }),
-    ]
-
-    static let scheduleSchemas: [NamedSchema] = [
-        NamedSchema(
-            name: "Schedule",
-            schema: .object([
-                .required("name", .text()), .required("workflow", .text()), .required("input", .any),
-                .maybe("cron", .text()),
-                .maybe("every_ms", .integer()), .required("overlap", .text()), .required("missed", .text()),
-                .required(
-                    "last_at", .time, "The last time for which one has begun; at first, when the schedule was made."),
-                .required("next_at", .optional(.time)), .required("last_execution", .text()),
-                .required("author", .text(), "The caller with whose grants its executions run."),
-                .required(
-                    "stopped", .optional(.text()), "Why it starts no more executions. Setting it again resumes it."),
-            ]))
-    ]
 }

@@ -8,17 +8,17 @@ import Spending
 /// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
 /// `correlation_id`.
 extension Workflows {
-    mutating func trace(_ id: String, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> (
-        tree: TraceTree, execution: String?
+    mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> (
+        tree: TraceTree, execution: Name?
     ) {
         if tx.documents.exists(DocumentKind.execution.name(id)) {
             return (
-                TraceTree(id, try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)),
+                TraceTree(id.text, try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)),
                 id
             )
         }
-        let text = JSONText.canonical(id)
-        let found = tx.newest(
+        let text = id.canonical
+        let found = tx.events.page(
             tx.events.index.candidates(trace: text.span.bytes), before: nil, most: TraceTree.maximumEvents
         ) { view, json in
             switch view.kind {
@@ -28,7 +28,7 @@ extension Workflows {
             }
         }
         var events: [TracedEvent] = []
-        for position in found.reversed() {
+        for position in found.positions.reversed() {
             try tx.meter.require(for: "showing this trace")
             let atMs = tx.events.stamp(at: position).milliseconds
             if let event = tx.events.read(at: position, for: reader, tx.meter.parse).flatMap({
@@ -40,7 +40,7 @@ extension Workflows {
         guard !events.isEmpty else {
             throw .notFound("no event of trace \(id.shown) is stored here; it may be older than what is kept")
         }
-        return (TraceTree(id, events), nil)
+        return (TraceTree(id.text, events), nil)
     }
 
     /// An execution, its parts, and what models were asked for them; also those of executions within it.
@@ -49,7 +49,7 @@ extension Workflows {
     ) throws(NodeError) -> [TracedEvent] {
         var events = [
             TracedEvent(
-                "workflow", execution.id, execution.terms.workflow, agent: execution.terms.by,
+                "workflow", execution.id.text, execution.terms.workflow.text, agent: execution.terms.by,
                 from: execution.createdMs,
                 to: execution.end?.atMs, below: parent, input: execution.terms.input,
                 output: execution.end == nil ? .null : execution.output,
@@ -69,13 +69,13 @@ extension Workflows {
                 TracedEvent(
                     kind, id, part.name, agent: result?.agent ?? claim?.agent ?? "", from: fromMs,
                     to: result?.atMs ?? (claim?.state == .failed ? claim?.atMs : nil),
-                    below: execution.id,
+                    below: execution.id.text,
                     input: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
                     error: error))
             for (number, usage) in Usage.all(in: execution.usage(part.name)).enumerated() {
                 events.append(
                     TracedEvent(
-                        "llm", "\(id)#\(number)", usage.model, agent: result?.agent ?? "", from: fromMs,
+                        "llm", "\(id)#\(number)", usage.model.text, agent: result?.agent ?? "", from: fromMs,
                         to: result?.atMs, below: id, usage: usage))
             }
             let child = Self.child(for: part, execution)

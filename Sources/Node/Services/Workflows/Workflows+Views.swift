@@ -5,53 +5,104 @@ import JSON
 import Kit
 import Spending
 
-/// What clients see of executions.
-extension Workflows {
-    /// With `isShort`, what lists show.
-    func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> JSONValue {
-        let (end, started) = (execution.end, execution.createdMs)
-        var members: [(key: String, value: JSONValue)] = [
-            ("executionId", .string(execution.id)), ("workflowName", .string(execution.terms.workflow)),
-            ("status", .string(execution.status.rawValue)), ("startedAt", .time(started)),
-            ("completedAt", end.map { .time($0.atMs) } ?? .null),
-            ("duration", end.map { .number(Int($0.atMs - min($0.atMs, started))) } ?? .null),
-            ("output", end == nil ? .null : execution.output), ("author", .string(execution.terms.author.name)),
-            ("error", end?.error.map { .object([("message", .string($0))]) } ?? .null),
-        ]
-        if execution.workflow.steps.count == 1, let agent = execution.workflow.steps[0].agentName {
-            members.append(("agentId", .string(Self.id(of: agent))))
-        }
-        if let other = execution.terms.forkOf { members.append(("forkOf", .string(other))) }
-        tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
-        guard !isShort else { return .object(members) }
-        let parts = Set(execution.results.keys).union(execution.usages.keys)
-        let usages = parts.flatMap { Usage.all(in: execution.usage($0)) }
-        if !usages.isEmpty { members.append(("tokenUsage", .object(usages.reduce(Usage.zero, +).json))) }
-        let steps = execution.workflow.steps
-        let done = steps.indices.filter { execution.steps[$0].status == .completed }
-        members += [
-            ("input", execution.terms.input),
-            ("stepResults", .object(done.map { (steps[$0].id, execution.steps[$0].output) })),
-            ("steps", .array(steps.indices.map { view(ofStep: $0, execution) })),
-            ("waiting", .array(waiting(execution, tx))),
-        ]
-        return .object(members)
+/// An execution as clients see it.
+package struct ExecutionView: JSONView {
+    fileprivate let execution: Execution
+    /// Lists leave out the input, the steps and the usage.
+    fileprivate var isFull = false
+    fileprivate var waiting: [Waiting]?
+
+    package static let schemaName: String? = "Execution"
+    package static let fields: [JSONField<Self>] = [
+        .computed("executionId", \.execution.id, .anyName),
+        .computed("workflowName", \.execution.terms.workflow, .anyName),
+        .computed("status", \.execution.status, .choice), .computed("startedAt", \.execution.createdMs, .time),
+        .computed("completedAt", { $0.execution.end?.atMs }, .optional(.time)),
+        .computed("duration", \.durationMs, .optional(.count), "In milliseconds."),
+        .computed("output", \.output, .json, "The output of the last step; if there are several, of each by its id."),
+        .computed("author", \.execution.terms.author.name, .anyName, "The caller with whose grants its steps run."),
+        .computed("error", \.error, .optional(.record)),
+        .computed("agentId", \.agentID, .optional(.anyName), "The id of the only agent.").omittingNull,
+        .computed("forkOf", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
+        .computed("tokenUsage", \.usage, .optional(.record)).omittingNull,
+        .computed("input", \.input, .optional(.json)),
+        .computed("stepResults", \.results, .optional(.entries(of: .json))).omittingNull,
+        .computed("steps", \.steps, .optional(.list(of: .record))).omittingNull,
+        .computed("waiting", \.waiting, .optional(.list(of: .record)), "What it waits for, in words.").omittingNull,
+    ]
+
+    private var durationMs: UInt64? { execution.end.map { $0.atMs - min($0.atMs, execution.createdMs) } }
+    private var output: JSONValue { execution.end == nil ? .null : execution.output }
+    private var error: Failure? { execution.end?.error.map { Failure(message: $0) } }
+    private var input: JSONValue? { isFull ? execution.terms.input : nil }
+    private var steps: [StepView]? {
+        isFull ? execution.steps.indices.map { StepView(execution: execution, at: $0) } : nil
     }
 
-    private func view(ofStep at: Int, _ execution: Execution) -> JSONValue {
-        let (step, view) = (execution.workflow.steps[at], execution.steps[at])
-        let claim = execution.claim(step.id)
-        return .object([
-            ("id", .string(step.id)), ("status", .string(view.status.rawValue)), ("error", .optional(view.error)),
-            ("agent", .optional(execution.result(step.id)?.agent ?? claim?.agent)),
-            ("attempt", .number(claim?.attempt ?? 0)), ("startedAt", claim.map { .time($0.atMs) } ?? .null),
-            ("completedAt", execution.result(step.id).map { .time($0.atMs) } ?? .null),
-            ("dependsOn", .texts(step.dependsOn.sorted().map { execution.workflow.steps[$0].id })),
-        ])
+    private var agentID: Name? {
+        execution.workflow.steps.count == 1 ? execution.workflow.steps[0].agentName.map(Workflows.id) : nil
+    }
+
+    private var usage: Usage? {
+        guard isFull else { return nil }
+        let usages = Set(execution.results.keys).union(execution.usages.keys).flatMap {
+            Usage.all(in: execution.usage($0))
+        }
+        return usages.isEmpty ? nil : usages.reduce(Usage.zero, +)
+    }
+
+    private var results: [(key: Name, value: JSONValue)]? {
+        guard isFull else { return nil }
+        return zip(execution.workflow.steps, execution.steps).filter { $1.status == .completed }.map {
+            (Name($0.id), $1.output)
+        }
+    }
+
+    private struct Failure: JSONView {
+        let message: String
+
+        static let fields: [JSONField<Self>] = [.computed("message", \.message, .text)]
+    }
+
+    private struct StepView: JSONView {
+        let execution: Execution
+        let at: Int
+
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .text), .computed("status", \.state.status, .choice),
+            .computed("error", \.state.error, .optional(.text)),
+            .computed("agent", { $0.result?.agent ?? $0.claim?.agent }, .optional(.anyName)),
+            .computed("attempt", { $0.claim?.attempt ?? 0 }, JSONType<Int>.count),
+            .computed("startedAt", { $0.claim?.atMs }, .optional(.time)),
+            .computed("completedAt", { $0.result?.atMs }, .optional(.time)),
+            .computed("dependsOn", \.dependencies, .list(of: .text)),
+        ]
+
+        var id: String { execution.workflow.steps[at].id }
+        var state: Execution.StepView { execution.steps[at] }
+        var claim: PartClaim? { execution.claim(id) }
+        var result: PartResult? { execution.result(id) }
+        var dependencies: [String] {
+            execution.workflow.steps[at].dependsOn.sorted().map { execution.workflow.steps[$0].id }
+        }
+    }
+
+    fileprivate struct Waiting: JSONView {
+        let step: String, why: String
+
+        static let fields: [JSONField<Self>] = [.computed("step", \.step, .text), .computed("why", \.why, .text)]
+    }
+}
+
+extension Workflows {
+    /// With `isShort`, as in lists.
+    func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> ExecutionView {
+        tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
+        return ExecutionView(execution: execution, isFull: !isShort, waiting: isShort ? nil : waiting(execution, tx))
     }
 
     /// For what an execution waits, in words.
-    private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [JSONValue] {
+    private func waiting(_ execution: Execution, _ tx: borrowing Transaction) -> [ExecutionView.Waiting] {
         let slice = tx.meter.slice()
         return execution.open.prefix(100).compactMap { part in
             let claim = execution.claim(part.name)
@@ -77,7 +128,8 @@ extension Workflows {
             case (.approval(let question, let by, _, _), _):
                 let who =
                     by.isEmpty
-                    ? (execution.terms.definers.last ?? execution.terms.author).name : by.joined(separator: " or ")
+                    ? (execution.terms.definers.last ?? execution.terms.author).name.text
+                    : by.map(\.text).joined(separator: " or ")
                 // Every question is in its event `asked`, too.
                 let hasTime = !tx.meter.isOver(slice)
                 let text =
@@ -92,7 +144,7 @@ extension Workflows {
             case (.workflow(let name), _): why = "workflow \(name)"
             default: return nil
             }
-            return .object([("step", .string(part.name)), ("why", .string(why))])
+            return ExecutionView.Waiting(step: part.name, why: why)
         }
     }
 }

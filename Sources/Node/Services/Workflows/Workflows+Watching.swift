@@ -9,33 +9,23 @@ extension Workflows {
     static let logTopic = "Logs."
     static let executionTopic = "Executions."
     /// The workflow under whose name agents are run that nobody made a workflow for.
-    static let unnamed = "agents"
+    package static let unnamed: Name = "agents"
     /// The most log lines that are looked through for a page.
     private static let searchedLogs = 10_000
 
-    enum LogLevel: String, CaseIterable, Sendable { case debug, info, warn, error }
-
     // MARK: - Writing
 
-    /// Publishes a line of `{level, message, metadata}`, without the secrets in it.
-    func log(
-        _ body: RequestBody, _ execution: Execution?, postedTask: String? = nil, by agent: String?,
-        _ tx: inout Transaction
+    /// Publishes a line without the secrets in it.
+    package func log(
+        _ line: LogLine, _ execution: Execution?, postedTask: Name? = nil, by agent: Name?, _ tx: inout Transaction
     ) throws(NodeError) {
         if let execution { try tx.check(.write, .task, execution.terms.workflow) }
-        let word = try body.text("level") ?? LogLevel.info.rawValue
-        guard let level = LogLevel(rawValue: word) else {
-            throw .invalid(
-                field: "level",
-                "expected one of \(LogLevel.allCases.map(\.rawValue).joined(separator: ", ")), found \(word.shown)")
-        }
-        var fields: [(key: String, value: JSONValue)] = [
-            ("message", .string(LogScrubber.clean(try body.requiredText("message", limit: 65_536))))
-        ]
-        if let more = body["metadata"], more != .null { fields.append(("metadata", LogScrubber.clean(more))) }
+        var fields: [(key: String, value: JSONValue)] = [("message", .string(LogScrubber.clean(line.message)))]
+        if let more = line.metadata { fields.append(("metadata", LogScrubber.clean(more))) }
         try tx.publish(
-            topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed), level.rawValue,
-            source: agent ?? tx.settings.name, correlation: execution?.id, subject: postedTask, fields)
+            topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed).text, line.level.rawValue,
+            source: agent ?? Name(tx.settings.name), correlation: execution?.id, subject: postedTask,
+            JSONValue.object(fields))
     }
 
     // MARK: - Reading
@@ -51,23 +41,23 @@ extension Workflows {
     }
 
     func logs(_ wanted: LogPage, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue {
-        var topics = tx.keys(of: .workflow).map { Self.logTopic + String(decoding: $0, as: UTF8.self) }
-        topics.append(Self.logTopic + Self.unnamed)
+        var topics = tx.keys(of: .workflow).map { Self.logTopic + $0.text }
+        topics.append(Self.logTopic + Self.unnamed.text)
         let addresses = topics.map { JSONText.canonical($0) }
         let candidates =
-            wanted.execution.map { tx.events.index.candidates(trace: JSONText.canonical($0).span.bytes) }
+            wanted.execution.map { tx.events.index.candidates(trace: $0.canonical.span.bytes) }
             ?? addresses.flatMap { tx.events.index.candidates(.bus, address: $0.span.bytes) }.sorted()
         let prefix = Array(Self.logTopic.utf8)
-        let (agent, level) = (wanted.agent.map { JSONText.canonical($0) }, wanted.level.map { JSONText.canonical($0) })
-        let execution = wanted.execution.map { JSONText.canonical($0) }
-        let found = tx.newest(candidates, before: nil, most: Self.searchedLogs) { view, json in
+        let (agent, level) = (wanted.agent?.canonical, wanted.level.map { JSONText.canonical($0) })
+        let execution = wanted.execution?.canonical
+        let found = tx.events.page(candidates, before: nil, most: Self.searchedLogs) { view, json in
             let address = json.extracting(view.address)
             return view.kind == .bus && address.byteCount > prefix.count
                 && address.extracting(0..<prefix.count).isEqual(to: prefix)
                 && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
                 && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
                 && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
-        }
+        }.positions
         var page: [JSONValue] = []
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         for position in found.dropFirst(wanted.offset).prefix(wanted.limit) where !tx.meter.isOver(slice) {
@@ -82,7 +72,7 @@ extension Workflows {
     // MARK: - Watching
 
     /// The grant of a client that watches.
-    static let watching: [Need] = [.all(.read, .task, ">")]
+    package static let watching: [Need] = [.all(.read, .task, ">")]
 
     /// What a client is told as it happens.
     enum Watch: Sendable {
@@ -92,12 +82,12 @@ extension Workflows {
         case logs
     }
 
-    mutating func openLogs(_ call: Call, _ tx: inout Transaction) throws(NodeError) {
-        try tx.checkOpen()
-        let session = SessionID(call.id.rawValue)
-        reaction.effects.append(.stream(call.id))
-        tx.opened(session, .eventStream, agent: tx.caller.agent)
-        watchers[session] = .logs
+    package mutating func openLogs(_ tx: inout Transaction) throws(NodeError) -> Response<EventStream> {
+        if let request = tx.call.request {
+            let agent = tx.caller.agent
+            watchers[try tx.clients.openStream(request, agent: agent)] = .logs
+        }
+        return .sent
     }
 
     /// Tells those who watch what has happened.
@@ -105,7 +95,7 @@ extension Workflows {
         // All watchers get the same frames, so each needs the grant for all of them.
         for session in watchers.keys.sorted() {
             do throws(NodeError) {
-                try tx.acting(as: tx.clients.caller(of: session)) { (tx) throws(NodeError) in
+                try tx.acting(as: tx.clients.caller(of: session)) { tx in
                     try tx.check(Self.watching)
                 }
             } catch {
@@ -122,40 +112,37 @@ extension Workflows {
             guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
             let isLog = event["topic"]?.string?.hasPrefix(Self.logTopic) ?? false
             for (type, data) in isLog ? [("log", Self.line(event))] : frames(of: event, tx) {
-                broadcast(type, data, at: event["data"]?["timestamp"] ?? .null)
+                broadcast(type, data, at: event["data"]?["timestamp"] ?? .null, &tx)
             }
         }
     }
 
-    private func broadcast(_ type: String, _ data: JSONValue, at time: JSONValue, _ reaction: inout Reaction) {
-        let start = reaction.bytes.count
-        reaction.bytes += JSONValue.object([("type", .string(type)), ("data", data), ("timestamp", time)]).encoded()
-        let frame = start..<reaction.bytes.count
-        var line: Range<Int>?
+    private func broadcast(_ type: String, _ data: JSONValue, at time: JSONValue, _ tx: inout Transaction) {
+        let message: JSONValue = ["type": .string(type), "data": data, "timestamp": time]
+        let frame = tx.clients.frame { out, _ in message.write(into: &out) }
+        var line: Connections.Frame?
         if type == "log", watchers.values.contains(.logs) {
-            let start = reaction.bytes.count
-            reaction.bytes.append(constant: "data: ")
-            reaction.bytes += data.encoded()
-            EventFrame.escapeSeparators(from: start, into: &reaction.bytes)
-            reaction.bytes.append(constant: "\n\n")
-            line = start..<reaction.bytes.count
+            line = tx.clients.frame { out, _ in
+                let start = out.count
+                out.append(constant: "data: ")
+                data.write(into: &out)
+                EventFrame.escapeSeparators(from: start, into: &out)
+                out.append(constant: "\n\n")
+            }
         }
         for (session, watch) in watchers.sorted(by: { $0.key < $1.key }) {
-            switch watch {
-            case .channels: reaction.effects.append(.send(session, frame))
-            case .logs: if let line { reaction.effects.append(.send(session, line)) }
-            }
+            if let frame = watch == .channels ? frame : line { tx.clients.send(frame, to: session) }
         }
     }
 
     /// What an event on `Executions.…` says, for those who watch.
     private mutating func frames(of event: JSONValue, _ tx: borrowing Transaction) -> [(String, JSONValue)] {
         guard let data = event["data"], let id = data["executionId"]?.string,
-            let execution = try? execution(id, for: .node, tx)
+            let execution = try? execution(Name(id), for: .node, tx)
         else {
             return []
         }
-        let name = JSONValue.string(execution.terms.workflow)
+        let name = JSONValue.name(execution.terms.workflow)
         switch event["type"]?.string {
         case "started":
             return [
@@ -177,8 +164,8 @@ extension Workflows {
                 )
             ]
         case "ended":
-            guard case .object(var members) = view(of: execution, tx) else { return [] }
-            if let trace = try? trace(id, for: .node, tx) { members.append(("trace", trace.tree.json(of: id))) }
+            guard case .object(var members) = view(of: execution, tx).json else { return [] }
+            if let trace = try? trace(Name(id), for: .node, tx) { members.append(("trace", trace.tree.json(of: id))) }
             return [(execution.status == .completed ? "workflow:completed" : "workflow:failed", .object(members))]
         default: return []
         }
@@ -188,8 +175,24 @@ extension Workflows {
 /// Which log lines a client wants.
 package struct LogPage: Sendable {
     package var level: String?
-    package var agent: String?
-    package var execution: String?
+    package var agent: Name?
+    package var execution: Name?
     package var limit = 100
     package var offset = 0
+}
+
+/// A line of an agent's log.
+package struct LogLine: JSONRecord {
+    enum Level: String, CaseIterable, Sendable { case debug, info, warn, error }
+
+    var level = Level.info
+    var message = ""
+    var metadata: JSONValue?
+
+    package static let fields: [JSONField<Self>] = [
+        .required("message", \.message, .text(bytes: 1...65_536), "Secrets in it are removed."),
+        .field("level", \.level, .choice), .ifSet("metadata", \.metadata, .json),
+    ]
+
+    package init() {}
 }

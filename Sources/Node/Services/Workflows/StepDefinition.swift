@@ -1,0 +1,143 @@
+import JSON
+
+/// A step as clients write it (docs/guides/workflows.md, "Steps").
+struct StepDefinition: JSONRecord {
+    private static let longestMs = 366 * 86_400_000
+
+    var id = ""
+    var action = Action()
+    var dependsOn = Either<[String], String>.first([])
+    var when: String?, forEach: String?
+    var maximumParallel = 10_000
+    var retry = Retry()
+    var timeoutMs: UInt64 = 300_000
+    var onFail = "fail"
+    var undo: Action?
+    var isStrict = false
+    /// For readers of the definition.
+    var name: JSONValue?, description: JSONValue?
+
+    static let fields: [JSONField<Self>] = [
+        .required("id", \.id, .text(bytes: 1...64)), .inline(\.action),
+        .field("dependsOn", \.dependsOn, .either(.list(of: .shortText, count: 0...1_000), .text)),
+        .ifSet("when", \.when, .text(bytes: 1...4_096)), .ifSet("forEach", \.forEach, .text(bytes: 1...4_096)),
+        .field("max_parallel", \.maximumParallel, .integer(1...10_000)), .field("retry", \.retry, .record),
+        .field("timeout_ms", \.timeoutMs, .integer(1...longestMs)), .field("onFail", \.onFail, .shortText),
+        .ifSet("undo", \.undo, .record), .field("strict", \.isStrict, .bool), .ifSet("name", \.name, .json),
+        .ifSet("description", \.description, .json),
+    ]
+
+    /// The work of a step or of its `undo`.
+    struct Action: JSONRecord {
+        var agent: String?, event: String?
+        var capability: Name?, workflow: Name?
+        var approve: Approval?, wait: Wait?
+        var input: JSONValue?
+
+        static let fields: [JSONField<Self>] = [
+            .ifSet("agent", \.agent, .shortText), .ifSet("capability", \.capability, .name),
+            .ifSet("event", \.event, .shortText), .ifSet("workflow", \.workflow, .name),
+            .ifSet("approve", \.approve, .record), .ifSet("wait", \.wait, .record), .ifSet("input", \.input, .json),
+        ]
+
+        func work() throws(NodeError) -> Step.Work {
+            let agent = try agent.map { (name) throws(NodeError) in try Template(.string(name)) }
+            let kinds: [Step.Work?] = [
+                event.map { .request(type: $0, agent: agent) } ?? agent.map { .agent($0) },
+                capability.map { .capability($0) }, workflow.map { .workflow($0) }, approve?.work, wait?.work,
+            ]
+            let found = kinds.compactMap { $0 }
+            guard found.count == 1 else {
+                throw .invalid(
+                    found.isEmpty
+                        ? "expected one of agent, capability, event, workflow, approve and wait"
+                        : "expected only one of agent, capability, workflow, approve and wait")
+            }
+            return found[0]
+        }
+    }
+
+    struct Approval: JSONRecord {
+        var question: JSONValue?
+        var by: [Name]?
+        var withinMs: UInt64?
+        var otherwise = "reject"
+        /// Set by `validate`.
+        var work: Step.Work?
+
+        static let fields: [JSONField<Self>] = [
+            .ifSet("question", \.question, .json), .ifSet("by", \.by, .distinct(.name, count: 0...1_000)),
+            .ifSet("within_ms", \.withinMs, .integer(1...longestMs)),
+            .field("else", \.otherwise, .oneOf(["reject", "approve"])),
+        ]
+
+        mutating func validate() throws(NodeError) {
+            guard by != [] else {
+                throw .invalid(field: "by", "expected at least one name; without `by`, the workflow's definer approves")
+            }
+            guard otherwise != "approve" || withinMs != nil else {
+                throw .invalid(field: "else", "applies when within_ms has passed; set within_ms")
+            }
+            work = .approval(
+                question: try Template(question ?? "Go on?"), by: by ?? [], withinMs: withinMs,
+                otherwise: otherwise == "approve")
+        }
+    }
+
+    struct Wait: JSONRecord {
+        var forMs: UInt64?, withinMs: UInt64?
+        var topic: String?
+        var correlation: JSONValue?
+        /// Set by `validate`.
+        var work: Step.Work?
+
+        static let fields: [JSONField<Self>] = [
+            .ifSet("for_ms", \.forMs, .integer(1...longestMs)), .ifSet("topic", \.topic, .shortText),
+            .ifSet("correlation_id", \.correlation, .json), .ifSet("within_ms", \.withinMs, .integer(1...longestMs)),
+        ]
+
+        mutating func validate() throws(NodeError) {
+            if let forMs {
+                guard topic == nil, correlation == nil, withinMs == nil else {
+                    throw .invalid(
+                        field: "for_ms", "excludes the other fields; limit a wait for an event with within_ms")
+                }
+                return work = .pause(ms: forMs)
+            }
+            guard let topic else { throw .invalid(field: "topic", "required, a non-empty string") }
+            work = .event(
+                topic: try Template(.string(topic)),
+                correlation: try correlation.map { (value) throws(NodeError) in try Template(value) },
+                withinMs: withinMs)
+        }
+    }
+
+    struct Retry: JSONRecord {
+        var policy = Step.Retry()
+        var delaysMs: [UInt64]?
+        var firstMs: Int?, mostMs: Int?
+        var factor: Double?
+
+        static let fields: [JSONField<Self>] = [
+            .field("attempts", \.policy.attempts, .integer(1...1_000)),
+            .ifSet("delays_ms", \.delaysMs, .list(of: .integer(0...longestMs), count: 1...Int.max)),
+            .ifSet("first_ms", \.firstMs, .integer(0...longestMs)), .ifSet("factor", \.factor, .number(1...100)),
+            .ifSet("most_ms", \.mostMs, .integer(0...longestMs)),
+        ]
+
+        mutating func validate() throws(NodeError) {
+            guard let firstMs else {
+                guard factor == nil, mostMs == nil else {
+                    throw .invalid("\(factor == nil ? "most_ms" : "factor"): applies to first_ms; set first_ms")
+                }
+                return policy.delaysMs = delaysMs ?? policy.delaysMs
+            }
+            guard delaysMs == nil else { throw .invalid(field: "delays_ms", "excludes first_ms") }
+            let (factor, most) = (factor ?? 2, Double(mostMs ?? StepDefinition.longestMs))
+            policy.delaysMs = (0..<16).map { turn in
+                let power = (0..<turn).reduce(1.0) { power, _ in min(power * factor, 1e12) }
+                return UInt64(min(Double(firstMs) * power, most))
+            }
+        }
+    }
+}

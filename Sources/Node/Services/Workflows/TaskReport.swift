@@ -1,0 +1,153 @@
+import JSON
+import Kit
+import Spending
+
+/// An agent's report about a task, whichever route or command it came by.
+enum Statement: Sendable {
+    case complete(result: JSONValue?, usage: JSONValue)
+    case fail(FailureReport)
+    case checkpoint(JSONValue)
+    case remark(Remark)
+
+    /// Whether the agent is done with the task.
+    var isFinal: Bool {
+        switch self {
+        case .complete, .fail: true
+        case .checkpoint, .remark: false
+        }
+    }
+}
+
+/// A report that is published as an event.
+enum Remark: Sendable {
+    case output(JSONValue)
+    case question(JSONValue)
+    case log(LogLine)
+}
+
+/// The fields of one kind of report.
+protocol ReportBody: JSONRecord {
+    /// The last segment of its path, and its type on `/ws`.
+    static var verb: StaticString { get }
+    /// The status in the response, and the type of the reply on `/ws`.
+    static var done: StaticString { get }
+    var token: FencingToken? { get }
+    var statement: Statement { get }
+}
+
+/// A report over HTTP.
+struct TaskReport<Body: ReportBody>: JSONRecord {
+    var task: Name = ""
+    var agent: Name?
+    var body = Body()
+
+    static var fields: [JSONField<Self>] {
+        [.required("id", \.task, .anyName, "The task's id."), .agent(\.agent), .inline(\.body)]
+    }
+}
+
+/// A report on `/ws`.
+struct ReportCommand<Body: ReportBody>: JSONRecord {
+    var report = TaskReport<Body>()
+
+    static var fields: [JSONField<Self>] {
+        [.required("task", \.report.task, .name), .agent(\.report.agent), .inline(\.report.body)]
+    }
+}
+
+extension JSONField {
+    fileprivate static func token(_ path: Path<FencingToken?>, isRequired: Bool = false) -> Self {
+        (isRequired ? required : field)("token", path, .optional(.record), "The token that came with the task.")
+    }
+}
+
+struct CompletionReport: ReportBody {
+    static let verb: StaticString = "complete", done: StaticString = "completed"
+    var token: FencingToken?
+    var result: JSONValue?
+    var usage = JSONValue.null
+
+    static let fields: [JSONField<Self>] = [
+        .token(\.token, isRequired: true),
+        .ifSet("result", \.result, .json, "The result; by default the agent's `output`."),
+        .field("usage", \.usage, .json, "For a step of a workflow: the tokens of its model calls."),
+    ]
+
+    var statement: Statement { .complete(result: result, usage: usage) }
+
+    mutating func validate() throws(NodeError) { try Usage.check(usage) }
+}
+
+struct FailureReport: ReportBody {
+    static let verb: StaticString = "fail", done: StaticString = "failed"
+    var token: FencingToken?
+    var reason: String?
+    var isLost = false, mayRetry = true
+    var retryMs: UInt64?
+
+    static let fields: [JSONField<Self>] = [
+        .token(\.token, isRequired: true), .ifSet("reason", \.reason, .shortText),
+        .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
+        .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "For a step of a workflow: when to try again."),
+        .field("retry", \.mayRetry, .bool, "For a step of a workflow: false if another attempt is useless."),
+    ]
+
+    var statement: Statement { .fail(self) }
+}
+
+struct CheckpointReport: ReportBody {
+    static let verb: StaticString = "checkpoint", done: StaticString = "noted"
+    var token: FencingToken?
+    var value = JSONValue.null
+
+    static let fields: [JSONField<Self>] = [.token(\.token), .field("value", \.value, .json)]
+
+    var statement: Statement { .checkpoint(value) }
+}
+
+struct LogReport: ReportBody {
+    static let verb: StaticString = "log", done: StaticString = "logged"
+    var token: FencingToken?
+    var line = LogLine()
+
+    static let fields: [JSONField<Self>] = [.inline(\.line), .token(\.token)]
+
+    var statement: Statement { .remark(.log(line)) }
+}
+
+struct OutputReport: ReportBody {
+    static let verb: StaticString = "output", done: StaticString = "published"
+    var token: FencingToken?
+    var text: String?
+    var data: JSONValue?
+
+    static let fields: [JSONField<Self>] = [
+        .ifSet("text", \.text, .text), .ifSet("data", \.data, .json, "In place of `text`."), .token(\.token),
+    ]
+
+    var statement: Statement { .remark(.output(text.map { .string($0) } ?? data ?? .null)) }
+
+    mutating func validate() throws(NodeError) {
+        guard text != nil || data != nil else {
+            throw .invalid(field: "text", "required, what the agent has to say; or data, any JSON")
+        }
+        guard text == nil || data == nil else { throw .invalid(field: "data", "excludes text") }
+    }
+}
+
+struct QuestionReport: ReportBody {
+    static let verb: StaticString = "ask", done: StaticString = "asked"
+    var token: FencingToken?
+    var question = Either<String, JSONValue>.first("")
+
+    static let fields: [JSONField<Self>] = [
+        .required("question", \.question, .either(.text, .object)), .token(\.token),
+    ]
+
+    var statement: Statement {
+        switch question {
+        case .first(let text): .remark(.question(.string(text)))
+        case .second(let object): .remark(.question(object))
+        }
+    }
+}

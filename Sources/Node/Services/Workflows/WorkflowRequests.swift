@@ -1,0 +1,144 @@
+import JSON
+import Kit
+
+extension JSONField {
+    static func execution(_ path: Path<Name>) -> Self { required("id", path, .anyName, "The execution's id.") }
+
+    static func agent(_ path: Path<Name?>) -> Self {
+        ifSet("agent_id", path, .name, "The agent; by default the caller.")
+    }
+}
+
+/// The requests and responses of the routes.
+extension Workflows {
+    struct ByName: JSONRecord {
+        var name: Name = ""
+
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName)]
+    }
+
+    struct Define: JSONRecord {
+        var name: Name = ""
+        var definition = WorkflowDefinition()
+
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName), .inline(\.definition)]
+
+        mutating func validate() throws(NodeError) {
+            guard definition.name ?? name == name else {
+                throw .invalid(field: "name", "differs from the name in the path")
+            }
+        }
+    }
+
+    struct Defined: JSONView {
+        let name: Name
+        let version: String, message: String
+
+        static let schemaName: String? = "DefinedWorkflow"
+        static let fields: [JSONField<Self>] = [
+            .computed("name", \.name, .name), .computed("version", \.version, .text),
+            .computed("message", \.message, .text),
+        ]
+    }
+
+    struct Listed: JSONView {
+        let name: Name
+        let workflow: Workflow
+
+        static let fields: [JSONField<Self>] = [
+            .computed("name", \.name, .name), .computed("definition", \.definition, .record),
+        ]
+
+        var definition: WorkflowDefinition {
+            WorkflowDefinition(name: name, steps: workflow.definition["steps"]?.elements)
+        }
+    }
+
+    /// The fields of all requests that start an execution.
+    struct Start: JSONRecord {
+        var id: Name?
+        var input = JSONValue.null
+        var waitMs = 60_000
+
+        static let fields: [JSONField<Self>] = [
+            .field("input", \.input, .json, "The input of the steps."),
+            .ifSet("id", \.id, .name(bytes: 1...256), "With an id, the request can be repeated at any node."),
+            JSONField.waitMs(\.waitMs).inQuery,
+        ]
+
+        mutating func validate() throws(NodeError) {
+            guard let id = id?.text else { return }
+            guard id.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && !":/".utf8.contains($0) }) else {
+                throw .invalid(field: "id", "expected characters without spaces, : and /")
+            }
+            guard UUID(id)?.isComputed != true else {
+                throw .invalid(
+                    field: "id", "UUIDs of version 8 are reserved for children and scheduled runs; choose another id")
+            }
+        }
+    }
+
+    struct Execute: JSONRecord {
+        var name: Name = ""
+        var start = Start()
+
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName), .inline(\.start)]
+    }
+
+    struct Run: JSONRecord {
+        var definition = WorkflowDefinition()
+        var start = Start()
+
+        static let fields: [JSONField<Self>] = [.inline(\.definition), .inline(\.start)]
+    }
+
+    struct RunAgent: JSONRecord {
+        var agent: Name = ""
+        var start = Start(waitMs: 30_000)
+
+        static let fields: [JSONField<Self>] = [
+            .required("id", \.agent, .anyName, "The agent's name or id."), .inline(\.start),
+        ]
+    }
+
+    struct ExecutionQuery: JSONRecord {
+        var workflow: Name?, before: Name?
+        var status: Execution.Status?
+        var limit = Paging.defaultLimit
+
+        static let fields: [JSONField<Self>] = [
+            .ifSet("workflow", \.workflow, .anyName, "Only executions of this workflow."),
+            .ifSet("status", \.status, .choice, "Only executions with this status."),
+            .ifSet("before", \.before, .anyName, "Only older ones than this: an execution's id, a stamp, or a time."),
+            .limit(\.limit),
+        ]
+    }
+
+    struct ByID: JSONRecord {
+        var id: Name = ""
+
+        static let fields: [JSONField<Self>] = [.execution(\.id)]
+    }
+
+    struct Read: JSONRecord {
+        var id: Name = ""
+        var waitMs = 0
+
+        static let fields: [JSONField<Self>] = [.execution(\.id), .waitMs(\.waitMs)]
+    }
+
+    struct Answer: JSONRecord {
+        var id: Name = ""
+        var step = ""
+        var isApproved = false
+        var data = JSONValue.null
+        var agent: Name?
+
+        static let fields: [JSONField<Self>] = [
+            .execution(\.id), .required("step", \.step, .shortText, "The step that asks."),
+            .required("approved", \.isApproved, .bool),
+            .field("data", \.data, .json, "Becomes part of the step's output."),
+            .agent(\.agent),
+        ]
+    }
+}
