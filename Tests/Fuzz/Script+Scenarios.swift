@@ -70,7 +70,7 @@ extension Script {
         """
         0a GET /api/context/n/watch
         0a PUT /api/context/n/k {"value":{"a":1},"ttl_ms":500}
-        1b PUT /api/context/n/j?if-none-match=* {"value":"word"}
+        1b PUT /api/context/n/j?If-None-Match:* {"value":"word"}
         1b POST /api/batch {"writes":[{"method":"PATCH","context":{"namespace":"n","key":"k","value":{"b":2}}},{"event":{"topic":"a","type":"t","source":"bob"}}]}
         0o PUT /api/access/roles/r {"grants":["read topic a.*","not read context n"],"limits":{"requests":2}}
         0o wait 1000

@@ -15,7 +15,7 @@ import Transport
 ///
 /// | then | action |
 /// |---|---|
-/// | `METHOD /path?query BODY` | a request to any route |
+/// | `METHOD /path?query BODY` | a request to any route; `Name:value` in the query is a header |
 /// | `ws JSON` | a command on the caller's `/ws` |
 /// | `nats LINE` | operations of NATS, with `~` for a line break |
 /// | `wait MS`, `cut`, `heal`, `close` | time passes, the link breaks or returns, the caller's connections end |
@@ -25,15 +25,12 @@ struct Script: ~Copyable {
     private var sessions: Set<[Int]> = []
 
     private static let digest = [UInt8](repeating: 7, count: 32)
-    private static let routes = NodeCore.routes.map {
-        (endpoint: $0, segments: $0.operation.path.split(separator: "/"))
-    }
 
     @discardableResult static func run(_ input: [UInt8]) -> Pair.Record {
         var script = Script()
         script.pair.connect()
         for (id, name) in [("a", "ada"), ("b", "bob")] {
-            let token = AnyRequest.access(.createToken(NewToken(id: id, text: id, digest: digest)))
+            let token = Request.post("/api/access/tokens").attaching(NewToken(id: id, text: id, digest: digest))
             script.send(token, #"{"subject":"\#(name)"}"#.utf8, by: .local, to: 0)
         }
         for line in input.split(separator: UInt8(ascii: "\n")).prefix(64) where line.count > 2 {
@@ -43,7 +40,7 @@ struct Script: ~Copyable {
         return script.pair.record
     }
 
-    private mutating func send(_ request: AnyRequest, _ body: some Sequence<UInt8>, by claim: Claim, to node: Int) {
+    private mutating func send(_ request: Request, _ body: some Sequence<UInt8>, by claim: Claim, to node: Int) {
         requests += 1
         pair.give(.request(RequestID(requests), request, by: claim), Array(body), to: node)
     }
@@ -90,34 +87,27 @@ struct Script: ~Copyable {
         }
     }
 
-    /// The request of the route that fits best, as the router finds it.
-    private static func route(_ method: String, _ target: String) -> (AnyRequest, agent: String?)? {
+    /// Routes a request as the server does. Returns nil for one that the server would not pass to the core.
+    private static func route(_ method: String, _ target: String) -> (Request, agent: Name?)? {
         let halves = target.split(separator: "?", maxSplits: 1)
-        let segments = halves.first?.split(separator: "/") ?? []
-        var query: [String: String] = [:]
-        for pair in halves.dropFirst().joined().split(separator: "&").map({ $0.split(separator: "=", maxSplits: 1) })
-        where pair.count == 2 {
-            query[String(pair[0])] = String(pair[1])
+        var (headers, query) = (["x-tenant-id": "t", "x-user-id": "ada"], [Substring]())
+        for pair in halves.dropFirst().joined().split(separator: "&").map({ Substring($0) }) {
+            let sides = pair.split(separator: ":", maxSplits: 1)
+            if sides.count == 2, !sides[0].contains("=") {
+                headers[sides[0].lowercased()] = String(sides[1])
+            } else {
+                query.append(pair)
+            }
         }
-        let fitting = routes.filter { route in
-            route.endpoint.operation.method.rawValue == method && route.segments.count == segments.count
-                && zip(route.segments, segments).allSatisfy { $0 == $1 || $0.first == "{" }
-        }
-        guard
-            let route = fitting.min(by: { a, b in
-                a.segments.count { $0.first == "{" } < b.segments.count { $0.first == "{" }
-            })
-        else { return nil }
-        var path: [String: String] = [:]
-        for (pattern, value) in zip(route.segments, segments) where pattern.first == "{" {
-            path[String(pattern.dropFirst().prefix { $0.isLetter || $0 == "_" })] = String(value)
-        }
-        var head = RequestHead(agent: query["agent"], tenant: "t", user: query["user_id"] ?? "ada")
-        (head.ifMatch, head.ifNoneMatch, head.hasLines) = (
-            query["if-match"], query["if-none-match"], query["lines"] != nil
-        )
-        return (try? route.endpoint.make(path, Query(query), head)).map {
-            ($0, route.endpoint.operation.tag.asksWho ? head.agent : nil)
+        let url = "\(halves.first ?? "")?\(query.joined(separator: "&"))"
+        let request = Router.standard.request(method, url) { headers[$0.lowercased()] }
+        guard let endpoint = request.endpoint else { return nil }
+        switch endpoint.target {
+        case .exchange, .server: return nil
+        case .service, .node:
+            let agent = endpoint.operation.tag.readsAgent ? request.parameters.query["agent"].map { Name($0) } : nil
+            guard endpoint.operation.attachment == NewToken.self else { return (request, agent) }
+            return (request.attaching(NewToken(id: "c", text: "c", digest: digest)), agent)
         }
     }
 
@@ -144,10 +134,9 @@ struct Script: ~Copyable {
 
     /// The scenarios, and for each tag of the API a script with an example of each of its routes.
     static var seeds: [[UInt8]] {
-        let reference = APIReference(
-            version: "", operations: NodeCore.routes.map(\.operation), schemas: NodeCore.schemas)
+        let reference = Router.standard.reference
         var examples: [String: [String]] = [:]
-        for operation in NodeCore.routes.map(\.operation) {
+        for operation in reference.operations {
             let path = operation.path.split(separator: "/").map { $0.first == "{" ? "ada" : $0 }.joined(separator: "/")
             let query = operation.parameters.filter { $0.place == .query && $0.isRequired }.map {
                 "\($0.name)=\(reference.shown($0.schema, $0.name).plain)"
