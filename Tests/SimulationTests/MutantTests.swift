@@ -27,7 +27,10 @@ struct MutantTests {
                     name: String(file.dropLast(4)), text: try text(of: "\(Mutant.directory)/\(file)"))
                 #expect(mutant.breaks.hasSuffix("."), "\(file): a sentence ends with a full stop")
                 #expect(
-                    !["Sources/Transport/", "Sources/Node/Shell/", "Sources/Node/Tools/"].contains(
+                    ![
+                        "Transport", "Node/Server", "Node/Client", "Node/Gateway", "Node/Runner", "Node/Bridge",
+                        "Node/Commands",
+                    ].map { "Sources/\($0)/" }.contains(
                         where: mutant.file.hasPrefix), "\(file): the simulator does not run \(mutant.file)")
                 _ = try mutant.applied(to: try text(of: mutant.file))
             } catch let problem as Mutant.Problem {

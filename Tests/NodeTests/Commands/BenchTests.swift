@@ -2,6 +2,7 @@ import Gossip
 import Testing
 
 @testable import Server
+@testable import Client
 @testable import Commands
 
 @Suite("The tools of the benchmarks")

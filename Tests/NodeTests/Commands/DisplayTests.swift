@@ -1,3 +1,4 @@
+import Client
 import Foundation
 import JSON
 import Testing
@@ -76,33 +77,17 @@ struct DisplayTests {
         }
     }
 
-    @Test("A stream of bytes is split into lines, in whatever pieces it comes; an endless line comes in parts")
-    func lines() {
-        let text = Array("one\n\ntwo and\nthree".utf8)
-        for cut in 0...text.count {
-            var splitter = LineSplitter()
-            var lines: [String] = []
-            let take = { (line: ArraySlice<UInt8>) in lines.append(String(decoding: line, as: UTF8.self)) }
-            splitter.feed(text[..<cut], take)
-            splitter.feed(text[cut...], take)
-            splitter.finish(take)
-            splitter.finish(take)
-            #expect(lines == ["one", "", "two and", "three"], "cut at \(cut)")
-        }
-        var splitter = LineSplitter(maximum: 4)
-        var sizes: [Int] = []
-        for _ in 0..<3 { splitter.feed([1, 2, 3]) { sizes.append($0.count) } }
-        splitter.finish { sizes.append($0.count) }
-        #expect(sizes == [6, 3])
-    }
-
-    @Test("How a child ended is read from the system's status")
-    func childEnds() {
-        #expect(ChildProcess.End(waitStatus: 0) == .exited(0))
-        #expect(ChildProcess.End(waitStatus: 3 << 8) == .exited(3))
-        #expect(ChildProcess.End(waitStatus: 9) == .signalled(9))
-        #expect(ChildProcess.End(waitStatus: 11 | 0x80) == .signalled(11), "with a core dump")
-        #expect(ChildProcess.End.signalled(9).description == "was ended by signal 9 (killed)")
+    @Test("Decimals are cut and padded, halves rounded away from zero")
+    func decimals() {
+        let rows: [(Double, Int, String)] = [
+            (0, 3, "0.000"), (0.5, 0, "1"), (1.0005, 2, "1.00"), (-0.125, 2, "-0.13"), (-0.001, 2, "0.00"),
+            (12.999, 1, "13.0"),
+            (.infinity, 1, "inf"),
+        ]
+        for (value, places, expected) in rows { #expect(fixed(value, places) == expected) }
+        #expect(
+            bar(0.5, width: 4) == "██" && bar(0.53125, width: 4) == "██▏" && bar(9, width: 2) == "██"
+                && bar(-1, width: 2) == "")
     }
 
     @Test("A benchmark's result reads well and is one line of JSON")

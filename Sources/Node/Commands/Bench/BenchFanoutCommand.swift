@@ -1,3 +1,4 @@
+import Client
 import Transport
 
 /// `hypha bench fanout`: publishers post events. Every WebSocket subscriber must get each event exactly once, and those

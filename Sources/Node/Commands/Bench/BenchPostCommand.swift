@@ -1,3 +1,4 @@
+import Client
 import Transport
 
 /// `hypha bench post`: posts as many events as so many connections can, each waiting for its answers. Exits with 1 if

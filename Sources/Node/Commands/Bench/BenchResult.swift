@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// The result of a benchmark of a cluster.

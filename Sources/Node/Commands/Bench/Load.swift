@@ -1,3 +1,5 @@
+import Client
+
 /// The settings that both benchmarks of a cluster share.
 struct Load {
     /// The nodes to load; connections are spread over them.

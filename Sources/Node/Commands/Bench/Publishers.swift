@@ -1,3 +1,4 @@
+import Client
 import Transport
 
 /// A request of a benchmark, as it is sent.

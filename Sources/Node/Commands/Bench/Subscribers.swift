@@ -1,3 +1,4 @@
+import Client
 import Transport
 
 /// WebSocket clients that check which events they get.

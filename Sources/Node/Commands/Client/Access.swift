@@ -1,30 +1,7 @@
+import Client
 import Glibc
 import JSON
 import Transport
-
-/// Where a node answers HTTP: `http://127.0.0.1:5000`.
-struct NodeURL: Equatable, Sendable, CustomStringConvertible {
-    let target: HostPort
-    /// It speaks TLS.
-    var isSecure = false
-
-    static let standard = NodeURL(target: HostPort(host: "127.0.0.1", port: 5000))
-
-    var description: String { "http\(isSecure ? "s" : "")://\(target)" }
-
-    /// Reads `http://host[:port]` or `https://host[:port]`, with the default ports of all URLs, or `host:port`.
-    static func read(_ text: String) throws(BadValue) -> NodeURL {
-        var rest = text[...]
-        let scheme = ["https://", "http://"].first { rest.hasPrefix($0) }
-        rest = rest.dropFirst(scheme?.count ?? 0)
-        if rest.hasSuffix("/") { rest = rest.dropLast() }
-        let target = HostPort(String(rest)) ?? scheme.flatMap { HostPort("\(rest):\($0 == "https://" ? 443 : 80)") }
-        guard let target, target.port != 0 else {
-            throw BadValue(expected: "the URL of a node, for example http://127.0.0.1:5000")
-        }
-        return NodeURL(target: target, isSecure: scheme == "https://")
-    }
-}
 
 /// The settings that all client commands share.
 struct Access {
@@ -86,9 +63,3 @@ struct ClockOption {
 
 /// A value as one line of JSON.
 package func line(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) + "\n" }
-
-/// `?a=1&b=2` of the pairs that have a value; empty if none has.
-func query(_ pairs: [(String, String?)]) -> String {
-    let parts = pairs.compactMap { name, value in value.map { "\(name)=\($0.percentEncoded)" } }
-    return parts.isEmpty ? "" : "?" + parts.joined(separator: "&")
-}

@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha agents`: who can do what, or all about one agent.

@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha chats`: the chats, or what is said in one; says something, too.

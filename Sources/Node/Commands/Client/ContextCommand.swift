@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha context`: the shared context; reads and writes it.

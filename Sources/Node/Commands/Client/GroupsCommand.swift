@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha groups`: the queue groups and how much waits in them.

@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha key list`: the cluster's keys, and who has them.

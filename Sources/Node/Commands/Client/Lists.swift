@@ -1,3 +1,4 @@
+import Client
 import JSON
 import Transport
 
@@ -74,6 +75,3 @@ func membersText(of thing: JSONValue) -> String {
     let width = shown.map(\.0.count).max() ?? 0
     return shown.map { "\(padded($0.0, width))  \($0.1)\n" }.joined()
 }
-
-/// `text` as one part of a path.
-func part(_ text: String) -> String { text.percentEncoded }

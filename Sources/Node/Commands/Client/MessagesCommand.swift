@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha messages`: what waits in an agent's mailbox; sends a message, too.

@@ -1,3 +1,4 @@
+import Client
 import Transport
 
 /// What proves to a node that its operator asks: whoever has a key of the cluster can do everything anyway.

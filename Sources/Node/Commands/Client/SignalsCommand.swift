@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha signals`: a table, the strongest signals first.

@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha tasks`: what is to do and who does it; posts a task, too.

@@ -1,3 +1,4 @@
+import Client
 import Glibc
 import JSON
 
@@ -42,20 +43,6 @@ struct WatchCommand: Command {
             }
         }
     }
-}
-
-/// How long to wait before the next attempt: 1 s, doubling to 30 s, as SEMP's clients do.
-struct Backoff {
-    private var seconds = 1
-
-    /// Seconds to wait now; the next wait is longer.
-    mutating func next() -> Int {
-        defer { seconds = min(30, seconds * 2) }
-        return seconds
-    }
-
-    /// The attempt succeeded.
-    mutating func reset() { seconds = 1 }
 }
 
 /// The frame that subscribes to the matching scopes.

@@ -1,3 +1,4 @@
+import Client
 import JSON
 
 /// `hypha workflow`: what can be run; defines and runs it, too.

@@ -1,3 +1,5 @@
+import Client
+
 /// `hypha cluster`: starts one process for each node, forwards their logs, says when all nodes see each other, and ends
 /// them.
 package struct ClusterCommand: Command {

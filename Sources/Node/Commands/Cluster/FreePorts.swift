@@ -1,4 +1,5 @@
 import Glibc
+import Runner
 import Transport
 
 /// A complaint about ports that other programs use, with a free choice; nil if there are none. Ports of running

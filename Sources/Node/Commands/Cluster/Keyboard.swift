@@ -1,3 +1,4 @@
+import Client
 import Glibc
 
 /// Keys as they are pressed at the terminal, without Enter. There are none if standard input is no terminal, or while

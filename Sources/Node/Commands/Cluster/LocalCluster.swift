@@ -1,6 +1,8 @@
 import CEpoll
+import Client
 import Glibc
 import JSON
+import Runner
 import Transport
 
 /// The processes of `hypha cluster`.

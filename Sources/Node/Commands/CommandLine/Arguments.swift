@@ -1,3 +1,5 @@
+import Client
+
 /// One value of a flag, and where it was given, for messages.
 package struct Given: Equatable {
     package let text: String

@@ -1,3 +1,5 @@
+import Client
+
 /// One command of the program: its settings as properties, its help, and what it does.
 package protocol Command {
     /// Every setting at its default.

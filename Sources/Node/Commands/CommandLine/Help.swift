@@ -1,3 +1,5 @@
+import Client
+
 /// What the help says about a command.
 package struct HelpPage: Sendable {
     /// As typed after `hypha`, for example `bench post`.

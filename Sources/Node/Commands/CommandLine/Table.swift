@@ -1,3 +1,5 @@
+import Client
+
 /// Rows and columns for a terminal: every column as wide as its widest cell, two spaces between them.
 package struct Table {
     private var rows: [[String]]

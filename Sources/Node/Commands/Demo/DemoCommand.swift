@@ -1,3 +1,4 @@
+import Client
 import Transport
 
 /// `hypha demo`: small agents that work at a cluster, so that there is something to see.

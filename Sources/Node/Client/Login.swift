@@ -1,0 +1,62 @@
+import Glibc
+import Transport
+
+/// What `hypha login` keeps for the commands of this user: a node, a token, and who signs the certificates of the cluster.
+package struct Login {
+    package var node: NodeURL
+    package var token: String
+
+    package init(node: NodeURL, token: String) { (self.node, self.token) = (node, token) }
+
+    /// `$XDG_CONFIG_HOME/hypha`, or `~/.config/hypha`.
+    package static var directory: String {
+        func variable(_ name: String) -> String? { getenv(name).map { String(cString: $0) } }
+        return (variable("XDG_CONFIG_HOME") ?? (variable("HOME") ?? "") + "/.config") + "/hypha"
+    }
+
+    /// The certificate of the cluster's authority, as PEM.
+    package static var authority: String { directory + "/authority.pem" }
+    /// The same with those of the system, for programs that take one file only.
+    package static var bundle: String { directory + "/bundle.pem" }
+    /// The authorities that commands accept for nodes.
+    package static var trust: TLSClient.Trust { .system(andFile: access(authority, R_OK) == 0 ? authority : nil) }
+    private static var path: String { directory + "/login" }
+    private static let systemBundles = [
+        "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem",
+    ]
+
+    /// The last login; nil if there was none.
+    package static var current: Login? {
+        guard case .success(let text) = Surroundings.current.readFile(path) else { return nil }
+        let lines = text.split(separator: "\n").map { String($0) }
+        guard lines.count == 2, let node = try? NodeURL.read(lines[0]) else { return nil }
+        return Login(node: node, token: lines[1])
+    }
+
+    /// The token for a node: that of the variable `HYPHA_TOKEN`, else that of the login there.
+    package static func token(for node: NodeURL) -> String? {
+        if let given = Surroundings.current.environment["HYPHA_TOKEN"], !given.isEmpty { return given }
+        return current.flatMap { $0.node == node ? $0.token : nil }
+    }
+
+    package func save(authority: String?) throws(Problem) {
+        var made = ""
+        for part in Self.directory.split(separator: "/") {
+            made += "/" + part
+            mkdir(made, 0o700)
+        }
+        try Self.write("\(node)\n\(token)\n", to: Self.path)
+        guard let authority else { return }
+        try Self.write(authority, to: Self.authority)
+        let system = Self.systemBundles.lazy.compactMap { try? Surroundings.current.readFile($0).get() }.first ?? ""
+        try Self.write(system + authority, to: Self.bundle)
+    }
+
+    private static func write(_ text: String, to path: String) throws(Problem) {
+        unlink(path)
+        let file = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
+        guard file >= 0 else { throw Problem("cannot write \(path): \(systemMessage(errno))") }
+        writeAll(Array(text.utf8), to: file)
+        close(file)
+    }
+}

@@ -1,0 +1,23 @@
+import CEpoll
+import Glibc
+
+/// Notices Ctrl-C and SIGTERM.
+package struct StopSignals: ~Copyable {
+    private let descriptor: Int32
+
+    package init() {
+        var wanted = sigset_t()
+        sigemptyset(&wanted)
+        for number in [SIGINT, SIGTERM, SIGHUP] { sigaddset(&wanted, number) }
+        pthread_sigmask(SIG_BLOCK, &wanted, nil)
+        descriptor = signalfd(-1, &wanted, Int32(SFD_CLOEXEC))
+    }
+
+    deinit { close(descriptor) }
+
+    /// True if one came in time.
+    package func wait(milliseconds: Int32) -> Bool {
+        var entry = pollfd(fd: descriptor, events: Int16(POLLIN), revents: 0)
+        return poll(&entry, 1, milliseconds) > 0
+    }
+}

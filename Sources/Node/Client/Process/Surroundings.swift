@@ -1,0 +1,58 @@
+import Glibc
+import Transport
+
+/// What a command may read besides its arguments. Tests replace it.
+package struct Surroundings {
+    /// The variables whose names begin with `HYPHA_`.
+    package var environment: [String: String] = [:]
+    package var hostName = "hypha"
+    /// The text of a file, or why it cannot be read.
+    package var readFile: (_ path: String) -> Result<String, Problem> = { _ in .failure(Problem("no such file")) }
+
+    /// The variable with a secret that replaces a token at a gateway. `hypha run` shares one between its gateway and
+    /// its agents, whose tokens expire while they run.
+    package static let gatewaySecretVariable = "HYPHA_GATEWAY_SECRET"
+
+    package init() {}
+
+    /// The surroundings of this process.
+    package static var current: Surroundings {
+        var found = Surroundings()
+        var entry = environ
+        while let text = entry.pointee {
+            let parts = String(cString: text).split(separator: "=", maxSplits: 1, omittingEmptySubsequences: false)
+            if parts.count == 2, parts[0].hasPrefix("HYPHA_") {
+                found.environment[String(parts[0])] = String(parts[1])
+            }
+            entry += 1
+        }
+        var name = [UInt8](repeating: 0, count: 65)  // HOST_NAME_MAX and its terminator
+        if name.withUnsafeMutableBytes({ gethostname($0.baseAddress!, $0.count - 1) }) == 0, name[0] != 0 {
+            found.hostName = String(decoding: name.prefix { $0 != 0 }, as: UTF8.self)
+        }
+        found.readFile = readSettings
+        return found
+    }
+
+    /// Reads a file of settings, which has at most 1 MiB.
+    private static func readSettings(_ path: String) -> Result<String, Problem> {
+        let descriptor = open(path, O_RDONLY | O_CLOEXEC)
+        guard descriptor >= 0 else { return .failure(Problem(systemMessage(errno))) }
+        defer { close(descriptor) }
+        var bytes: [UInt8] = []
+        var chunk = [UInt8](repeating: 0, count: 65_536)
+        while bytes.count <= 1 << 20 {
+            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
+            if count < 0, errno == EINTR { continue }
+            guard count >= 0 else { return .failure(Problem(systemMessage(errno))) }
+            if count == 0 {
+                // Editors on Windows begin a file with a byte order mark.
+                if bytes.starts(with: [0xef, 0xbb, 0xbf]) { bytes.removeFirst(3) }
+                let text = String(validating: bytes, as: UTF8.self)
+                return text.map { .success($0) } ?? .failure(Problem("it is not UTF-8 text"))
+            }
+            bytes += chunk[..<count]
+        }
+        return .failure(Problem("it is larger than 1 MiB"))
+    }
+}

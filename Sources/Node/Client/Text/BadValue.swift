@@ -1,0 +1,46 @@
+/// A text that is no value of its flag.
+package struct BadValue: Error, Equatable {
+    /// What would be a value, to follow the word "expected".
+    package let expected: String
+    /// What was probably meant.
+    package var nearest: String?
+
+    package init(expected: String, nearest: String? = nil) { (self.expected, self.nearest) = (expected, nearest) }
+}
+
+/// The candidate that was probably meant by `text`: one that is few edits away, or a longer word that begins with it.
+package func nearest(to text: String, in candidates: [String]) -> String? {
+    let allowed = max(1, text.count / 3)
+    let best = candidates.map { (edits(from: text, to: $0), $0) }.min { $0.0 < $1.0 }
+    if let best, best.0 <= allowed { return best.1 }
+    return text.count >= 2 ? candidates.first { $0.hasPrefix(text) } : nil
+}
+
+/// How many letters must be inserted, removed, changed or swapped with their neighbour to make `b` of `a` (optimal
+/// string alignment).
+package func edits(from a: String, to b: String) -> Int {
+    let (a, b) = (Array(a.utf8.prefix(64)), Array(b.utf8.prefix(64)))
+    guard !a.isEmpty, !b.isEmpty else { return a.count + b.count }
+    var older: [Int] = []
+    var previous = Array(0...b.count)
+    for i in 1...a.count {
+        var row = [i]
+        for j in 1...b.count {
+            let change = previous[j - 1] + (a[i - 1] == b[j - 1] ? 0 : 1)
+            var least = min(change, previous[j] + 1, row[j - 1] + 1)
+            if i > 1, j > 1, a[i - 1] == b[j - 2], a[i - 2] == b[j - 1] { least = min(least, older[j - 2] + 1) }
+            row.append(least)
+        }
+        (older, previous) = (previous, row)
+    }
+    return previous[b.count]
+}
+
+/// `text` without spaces, tabs and carriage returns at either end.
+package func trimmed(_ text: some StringProtocol) -> String {
+    let isBlank = { (byte: UInt8) in byte == 0x20 || byte == 0x09 || byte == 0x0d }
+    let bytes = Array(text.utf8)
+    guard let first = bytes.firstIndex(where: { !isBlank($0) }), let last = bytes.lastIndex(where: { !isBlank($0) })
+    else { return "" }
+    return String(decoding: bytes[first...last], as: UTF8.self)
+}

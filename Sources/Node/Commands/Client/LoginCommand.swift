@@ -1,0 +1,115 @@
+import Client
+import Glibc
+import JSON
+import Transport
+
+/// `hypha login`: keeps a token for the other commands.
+struct LoginCommand: Command {
+    var url = ""
+    var usesSystemAuthorities = false
+
+    static let page = HelpPage(
+        name: "login", summary: "Keep a token for the other commands, and trust the cluster that it is from.",
+        detail: """
+            Prompts for the token without showing it, or takes it from HYPHA_TOKEN. The token holds the fingerprint of its
+            cluster's certificate authority, and is sent only after the node has shown a certificate of that authority. The
+            authority cannot sign for public names and addresses; the system's authorities verify those. Everything is kept in
+            ~/.config/hypha, which only you can read.
+            """,
+        examples: [("login https://10.0.0.5:5443", "then: eval \"$(hypha env)\"")])
+    static var operands: [Operand<Self>] { [Operand("URL", \.url, "A node")] }
+    static var flags: [Flag<Self>] {
+        [
+            .toggle(
+                "system-ca", \.usesSystemAuthorities, "Verify a node with --tls-cert by the system's authorities",
+                variable: false)
+        ]
+    }
+
+    func run() throws -> Int32 {
+        let node: NodeURL
+        do throws(BadValue) { node = try NodeURL.read(url) } catch {
+            throw Self.refusal("\(url) is no node: expected \(error.expected)")
+        }
+        guard node.isSecure || node.target.isLoopback else {
+            throw Problem("\(node) cannot be verified without TLS, so the token is not sent; use its https:// address")
+        }
+        let given = Surroundings.current.environment["HYPHA_TOKEN"] ?? ""
+        let token =
+            given.isEmpty
+            ? try Keyboard.secret(
+                "token: ", else: Self.refusal("the token is missing: give it in HYPHA_TOKEN, or type it at a terminal"))
+            : given
+        var client = HTTPClient(node, token: token)
+        var authority: String?
+        if node.isSecure {
+            let found = try Self.fetchAuthority(of: token, from: node)
+            let isPrivate = NameConstraints([node.target.host]).permits(node.target.host)
+            if usesSystemAuthorities || !isPrivate {
+                client.trust = .system(andFile: nil)
+            } else if let found {
+                client.trust = .only(found)
+            } else {
+                throw Problem(
+                    "the token has no fingerprint with which to verify \(node); use one from `hypha token create`, or add "
+                        + "--system-ca if the node has a certificate of its own (--tls-cert)")
+            }
+            authority = found ?? ""
+        }
+        let me: JSONValue
+        do throws(ClientError) { me = try client.json("GET", "/api/access/me").0 } catch {
+            guard case .unreachable(_, let reason) = error, reason.hasPrefix("TLS:") else { throw error }
+            throw Problem(
+                "\(node) could not be verified (\(reason)), so the token was not sent. Use a private address or a name that "
+                    + "the node knows (--host). A public name or address needs --tls-cert at the node; to accept such a "
+                    + "certificate for a private one, add --system-ca")
+        }
+        try Login(node: node, token: token).save(authority: authority)
+        say("you are \(printable(me["subject"]?.plain ?? "anonymous")) at \(node)\n")
+        return 0
+    }
+
+    /// The fingerprint at the end of `hyt_[TENANT.]ID_SECRET.FINGERPRINT`; nil for other tokens.
+    private static func fingerprint(in token: String) -> String? {
+        let parts = token.split(separator: "_", maxSplits: 2, omittingEmptySubsequences: false)
+        guard parts.count == 3, parts[0] == "hyt" else { return nil }
+        let ending = parts[2].split(separator: ".")
+        return ending.count == 2 ? String(ending[1]) : nil
+    }
+
+    /// The certificate that matches the token's fingerprint, as PEM; nil if the token has no fingerprint.
+    private static func fetchAuthority(of token: String, from node: NodeURL) throws -> String? {
+        guard let wanted = fingerprint(in: token) else { return nil }
+        let library = try OpenSSL.shared.get()
+        var client = HTTPClient(node, token: "")
+        client.trust = .unverified
+        let answer = try client.ask("GET", "/authority.pem")
+        guard answer.status == 200, let found = Authority.find(library, fingerprint: wanted, in: answer.body) else {
+            throw Problem(
+                "\(node) is no node of the cluster that made this token, or it runs version 0.1.0, whose authority has no "
+                    + "name constraints; check the address and the token")
+        }
+        return found
+    }
+}
+
+/// `hypha env`: what other programs need to reach the node of the last login.
+struct EnvironmentCommand: Command {
+    static let page = HelpPage(
+        name: "env", summary: "Print variables with which other programs reach the node of your login.",
+        examples: [("env", "in a shell: eval \"$(hypha env)\"")])
+
+    func run() throws -> Int32 {
+        guard let login = Login.current else { throw Problem("there is no login; begin with hypha login URL") }
+        var variables = [("HYPHA_NODE", "\(login.node)"), ("HYPHA_TOKEN", login.token)]
+        if login.node.isSecure {
+            // For OpenSSL and curl, for Python's requests, and for Node.js.
+            variables += [
+                ("SSL_CERT_FILE", Login.bundle), ("CURL_CA_BUNDLE", Login.bundle), ("REQUESTS_CA_BUNDLE", Login.bundle),
+                ("NODE_EXTRA_CA_CERTS", Login.authority),
+            ]
+        }
+        say(variables.map { "export \($0.0)=\(shellQuoted($0.1))\n" }.joined())
+        return 0
+    }
+}

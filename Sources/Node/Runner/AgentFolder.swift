@@ -1,0 +1,101 @@
+import Client
+import Glibc
+import JSON
+import Transport
+
+/// The files of `hypha run`, and what has changed since they were looked at last.
+struct AgentFolder {
+    enum Entry: Equatable {
+        case agent(AgentProgram)
+        case workflow(name: String, definition: [UInt8])
+        case problem(String)
+    }
+
+    enum Change: Equatable {
+        case added(Entry)
+        /// Another version of the file.
+        case replaced(Entry)
+        case removed
+    }
+
+    /// Tells one version of a file from another.
+    private struct Version: Equatable {
+        let seconds: Int
+        let nanoseconds: Int
+        let size: Int
+        let inode: UInt64
+        let mode: UInt32
+    }
+
+    let path: String
+    private var known: [String: Version] = [:]
+
+    init(_ path: String) { self.path = path.hasSuffix("/") && path.count > 1 ? String(path.dropLast()) : path }
+
+    /// Looks at the folder. Files whose names begin with a dot or an underscore are no agents.
+    mutating func look() throws(Problem) -> [(file: String, change: Change)] {
+        guard let directory = opendir(path) else { throw Problem("\(path): \(systemMessage(errno))") }
+        defer { closedir(directory) }
+        var found: [String: Version] = [:]
+        while let entry = readdir(directory) {
+            let name = withUnsafePointer(to: &entry.pointee.d_name) {
+                $0.withMemoryRebound(to: CChar.self, capacity: 256) { String(cString: $0) }
+            }
+            var status = stat()
+            guard name.first != ".", name.first != "_", stat("\(path)/\(name)", &status) == 0,
+                status.st_mode & S_IFMT == S_IFREG, Self.isAgent(name, mode: status.st_mode)
+            else { continue }
+            found[name] = Version(
+                seconds: status.st_mtim.tv_sec, nanoseconds: status.st_mtim.tv_nsec, size: Int(status.st_size),
+                inode: UInt64(status.st_ino), mode: status.st_mode)
+        }
+        var changes: [(file: String, change: Change)] = []
+        for name in known.keys.sorted() where found[name] == nil { changes.append((name, .removed)) }
+        for (name, version) in found.sorted(by: { $0.key < $1.key }) where known[name] != version {
+            let entry = read(name, isExecutable: version.mode & 0o111 != 0)
+            changes.append((name, known[name] == nil ? .added(entry) : .replaced(entry)))
+        }
+        known = found
+        return changes
+    }
+
+    private static let descriptions = [".mcp.json", ".a2a.json", ".workflow.json"]
+
+    private static func isAgent(_ name: String, mode: UInt32) -> Bool {
+        mode & 0o111 != 0 || name.hasSuffix(".py") || descriptions.contains { name.hasSuffix($0) }
+    }
+
+    private func read(_ file: String, isExecutable: Bool) -> Entry {
+        let path = "\(path)/\(file)"
+        let bytes: [UInt8]
+        do throws(Problem) { bytes = try Self.beginning(of: path) } catch { return .problem("\(path): \(error)") }
+        let name = String(file.prefix { $0 != "." })
+        do throws(Problem) {
+            if let type = Self.descriptions.first(where: { file.hasSuffix($0) }) {
+                if type == ".workflow.json" { return .workflow(name: name, definition: bytes) }
+                return .agent(
+                    try AgentProgram(file: path, named: name, type: String(type.dropFirst().prefix(3)), bytes))
+            }
+            return .agent(try AgentProgram(program: path, named: name, bytes, isExecutable: isExecutable))
+        } catch {
+            return .problem("\(path): \(error)")
+        }
+    }
+
+    /// The first MiB of a file: programs may be larger.
+    private static func beginning(of path: String) throws(Problem) -> [UInt8] {
+        let descriptor = open(path, O_RDONLY | O_CLOEXEC)
+        guard descriptor >= 0 else { throw Problem(systemMessage(errno)) }
+        defer { close(descriptor) }
+        var bytes: [UInt8] = []
+        var chunk = [UInt8](repeating: 0, count: 65_536)
+        while bytes.count < 1 << 20 {
+            let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
+            if count < 0, errno == EINTR { continue }
+            guard count >= 0 else { throw Problem(systemMessage(errno)) }
+            if count == 0 { break }
+            bytes += chunk[..<count]
+        }
+        return bytes
+    }
+}

@@ -1,0 +1,150 @@
+import Client
+import JSON
+
+/// The settings in the first lines of a program: `# hypha: capabilities=writing,summaries max=2 timeout=60s`.
+struct SettingsComment: JSONRecord {
+    enum Mode: String, CaseIterable, Sendable { case once, serve, python }
+
+    var capabilities: String?
+    var description: String?
+    var maximum = 1
+    var timeoutMs: UInt64 = 300_000
+    var mode: Mode?
+
+    static let fields: [JSONField<Self>] = [
+        .field("capabilities", \.capabilities, .optional(.text(bytes: 1...Int.max))),
+        .field("description", \.description, .optional(.text)),
+        .field("max", \.maximum, .word(read: { try Read.integer(1...1_000)($0) }, write: { "\($0)" })),
+        .field(
+            "timeout", \.timeoutMs, .word(read: { try Read.duration(1...86_400_000)($0) }, write: { durationText($0) })),
+        .field("mode", \.mode, .optional(.choice)),
+    ]
+
+    private static let commentMarks = "#/-*;%<>!"
+
+    init() {}
+
+    init(program text: [UInt8]) throws(Problem) {
+        let lines = text.prefix(8_192).split(separator: UInt8(ascii: "\n")).prefix(20)
+        do throws(NodeError) {
+            var settings: [(key: String, value: JSONValue)] = []
+            for line in lines { settings += try Self.settings(in: String(decoding: line, as: UTF8.self)) }
+            try self.init(json: .object(settings))
+        } catch {
+            throw Problem("hypha: \(error.problem)")
+        }
+    }
+
+    private static func settings(in line: String) throws(NodeError) -> [(key: String, value: JSONValue)] {
+        func isPunctuation(_ text: Substring) -> Bool {
+            text.allSatisfy { commentMarks.contains($0) || " \t'\"".contains($0) }
+        }
+        guard let mark = line.firstRange(of: "hypha:"), isPunctuation(line[..<mark.lowerBound]) else { return [] }
+        var rest = line[mark.upperBound...]
+        var found: [(key: String, value: JSONValue)] = []
+        // A description runs to the end of the line.
+        if let about = rest.firstRange(of: "description=") {
+            found.append(("description", .string(trimmed(rest[about.upperBound...]))))
+            rest = rest[..<about.lowerBound]
+        }
+        var strayWord: Substring?
+        // Words of punctuation end a comment, such as `-->`.
+        for word in rest.split(whereSeparator: { " \t\r".contains($0) }) where !isPunctuation(word) {
+            let parts = word.split(separator: "=", maxSplits: 1)
+            if parts.count == 2 {
+                found.append((String(parts[0]), .string(String(parts[1]))))
+            } else {
+                strayWord = strayWord ?? word
+            }
+        }
+        // Outside a comment, a line without any setting is code, such as `hypha: Hypha`.
+        let isComment = line[..<mark.lowerBound].contains { commentMarks.contains($0) }
+        if let strayWord, isComment || !found.isEmpty {
+            throw .invalid("\(strayWord): expected KEY=VALUE; the keys are \(fieldNames.joined(separator: ", "))")
+        }
+        return found
+    }
+}
+
+extension JSONType {
+    /// A string that is read like the value of a flag.
+    fileprivate static func word(
+        read: @escaping @Sendable (String) throws -> Value, write: @escaping @Sendable (Value) -> String
+    ) -> Self {
+        JSONType<String>.text.converting(
+            read: { text in
+                do { return try read(text) } catch let error as BadValue {
+                    throw NodeError.expected(error.expected, found: .string(text))
+                }
+            }, write: write)
+    }
+}
+
+/// `NAME.mcp.json`: how to start a server of the Model Context Protocol.
+struct MCPServerFile: JSONRecord {
+    var command = ""
+    var arguments: [String] = []
+    var environment: [Name: String] = [:]
+    var maximum = 4
+
+    static let fields: [JSONField<Self>] = [
+        .field("command", \.command, .text),
+        .field("args", \.arguments, .list(of: .text)),
+        .field("env", \.environment, .map(of: .text)),
+        .field("max", \.maximum, .integer(1...1_000)),
+    ]
+
+    func validate() throws(NodeError) {
+        if command.isEmpty { throw .invalid("command: required, the program that speaks MCP on its standard input") }
+    }
+}
+
+/// `NAME.a2a.json`: the card that a remote agent publishes, to which `max` may be added.
+struct AgentCardFile: JSONRecord {
+    struct Interface: JSONRecord {
+        var url = ""
+        static let fields: [JSONField<Self>] = [.required("url", \.url, .text)]
+    }
+
+    struct Skill: JSONRecord {
+        var id = ""
+        static let fields: [JSONField<Self>] = [.required("id", \.id, .text)]
+    }
+
+    var url = ""
+    var interfaces: [Interface] = []
+    var skills: [Skill] = []
+    var description = ""
+    var maximum = 4
+
+    static let fields: [JSONField<Self>] = [
+        .field("url", \.url, .text),
+        .field("supportedInterfaces", \.interfaces, .list(of: partOfCard())),
+        .field("skills", \.skills, .list(of: partOfCard())),
+        .field("description", \.description, .text),
+        .field("max", \.maximum, .integer(1...1_000)),
+    ]
+
+    /// The other fields of an `AgentCard` (A2A 0.3 and 1.0). They describe the agent and are not settings, so a card can
+    /// be saved unchanged.
+    private static let descriptiveFields: Set = [
+        "name", "version", "provider", "iconUrl", "documentationUrl", "protocolVersion", "preferredTransport",
+        "additionalInterfaces", "capabilities", "defaultInputModes", "defaultOutputModes", "security",
+        "securitySchemes",
+        "securityRequirements", "signatures", "supportsAuthenticatedExtendedCard",
+    ]
+
+    private static func partOfCard<Part: JSONRecord>() -> JSONType<Part> {
+        JSONType<JSONValue>.object.converting(read: { try Part(json: $0, .ignoringUnknownFields) }, write: { $0.json })
+    }
+
+    static func normalized(_ json: JSONValue) -> JSONValue {
+        guard case .object(let given) = json else { return json }
+        return .object(given.filter { !descriptiveFields.contains($0.key) })
+    }
+
+    mutating func validate() throws(NodeError) {
+        url = interfaces.first?.url ?? url
+        if url.isEmpty { throw .invalid("url: required, where the agent answers, as in the card that it publishes") }
+    }
+}

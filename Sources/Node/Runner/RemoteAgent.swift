@@ -1,0 +1,63 @@
+import Client
+import JSON
+import Transport
+
+/// An agent elsewhere that speaks A2A: each task is one message, and its answer the result (A2A specification 0.3 and 1.0, section
+/// "SendMessage").
+struct RemoteAgent {
+    private let url: String
+
+    init(_ url: String) { self.url = url }
+
+    func perform(_ task: JSONValue, timeoutMs: Int) -> TaskOutcome {
+        let scheme = url.hasPrefix("https://") ? 8 : 7
+        let slash = url.dropFirst(scheme).firstIndex(of: "/") ?? url.endIndex
+        guard let node = try? NodeURL.read(String(url[..<slash])) else {
+            return .failure("\(url) is no address: expected http:// or https:// and a host", retry: false)
+        }
+        let path = slash == url.endIndex ? "/" : String(url[slash...])
+        let text = task["input"]?.string ?? String(decoding: (task["input"] ?? .null).encoded(), as: UTF8.self)
+        // The names differ from version to version; an agent knows one of them.
+        for (method, role, part) in [
+            ("SendMessage", "ROLE_USER", [("text", .string(text))]),
+            ("message/send", "user", [("kind", "text"), ("text", .string(text))]),
+        ] as [(String, String, [(key: String, value: JSONValue)])] {
+            let message = JSONValue.object([
+                ("messageId", .string(UUID(random: Entropy.next(), Entropy.next()).text)), ("role", .string(role)),
+                ("parts", .array([.object(part)])), ("kind", "message"),
+            ])
+            let body = JSONValue.object([
+                ("jsonrpc", "2.0"), ("id", .number(1)), ("method", .string(method)),
+                ("params", .object([("message", message)])),
+            ])
+            var client = HTTPClient(node, token: "")
+            client.answerMs = timeoutMs
+            let answer: JSONValue
+            do throws(ClientError) { answer = try client.json("POST", path, body: body.encoded()).0 } catch {
+                return .failure("\(error)")
+            }
+            if let error = answer["error"], error != .null {
+                // No such method.
+                if error["code"]?.double == -32601, method == "SendMessage" { continue }
+                return .failure(error["message"]?.plain ?? "it refuses")
+            }
+            return Self.outcome(of: answer["result"] ?? .null)
+        }
+        return .failure("it speaks another protocol")
+    }
+
+    private static func outcome(of result: JSONValue) -> TaskOutcome {
+        let task = result["task"] ?? result
+        func texts(_ parts: JSONValue?) -> String {
+            (parts?.elements ?? []).compactMap { $0["text"]?.string }.joined(separator: "\n")
+        }
+        let state = task["status"]?["state"]?.string?.lowercased() ?? "completed"
+        guard state.hasSuffix("completed") else {
+            let said = texts(task["status"]?["message"]?["parts"])
+            return .failure(said.isEmpty ? "its task is \(state)" : said)
+        }
+        let artifacts = (task["artifacts"]?.elements ?? []).map { texts($0["parts"]) }.joined(separator: "\n")
+        let message = texts((result["message"] ?? result)["parts"])
+        return .result(TaskOutcome.value(Array((artifacts.isEmpty ? message : artifacts).utf8)))
+    }
+}

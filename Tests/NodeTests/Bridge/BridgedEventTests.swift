@@ -1,0 +1,40 @@
+import JSON
+import Testing
+
+@testable import Bridge
+
+@Suite("Events that cross a bridge")
+struct BridgedEventTests {
+    private static func value(_ text: String) throws -> JSONValue { try JSONValue(Array(text.utf8)) }
+
+    @Test("stay the same whichever way they take, and never come back")
+    func ways() throws {
+        let event = try Self.value(
+            #"{"id":"i","topic":"t","data":{"seq":1},"timestamp":"then","origin":"n1","replica":"r","seq":7,"stamp":"s"}"#
+        )
+        let shared = try #require(BridgedEvent.make(of: event, from: "a", to: "b"))
+        let wanted = #"{"id":"i","topic":"t","data":{"seq":1},"cell":{"name":"a","timestamp":"then"}}"#
+        #expect(shared == (try Self.value(wanted)))
+        // A node of b has added what it adds.
+        guard case .object(let members) = shared else { return }
+        let stored = JSONValue.object(members + [("timestamp", "later"), ("origin", "n2"), ("seq", .number(3))])
+        #expect(BridgedEvent.make(of: stored, from: "b", to: "c") == BridgedEvent.make(of: event, from: "a", to: "c"))
+        #expect(BridgedEvent.make(of: stored, from: "b", to: "a") == nil)
+    }
+
+    @Test("must match the bridge's own filter")
+    func filtering() throws {
+        let filter = BridgeFilter(topics: ["jobs.>", "a.*.c"], scopes: ["ui"])
+        for text in [#"{"topic":"jobs.a.b"}"#, #"{"topic":"a.b.c"}"#, #"{"scope":"ui","topic":"pay"}"#] {
+            let event = try Self.value(text)
+            #expect(filter.includes(event), "\(text)")
+        }
+        for text in [
+            #"{"topic":"jobs"}"#, #"{"topic":"a.b.c.d"}"#, #"{"topic":"ui"}"#, #"{"scope":"jobs.a"}"#,
+            #"{"topic":"jobs.a","scope":"pay"}"#, #"{"topic":7}"#, "{}",
+        ] {
+            let event = try Self.value(text)
+            #expect(!filter.includes(event), "\(text)")
+        }
+    }
+}
