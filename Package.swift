@@ -54,7 +54,7 @@ let features: [Target] = [
     adapter("MCP"),
     adapter("A2A"),
     adapter("NATS"),
-    adapter("Aethermind", uses: ["Workflows", "Tasks", "Spending"]),
+    adapter("Aethermind", uses: ["Workflows", "Spending"]),
     adapter("Soorma", "Soorma/Shared"),
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
     adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
@@ -73,6 +73,9 @@ let importingFeatures = SwiftSetting.unsafeFlags(
 
 let system: [Target.Dependency] = ["JSON", "Transport", "CEpoll"]
 
+/// The clients of a cluster and the daemons that are built on them.
+let programs: [Target.Dependency] = ["Client", "Gateway", "Runner", "Bridge"]
+
 let package = Package(
     name: "hypha",
     products: [
@@ -90,9 +93,14 @@ let package = Package(
         module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
         module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search"]),
         module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
-        module("Commands", uses: system, embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
+        module("Client", uses: system, embeds: ["Libraries/hypha.py", "Libraries/hypha.mjs"]),
+        module("Gateway", uses: system + ["Client"]),
+        module("Runner", uses: system + ["Client"]),
+        module("Bridge", uses: system + ["Client"]),
+        module("Commands", uses: system + programs),
         .executableTarget(
-            name: "Server", dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Commands", "Console", "Access", "NATS"],
+            name: "Server",
+            dependencies: kit + ["NodeCore", "Transport", "CEpoll", "Client", "Commands", "Console", "Access", "NATS"],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],
@@ -101,7 +109,8 @@ let package = Package(
         .testTarget(name: "GossipTests", dependencies: ["CRDT", "Gossip"], swiftSettings: strict),
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
         .testTarget(
-            name: "NodeTests", dependencies: node + ["Server", "Commands", "Transport", "Fuzz", "PollsExample"],
+            name: "NodeTests",
+            dependencies: node + programs + ["Server", "Commands", "Transport", "Fuzz", "PollsExample"],
             swiftSettings: strict),
         // The targets that .ci/soak links with libFuzzer.
         .target(name: "Fuzz", dependencies: node + ["Transport"], path: "Tests/Fuzz", swiftSettings: strict),

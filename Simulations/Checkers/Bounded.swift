@@ -1,4 +1,5 @@
 import Engine
+import JSON
 import NodeCore
 
 /// What may not grow although peers come and go for ever: the most that any node ever held of it.
@@ -42,7 +43,7 @@ struct Bounded {
                         + "after \(cluster.tally[.restarts]) restarts")
             }
         }
-        mostTableBytes = max(mostTableBytes, try cluster.ask(node, .status(.cluster)).body.count)
+        mostTableBytes = max(mostTableBytes, try cluster.ask(node, .get("/api/cluster")).body.count)
     }
 
     /// The most of everything, a line each.

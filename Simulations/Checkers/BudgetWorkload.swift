@@ -1,7 +1,8 @@
-import Kit
 import Context
 import Engine
 import Gossip
+import JSON
+import Kit
 import NodeCore
 import Spending
 
@@ -37,13 +38,13 @@ final class BudgetWorkload: Workload {
             earlierSetBacks: cluster.setBackDisks - cluster.tally[.clones])
         budgets.append(budget)
         let body = #"{"value":{"tokens":\#(Self.limit),"per":"\#(budget.isDaily ? "day" : "total")"}}"#
-        cluster.send(.context(.set(namespace: "budgets", key: budget.agent)), body, by: node.operatorClaim, to: node)
+        cluster.send(.put("/api/context/budgets/\(budget.agent)"), body, by: node.operatorClaim, to: node)
     }
 
     private func reserve(_ budget: Budget, at node: Node) {
         let (amount, sentIn) = (1 + Int(random.below(150)), period(of: budget))
         let body = #"{"model":"m","promptTokens":\#(amount)}"#
-        cluster.send(.spending(.reserve(budget.agent)), body, by: node.operatorClaim, to: node) {
+        cluster.send(.post("/api/budgets/\(budget.agent)/reserve"), body, by: node.operatorClaim, to: node) {
             [self] (response) throws(Violation) in
             // A node that does not know the budget returns no id.
             guard response.json["id"] != nil, let sentIn, sentIn == period(of: budget) else { return }
@@ -63,9 +64,8 @@ final class BudgetWorkload: Workload {
     }
 
     func check() throws(Violation) {
-        guard let page = try? NamePage(Query([:])) else { preconditionFailure("an empty query is valid") }
         for node in cluster.running {
-            let list = try cluster.answer(.spending(.budgets(page)), at: node.index).1.array ?? []
+            let list = try cluster.answer(.get("/api/budgets"), at: node.index).1.array ?? []
             for budget in budgets {
                 let spent = budget.allowed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
                     .reduce(0) { $0 + $1.amount }

@@ -1,8 +1,9 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Graph
+import JSON
+import Kit
 import NodeCore
 
 /// Whatever a client asks, it is told the same story: lists by scope and trace, single events, signals and graph nodes
@@ -64,16 +65,16 @@ extension Cluster {
     /// Asks a node in every other way for what it has listed.
     func doors(of node: Node, _ testimony: Testimony, _ events: [JSON]) throws(Violation) {
         for scope in Crowd.scopes {
-            let list = try array(node, .events(.inScope(scope, .init(limit: 200))))
+            let list = try array(node, .get("/api/events/scope/\(scope)?limit=200"))
             try Doors.part(list, of: events, where: "scope", is: scope, most: 200)
         }
         for place in places(in: events.count) {
             let event = events[place]
             if let trace = event["trace_id"]?.text {
-                let list = try array(node, .events(.inTrace(trace, .init(limit: 200))))
+                let list = try array(node, .get("/api/events/trace/\(trace)?limit=200"))
                 try Doors.part(list, of: events, where: "trace_id", is: trace, most: 200)
             }
-            let (status, body) = try ask(node, .events(.event(id: event["id"]?.text ?? "")))
+            let (status, body) = try ask(node, .get("/api/events/\(event["id"]?.text ?? "")"))
             if status != 200 || (try? JSONReader.parse(body)) != event {
                 throw Violation("a single event is what the list says", "\(status) for \(event) at node \(node.index)")
             }
@@ -83,7 +84,7 @@ extension Cluster {
             let list = (try? JSONReader.parse(body))?.array ?? []
             for place in places(in: list.count) {
                 let (scope, pattern) = (list[place]["scope"]?.text ?? "", list[place]["pattern"]?.text ?? "")
-                let (status, body) = try ask(node, .events(.signal(scope: scope, pattern: pattern, at: at)))
+                let (status, body) = try ask(node, .get("/api/signals/\(scope)/\(pattern)", query: ["at": at]))
                 if status != 200 || (try? JSONReader.parse(body)) != list[place] {
                     throw Violation(
                         "a single signal is what the list says", "\(scope)/\(pattern) at node \(node.index)")
@@ -92,7 +93,7 @@ extension Cluster {
         }
         let graph = (try? JSONReader.parse(testimony.graph))?.array ?? []
         for place in places(in: graph.count) {
-            let (status, body) = try ask(node, .graph(.node(id: graph[place]["id"]?.text ?? "")))
+            let (status, body) = try ask(node, .get("/api/nodes/\(graph[place]["id"]?.text ?? "")"))
             if status != 200 || (try? JSONReader.parse(body)) != graph[place] {
                 throw Violation("a single graph node is what the list says", "\(graph[place]) at node \(node.index)")
             }
@@ -118,7 +119,7 @@ extension Cluster {
     /// The first, the last and one between.
     private func places(in count: Int) -> [Int] { Set([0, count / 2, count - 1]).filter { 0..<count ~= $0 }.sorted() }
 
-    private func array(_ node: Node, _ request: AnyRequest) throws(Violation) -> [JSON] {
+    private func array(_ node: Node, _ request: Request) throws(Violation) -> [JSON] {
         let (status, body) = try ask(node, request)
         guard status == 200, let list = (try? JSONReader.parse(body))?.array else {
             throw Violation("a list is answered with an array", "\(status) for \(request) at node \(node.index)")

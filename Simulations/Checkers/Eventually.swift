@@ -1,9 +1,10 @@
-import Kit
 import CRDT
 import Engine
 import Events
-import Graph
 import Gossip
+import Graph
+import JSON
+import Kit
 import NodeCore
 
 /// How one node sees one member of its cluster.
@@ -53,7 +54,7 @@ enum Eventually {
 extension Cluster {
     /// How a node sees its cluster.
     func opinions(of node: Node) throws(Violation) -> [Opinion] {
-        let (status, body) = try ask(node, .status(.cluster))
+        let (status, body) = try ask(node, .get("/api/cluster"))
         guard status == 200 else { throw Violation("/api/cluster answers 200", "\(status) at node \(node.index)") }
         return try Eventually.opinions(body)
     }
@@ -95,7 +96,7 @@ extension Cluster {
         if openErrands > 0 { return "\(openErrands) errands are open" }
         var expected: [String: JSON] = [:]
         for node in running {
-            let (status, body) = try ask(node, .status(.health(.init())))
+            let (status, body) = try ask(node, .get("/health"))
             if status != 200, node.state == .up {
                 try silent(node, health: body)
                 return "node \(node.index): \(String(decoding: body, as: UTF8.self))"

@@ -1,9 +1,10 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Gossip
 import Graph
+import JSON
+import Kit
 import NodeCore
 
 /// What one node answers when all is over.
@@ -217,7 +218,7 @@ extension Cluster {
         testimony.leads = node.core?.engine.cluster.log.leads ?? Leads()
         var before: String?
         repeat {
-            let (status, body) = try ask(node, .events(.newest(.init(limit: 500, before: before))))
+            let (status, body) = try ask(node, .get("/api/events?limit=500", query: ["before": before]))
             let page = testimony.pages.count
             let next: String?
             if let other, other.pages.indices.contains(page), status == 200, other.pages[page] == body {
@@ -234,7 +235,7 @@ extension Cluster {
             before = next
         } while before != nil && testimony.pages.count < 1_000
         for (place, topic) in Crowd.allTopics.enumerated() {
-            let (status, body) = try ask(node, .events(.onTopic(topic, .init(limit: 100_000))))
+            let (status, body) = try ask(node, .get("/api/events/topic/\(topic)?limit=100000"))
             if let other, other.topics[place].body == body {
                 testimony.topics.append(other.topics[place])
                 continue
@@ -251,7 +252,7 @@ extension Cluster {
                 other?.signals[place].at
                 ?? (minutes < 0 ? (dawnMs + wallMs) / 2 : wallMs + UInt64(minutes) * 60_000)
             let (status, body) = try ask(
-                node, .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: at)))
+                node, .get("/api/signals", query: ["at": at]))
             // What is now for everybody else is long ago for a node whose clock is far ahead.
             let isFarAhead = node.skewMs + 2_000 > Int64(clamping: options.operationsMs)
             let mayBeGone = minutes < 0 || minutes == 0 && isFarAhead
@@ -262,10 +263,10 @@ extension Cluster {
             }
             testimony.signals.append((at, status == 200 ? body : nil))
         }
-        let (status, graph) = try ask(node, .graph(.nodes(limit: 10_000)))
+        let (status, graph) = try ask(node, .get("/api/nodes?limit=10000"))
         guard status == 200 else { throw Violation("GET /api/nodes answers 200", "\(status) at node \(node.index)") }
         testimony.graph = graph
-        testimony.metrics = Finally.metrics(try ask(node, .status(.metrics(.init()))).body)
+        testimony.metrics = Finally.metrics(try ask(node, .get("/metrics")).body)
         return testimony
     }
 

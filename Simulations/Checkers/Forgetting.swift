@@ -1,9 +1,10 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Gossip
 import Graph
+import JSON
+import Kit
 import NodeCore
 
 /// What a cluster that has come to rest gives up: the logs of writers that are gone are no longer named, removals and
@@ -78,8 +79,8 @@ extension Cluster {
     private func readings(at: UInt64) throws(Violation) -> [[UInt8]] {
         var readings: [[UInt8]] = []
         for node in running {
-            let signals = try ask(node, .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: at)))
-            readings.append(try ask(node, .graph(.nodes(limit: 10_000))).body + signals.body)
+            let signals = try ask(node, .get("/api/signals", query: ["at": at]))
+            readings.append(try ask(node, .get("/api/nodes?limit=10000")).body + signals.body)
         }
         return readings
     }
@@ -94,10 +95,10 @@ extension Cluster {
             .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
         ]
         if complete.contains(where: { $0.rawValue == status }) { return }
-        let reads: [AnyRequest] = [
-            .events(.newest(.init(limit: 1))), .graph(.nodes(limit: 1)),
-            .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)),
-            .events(.inScope(Crowd.scopes[0], .init(limit: 1))),
+        let reads: [Request] = [
+            .get("/api/events?limit=1"), .get("/api/nodes?limit=1"),
+            .get("/api/signals"),
+            .get("/api/events/scope/\(Crowd.scopes[0])?limit=1"),
         ]
         for read in reads {
             let (status, _) = try ask(node, read)
@@ -111,7 +112,7 @@ extension Cluster {
         for node in running where !node.isPaused && node.state == .up {
             // A disk that is busy keeps even a refusal back, and so does one that was full before the start was on it.
             let holdsBack = node.disk.map { $0.isBusy || node.commitsSynced == 0 } ?? false
-            let (status, body) = try ask(node, .status(.health(.init())))
+            let (status, body) = try ask(node, .get("/health"))
             if status != 200, !holdsBack { try silent(node, health: body) }
         }
         try nobodyOverestimated()
@@ -183,12 +184,12 @@ extension Cluster {
 
     /// How a node sees its cluster, asked while it carries out something.
     private func opinionsAside(of node: Node) throws(Violation) -> [Opinion] {
-        guard let body = look(node, .status(.cluster)) else { return [] }
+        guard let body = look(node, .get("/api/cluster")) else { return [] }
         return try Eventually.opinions(body)
     }
 
     /// What a node shows at this moment, whatever it is doing; nil if it does not run.
-    func look(_ node: Node, _ request: AnyRequest) -> [UInt8]? {
+    func look(_ node: Node, _ request: Request) -> [UInt8]? {
         node.isRunning ? node.core!.look(request, now: node.clock(at: now)).body : nil
     }
 }

@@ -1,8 +1,9 @@
 import CRDT
 import Chats
 import Context
-import Kit
 import Engine
+import JSON
+import Kit
 import NodeCore
 
 /// What must hold among agents whenever a node answers one of them.
@@ -44,12 +45,12 @@ extension Cluster {
     }
 
     private func speaker(of chat: String, at node: Node) -> Speaker? {
-        let json = look(node, .turns(.speaker(chat: chat))).flatMap { try? JSONReader.parse($0) }
+        let json = look(node, .get("/api/chats/\(chat)/speaker")).flatMap { try? JSONReader.parse($0) }
         return json?["current_speaker"]?.text.map { Speaker(name: $0, token: json?["token"]) }
     }
 
     private func parts(at node: Node) -> JSON? {
-        let entry = look(node, .context(.value(namespace: SocialAct.namespace, key: SocialAct.parts)))
+        let entry = look(node, .get("/api/context/\(SocialAct.namespace)/\(SocialAct.parts)"))
         return entry.flatMap { try? JSONReader.parse($0) }?["value"]
     }
 
@@ -75,7 +76,7 @@ extension Cluster {
 
     /// Whether a node shows a part of a batch.
     func isHalfABatch(_ node: Node) -> Violation? {
-        let pairs = AnyRequest.context(.entries(namespace: SocialAct.pairs, after: nil, limit: 10, withValues: true))
+        let pairs = Request.get("/api/context/\(SocialAct.pairs)?limit=10&values=true")
         // Where a disk was harmed, a node may go on with a part.
         guard !hadHoles, let json = look(node, pairs).flatMap({ try? JSONReader.parse($0) }) else {
             return nil

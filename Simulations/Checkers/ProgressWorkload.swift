@@ -2,6 +2,7 @@ import Chats
 import Context
 import Engine
 import Gossip
+import JSON
 import Mailboxes
 import NodeCore
 import Tasks
@@ -36,7 +37,7 @@ final class ProgressWorkload: Workload {
                 return cluster.fail("a healthy node acknowledges local writes", detail)
             }
             guard cluster.now > at + Self.writeLimitUs * 2 / 3 else { continue }
-            cluster.send(.context(.set(namespace: Self.name, key: "n\(index)")), #"{"value":1}"#, to: node) {
+            cluster.send(.put("/api/context/\(Self.name)/\("n\(index)")"), #"{"value":1}"#, to: node) {
                 [self] response in
                 if response.isSuccess { progress[index]?.at = cluster.now } else { lastRefusal[index] = response.json }
             }
@@ -63,7 +64,7 @@ final class ProgressWorkload: Workload {
 
     /// Makes a node the coordinator of a task, a chat and a mailbox, harms it, and uses all three at every other node.
     func replaceCoordinator(_ victim: Node, after fault: Fault) throws(Violation) {
-        let take = AnyRequest.mailboxes(.take(agent: Self.name, type: nil, most: 1))
+        let take = Request.post("/api/bus/mailbox/\(Self.name)/take?max=1")
         cluster.createTaskAndChat(Self.name, isStrict: false, slotMs: 86_400_000, at: victim) { _ in }
         cluster.send(take, to: victim)
         try cluster.run(milliseconds: 1_000)
@@ -71,16 +72,16 @@ final class ProgressWorkload: Workload {
 
         cluster.strike(fault)
         let body = #"{"agent_id":"\#(Self.name)"}"#
-        let requests = [(AnyRequest.tasks(.claim(Self.name)), body), (.turns(.ask(chat: Self.name)), body), (take, "")]
+        let requests = [(Request.post("/api/tasks/\(Self.name)/claim"), body), (.post("/api/chats/\(Self.name)/speaker/request"), body), (take, "")]
         // One write fills the disk, so that the first request is not decided in the space that was left.
-        cluster.send(.context(.set(namespace: Self.name, key: "fault")), #"{"value":1}"#, to: victim)
+        cluster.send(.put("/api/context/\(Self.name)/fault"), #"{"value":1}"#, to: victim)
         for node in cluster.running where node !== victim {
             for (request, body) in requests { try succeeds(request, body, at: node, during: fault) }
         }
     }
 
     /// Repeats a request until it succeeds.
-    private func succeeds(_ request: AnyRequest, _ body: String, at node: Node, during fault: Fault) throws(Violation) {
+    private func succeeds(_ request: Request, _ body: String, at node: Node, during fault: Fault) throws(Violation) {
         var last: Response?
         try cluster.eventually("healthy nodes replace a harmed coordinator", withinMs: Self.coordinatorLimitMs) {
             (cluster) throws(Violation) in

@@ -4,6 +4,7 @@ import Context
 import Engine
 import Gossip
 import Graph
+import JSON
 import Mailboxes
 import NodeCore
 import Soorma
@@ -16,7 +17,7 @@ import Tasks
 /// must answer as before.
 extension Cluster {
     /// A question and its name, for people.
-    typealias View = (name: String, request: AnyRequest)
+    typealias View = (name: String, request: Request)
 
     /// Everything that a service shows of what it has made from the log.
     private static let remembered: [View] = societyViews + plain + perAgent
@@ -24,35 +25,29 @@ extension Cluster {
     private static let plain: [View] = [
         (
             "agents that can dig",
-            .agents(.manifests(status: nil, resource: SocialAct.skill, capability: nil, after: nil, limit: 100))
+            .get("/api/manifests?limit=100", query: ["resource": SocialAct.skill])
         ),
         (
             "active agents",
-            .agents(.manifests(status: "active", resource: nil, capability: nil, after: nil, limit: 100))
+            .get("/api/manifests?status=active&limit=100")
         ),
-        ("chats", .chats(.chats(agent: nil, before: nil, limit: 100))),
-        ("open tasks", .tasks(.tasks(status: "open", skill: nil, agent: nil, before: nil, limit: 100))),
-        ("namespaces", .context(.namespaces(after: nil, limit: 100))),
-        ("graph", .graph(.nodes(limit: 10_000))),
-        (
-            "Soorma's agents",
-            .soormaRegistry(
-                .agents(id: nil, name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: true))
-        ),
-        ("Soorma's event types", .soormaRegistry(.events(name: nil, topic: nil))),
-        ("Soorma's schemas", .soormaRegistry(.schemas(owner: nil))),
-        ("Soorma's plans", .soormaMemory(.memory(.plans(status: nil, session: nil, limit: 100), Tenancy()))),
-        ("Soorma's sessions", .soormaMemory(.memory(.sessions(limit: 100), Tenancy()))),
+        ("chats", .get("/api/chats?limit=100")),
+        ("open tasks", .get("/api/tasks?status=open&limit=100")),
+        ("namespaces", .get("/api/context?limit=100")),
+        ("graph", .get("/api/nodes?limit=10000")),
+        ("Soorma's agents", .get("/v1/agents?include_expired=true")),
+        ("Soorma's event types", .get("/v1/events")), ("Soorma's schemas", .get("/v1/schemas")),
+        ("Soorma's plans", .get("/v1/memory/plans?limit=100")), ("Soorma's sessions", .get("/v1/memory/sessions?limit=100")),
     ]
 
     /// What counts messages, of which a short log says less to whoever reads it again.
     private static let counting: [View] = [
         (
             "registered agents",
-            .agents(.registered(type: nil, status: nil, capability: nil, after: nil, limit: 100))
+            .get("/api/registry/agents?limit=100")
         ),
-        ("the least busy agent", .agents(.leastBusy(capability: nil, key: nil))),
-        ("message counts", .mailboxes(.stats)),
+        ("the least busy agent", .get("/api/registry/least-busy")),
+        ("message counts", .get("/api/bus/stats")),
     ]
 
     /// The same for each agent.
@@ -60,10 +55,10 @@ extension Cluster {
         Society.agents.flatMap { agent -> [View] in
             let name = SocialAct.name(agent)
             return [
-                ("chats of \(name)", .chats(.chats(agent: name, before: nil, limit: 100))),
-                ("unread messages of \(name)", .chats(.unread(agent: name))),
-                ("tasks of \(name)", .tasks(.tasks(status: nil, skill: nil, agent: name, before: nil, limit: 100))),
-                ("count of messages to \(name)", .mailboxes(.count(agent: name, type: nil))),
+                ("chats of \(name)", .get("/api/chats?limit=100", query: ["agent": name])),
+                ("unread messages of \(name)", .get("/api/agents/\(name)/unread")),
+                ("tasks of \(name)", .get("/api/tasks?limit=100", query: ["agent_id": name])),
+                ("count of messages to \(name)", .get("/api/bus/count", query: ["agent": name])),
             ]
         }
     }
@@ -102,7 +97,7 @@ extension Cluster {
         return nil
     }
 
-    private func answer(of node: Node, _ request: AnyRequest) -> [UInt8] {
+    private func answer(of node: Node, _ request: Request) -> [UInt8] {
         guard node.isRunning else { return [] }
         let (status, body) = node.core!.look(request, now: node.clock(at: now))
         return Array("\(status) ".utf8) + body

@@ -1,8 +1,9 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Gossip
+import JSON
+import Kit
 import NodeCore
 
 /// What a client with a cursor is promised over its whole life, at however many nodes: every event that it asked for,
@@ -138,7 +139,7 @@ extension Cluster {
         }
         // Who has read a peer's state may hold single events of a log that it has not.
         guard let session = client.session, session.isOpen, !nodes[session.node].witness.missesHistory,
-            let list = look(nodes[session.node], .events(.newest(.init(limit: 500)))).flatMap({
+            let list = look(nodes[session.node], .get("/api/events?limit=500")).flatMap({
                 try? JSONReader.parse($0)
             })
         else { return nil }

@@ -33,7 +33,7 @@ final class RivalClaims {
         guard !isExcused, let node = cluster.anyNode(&random) else { return }
         guard isPosted else { return post(at: node) }
         guard let agent = random.pick(Self.agents) else { return }
-        cluster.send(.tasks(.claim(Self.task)), #"{"agent_id":"\#(agent)"}"#, to: node) {
+        cluster.send(.post("/api/tasks/\(Self.task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: node) {
             [self] (response) throws(Violation) in
             guard response.isSuccess, !isExcused,
                 let untilMs = response.json["lease_until"]?.text.flatMap(ISOTime.milliseconds)
@@ -56,13 +56,13 @@ final class RivalClaims {
         let body =
             #"{"id":"\#(Self.task)","created_by":"\#(Self.agents[0])","description":"d","strict":true,"#
             + #""lease_ms":\#(Self.leaseMs),"retry_ms":0,"max_attempts":100}"#
-        cluster.send(.tasks(.post), body, to: node) { [self] in isPosted = isPosted || $0.isSuccess }
+        cluster.send(.post("/api/tasks"), body, to: node) { [self] in isPosted = isPosted || $0.isSuccess }
     }
 
     /// Cancels the task, so that no lease ends during the final checks.
     func settle() throws(Violation) {
         guard let node = cluster.anyNode(&random) else { return }
-        cluster.send(.tasks(.cancel(Self.task)), "{}", to: node)
+        cluster.send(.delete("/api/tasks/\(Self.task)"), "{}", to: node)
         try cluster.run(milliseconds: 1_000)
     }
 }

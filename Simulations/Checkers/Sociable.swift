@@ -4,6 +4,8 @@ import CRDT
 import Chats
 import Context
 import Engine
+import JSON
+import Kit
 import Mailboxes
 import NodeCore
 import Tasks
@@ -16,31 +18,30 @@ extension Cluster {
         var views: [View] = [
             (
                 "manifests",
-                .agents(.manifests(status: nil, resource: nil, capability: nil, after: nil, limit: 100))
+                .get("/api/manifests?limit=100")
             ),
-            ("tasks", .tasks(.tasks(status: nil, skill: nil, agent: nil, before: nil, limit: 100))),
-            ("accounts", .accounts(.accounts(after: nil, limit: 100))),
+            ("tasks", .get("/api/tasks?limit=100")),
+            ("accounts", .get("/api/accounts?limit=100")),
             (
                 "context",
-                .context(
-                    .entries(namespace: SocialAct.namespace, after: nil, limit: 100, withValues: true))
+                .get("/api/context/\(SocialAct.namespace)?limit=100&values=true")
             ),
         ]
         for chat in Society.chats {
-            views.append(("chat \(chat)", .chats(.chat(chat))))
+            views.append(("chat \(chat)", .get("/api/chats/\(chat)")))
             views.append(
                 (
                     "messages of \(chat)",
-                    .chats(.messages(chat: chat, after: nil, before: nil, limit: 10_000))
+                    .get("/api/chats/\(chat)/messages?limit=10000")
                 ))
-            views.append(("speaker of \(chat)", .turns(.speaker(chat: chat))))
+            views.append(("speaker of \(chat)", .get("/api/chats/\(chat)/speaker")))
         }
         for agent in Society.agents {
-            views.append(("reputation of \(agent)", .tasks(.reputation(agent: SocialAct.name(agent)))))
+            views.append(("reputation of \(agent)", .get("/api/agents/\(SocialAct.name(agent))/reputation")))
             views.append(
-                ("messages for \(agent)", .mailboxes(.peek(agent: SocialAct.name(agent), type: nil, most: 1_000))))
+                ("messages for \(agent)", .get("/api/bus/peek?max=1000", query: ["agent": SocialAct.name(agent)])))
         }
-        views.append((allMail, .mailboxes(.history(agent: nil, since: nil, limit: 10_000))))
+        views.append((allMail, .get("/api/bus/history?limit=10000")))
         return views
     }
 
@@ -62,7 +63,7 @@ extension Cluster {
     /// A turn that somebody has or waits for, as the first node shows it.
     private func openTurn() -> String? {
         for chat in Society.chats {
-            let speaker = running.first.flatMap { look($0, .turns(.speaker(chat: chat))) }
+            let speaker = running.first.flatMap { look($0, .get("/api/chats/\(chat)/speaker")) }
                 .flatMap { try? JSONReader.parse($0) }
             // In some stories turns last longer than anybody waits.
             guard let speaker, speaker["slot_ms"] == .number(Double(Society.slotMs)) else { continue }
@@ -313,12 +314,7 @@ extension Cluster {
     }
 }
 
-extension AnyRequest {
+extension Request {
     /// Whether another node may have to decide it.
-    var mayBeForwarded: Bool {
-        switch self {
-        case .turns, .tasks: true
-        default: false
-        }
-    }
+    var mayBeForwarded: Bool { ["turns", "tasks"].contains(endpoint?.operation.tag.label) }
 }

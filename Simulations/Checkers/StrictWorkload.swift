@@ -1,6 +1,7 @@
 import Chats
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -50,14 +51,14 @@ final class StrictWorkload: Workload {
         guard !cut.cuts.isEmpty else { return }
         let body = #"{"agent_id":"\#(Self.name)"}"#
         for other in cluster.nodes where random.oneIn(2) {
-            cluster.send(.tasks(.claim(Self.name)), body, to: other) { [self] (response) throws(Violation) in
+            cluster.send(.post("/api/tasks/\(Self.name)/claim"), body, to: other) { [self] (response) throws(Violation) in
                 if response.isSuccess { try noteGrant(of: "task", response) }
             }
         }
         // A turn that began before the cut may still be running.
         guard cluster.now > cut.since + 2_000 * UInt64(Self.slotMs) else { return }
         awaitsTurn = true
-        cluster.send(.turns(.ask(chat: Self.name)), body, to: node) { [self] (response) throws(Violation) in
+        cluster.send(.post("/api/chats/\(Self.name)/speaker/request"), body, to: node) { [self] (response) throws(Violation) in
             guard response.json["granted"] == .bool(true), response.json["strict"] == .bool(true),
                 let token = response.json["token"]?.number, turnTokens.insert(token).inserted
             else { return }
@@ -121,9 +122,9 @@ extension Cluster {
     ) {
         introduce(name, at: node)
         let common = #""id":"\#(name)","created_by":"\#(name)""#
-        send(.tasks(.post), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node)
-        send(.chats(.create), #"{\#(common),"chat_type":"group","participants":["\#(name)"]}"#, to: node)
-        send(.turns(.setRules(chat: name)), #"{"slot_ms":\#(slotMs),"strict":\#(isStrict)}"#, to: node) { response in
+        send(.post("/api/tasks"), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node)
+        send(.post("/api/chats"), #"{\#(common),"chat_type":"group","participants":["\#(name)"]}"#, to: node)
+        send(.patch("/api/chats/\(name)/speaker"), #"{"slot_ms":\#(slotMs),"strict":\#(isStrict)}"#, to: node) { response in
             if response.isSuccess { done(response.source) }
         }
     }

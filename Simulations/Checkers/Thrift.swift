@@ -1,4 +1,5 @@
 import Engine
+import JSON
 import NodeCore
 
 /// What a node does for nothing in calm weather: everything is pushed once, so nothing is asked for again and nothing
@@ -20,7 +21,7 @@ enum Thrift {
 extension Cluster {
     /// The metrics of a node, by name.
     func metrics(of node: Node) throws(Violation) -> [String: Int] {
-        Finally.metrics(try ask(node, .status(.metrics(.init()))).body)
+        Finally.metrics(try ask(node, .get("/metrics")).body)
     }
 
     /// Lets the world go on in calm weather: nobody accuses the living, and nothing is sent in vain.
@@ -41,7 +42,7 @@ extension Cluster {
             return "a link is still busy"
         }
         for node in running where !node.isPaused {
-            let (_, body) = try ask(node, .status(.health(.init())))
+            let (_, body) = try ask(node, .get("/health"))
             guard let health = try? JSONReader.parse(body) else {
                 throw Violation("/health answers an object", String(decoding: body.prefix(300), as: UTF8.self))
             }

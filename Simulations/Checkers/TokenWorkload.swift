@@ -1,6 +1,7 @@
 import Access
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Creates, uses, restricts and revokes tokens at random nodes.
@@ -32,7 +33,7 @@ final class TokenWorkload: Workload {
 
     private static let digest = [UInt8](repeating: 7, count: 32)
     private static let grant = "write topic secrets"
-    private static let probe = AnyRequest.access(.check(grant: grant, subject: nil))
+    private static let probe = Request.get("/api/access/check", query: ["grant": grant])
 
     private unowned let cluster: Cluster
     private var random: Dice
@@ -44,9 +45,9 @@ final class TokenWorkload: Workload {
         guard let node = cluster.anyNode(&random) else { return }
         guard let token = random.pick(tokens.suffix(4)), !random.oneIn(12) else { return create(at: node) }
         switch random.below(20) {
-        case 0, 1: reduce(token, to: .revoked, .revokeToken(token.id), at: node)
-        case 2: reduce(token, to: .restricted, .setRole(token.id), #"{"grants":["read topic news"]}"#, at: node)
-        case 3: reduce(token, to: .restricted, .removeRole(token.id), at: node)
+        case 0, 1: reduce(token, to: .revoked, .delete("/api/access/tokens/\(token.id)"), at: node)
+        case 2: reduce(token, to: .restricted, .put("/api/access/roles/\(token.id)"), #"{"grants":["read topic news"]}"#, at: node)
+        case 3: reduce(token, to: .restricted, .delete("/api/access/roles/\(token.id)"), at: node)
         default: for node in cluster.nodes where random.oneIn(2) { use(token, at: node) }
         }
     }
@@ -55,20 +56,20 @@ final class TokenWorkload: Workload {
         let expiresMs = random.oneIn(2) ? cluster.wallMs + 3_000 + random.below(20_000) : nil
         let token = Token(id: "t\(tokens.count)", expiresMs: expiresMs)
         tokens.append(token)
-        cluster.send(.access(.setRole(token.id)), #"{"grants":["\#(Self.grant)"]}"#, by: node.operatorClaim, to: node)
+        cluster.send(.put("/api/access/roles/\(token.id)"), #"{"grants":["\#(Self.grant)"]}"#, by: node.operatorClaim, to: node)
         let body =
             #"{"subject":"\#(token.id)","roles":["\#(token.id)"],"grants":["read cluster status"],"#
             + #""expires_at":\#(expiresMs?.description ?? "null")}"#
         let new = NewToken(id: token.id, text: "hyt_\(token.id)_secret", digest: Self.digest)
-        cluster.send(.access(.createToken(new)), body, by: node.operatorClaim, to: node) { response in
+        cluster.send(.post("/api/access/tokens").attaching(new), body, by: node.operatorClaim, to: node) { response in
             if response.isSuccess { token.created = response.source }
         }
     }
 
-    private func reduce(_ token: Token, to rights: Rights, _ request: AccessRequest, _ body: String = "", at node: Node)
+    private func reduce(_ token: Token, to rights: Rights, _ request: Request, _ body: String = "", at node: Node)
     {
         token.requested = min(token.requested, rights)
-        cluster.send(.access(request), body, by: node.operatorClaim, to: node) { response in
+        cluster.send(request, body, by: node.operatorClaim, to: node) { response in
             // With 201 the node did not know the role. That write, and those that follow only it, are concurrent with the
             // creation and may lose. They count once a node that knows the token has shown them.
             if response.status == 201 { token.hasConcurrentRole = true }

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Votes
 
@@ -38,13 +39,13 @@ final class VoteWorkload: Workload {
         guard let agent = random.pick(Self.voters), let option = random.pick(Self.options) else { return }
         let isClosed = vote.results.contains { $0.history == [node.index, node.history] }
         vote.chosen[option, default: []].insert(agent)
-        cluster.send(.votes(.cast(vote.id)), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, to: node) {
+        cluster.send(.post("/api/votes/\(vote.id)/ballots"), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, to: node) {
             (response) throws(Violation) in
             guard response.isSuccess else { return }
             if isClosed { throw Violation("a closed vote takes no ballots", "\(vote.id) at node \(node.index)") }
             vote.ballots.append((agent, response.source))
         }
-        cluster.send(.votes(.vote(vote.id, waitMs: 0)), to: node) { (response) throws(Violation) in
+        cluster.send(.get("/api/votes/\(vote.id)"), to: node) { (response) throws(Violation) in
             guard response.isSuccess else { return }
             try Self.checkCounts(vote, response.json)
             if response.json["status"] != .string("open") { vote.results.append(response) }
@@ -61,7 +62,7 @@ final class VoteWorkload: Workload {
         let body =
             #"{"id":"\#(vote.id)","question":"q","options":\#(Self.options),"voters":\#(Self.voters),"#
             + #""quorum":\#(vote.quorum),"closes_in_ms":\#(2_000 + random.below(Self.longestMs - 2_000))}"#
-        cluster.send(.votes(.open), body, to: node)
+        cluster.send(.post("/api/votes"), body, to: node)
     }
 
     private static func agents(_ list: JSON?) -> [String] { list?.array?.compactMap(\.text) ?? [] }
@@ -82,7 +83,7 @@ final class VoteWorkload: Workload {
     func settle() throws(Violation) {
         try cluster.eventually("every vote closes", withinMs: 2 * Self.longestMs + cluster.clockSpreadMs) {
             (cluster) throws(Violation) in
-            let list = try cluster.answer(.votes(.votes(chat: nil, before: nil, limit: 100)), at: 0).1
+            let list = try cluster.answer(.get("/api/votes?limit=100"), at: 0).1
             guard let open = list.array?.first(where: { $0["status"] == .string("open") }) else { return nil }
             try cluster.run(milliseconds: 1_000)
             return "\(open)"
@@ -91,7 +92,7 @@ final class VoteWorkload: Workload {
 
     func check() throws(Violation) {
         for vote in votes {
-            let request = AnyRequest.votes(.vote(vote.id, waitMs: 0))
+            let request = Request.get("/api/votes/\(vote.id)")
             let (status, json) = try cluster.answer(request, at: 0)
             try cluster.everywhere("all nodes show the same result of a vote", request) { ($0, $1) == (status, json) }
             if status == 404, vote.isBackdated ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek { continue }

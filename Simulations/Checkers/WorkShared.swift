@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Events
+import JSON
 import NodeCore
 import Queues
 
@@ -35,7 +36,7 @@ extension Cluster {
     /// Whether logs are short, and a node no longer has an event.
     private func hasLeftRetention(_ key: EventKey) -> Bool {
         options.keptEntries > 0
-            && running.contains { $0.core!.look(.events(.event(id: key.text)), now: $0.clock(at: now)).status == 404 }
+            && running.contains { $0.core!.look(.get("/api/events/\(key.text)"), now: $0.clock(at: now)).status == 404 }
     }
 
     // MARK: Redeliveries
@@ -85,7 +86,7 @@ extension Cluster {
     func noteFinishedJobs() {
         // A durable node would not respond before its disk has the data.
         for node in running where !node.isPaused && node.core!.engine.isSynced && node.disk?.capacity == nil {
-            let group = look(node, .queues(.group(Crew.name))).flatMap { try? JSONReader.parse($0) }
+            let group = look(node, .get("/api/groups/\(Crew.name)")).flatMap { try? JSONReader.parse($0) }
             var finished: [UInt64: UInt64] = [:]
             for log in group?["logs"]?.array ?? [] where log["open"] == .number(0) {
                 guard let id = log["log"]?.text.flatMap({ UInt64($0, radix: 16) }) else { continue }

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Workflows
 
@@ -45,7 +46,7 @@ final class WorkflowWorkload: Workload {
             return
         }
         let wasCompleted = completed[[node.index, node.history]]?.contains(id) ?? false
-        cluster.send(.workflows(.execution(id)), to: node) { [self] (response) throws(Violation) in
+        cluster.send(.get("/api/executions/\(id)"), to: node) { [self] (response) throws(Violation) in
             if workflow.isCompleted(response.json) {
                 completed[response.history, default: []].insert(id)
             } else if wasCompleted, response.isSuccess || response.status == 404 && !cluster.hasSkippedAWeek {
@@ -55,8 +56,8 @@ final class WorkflowWorkload: Workload {
     }
 
     private func execute(_ id: String, at node: Node) {
-        cluster.send(.workflows(.define("w")), workflow.definition(timeoutMs: 5_000), to: node)
-        cluster.send(.workflows(.execute("w", waitMs: 0)), #"{"id":"\#(id)"}"#, to: node) { [self] response in
+        cluster.send(.put("/api/workflows/w"), workflow.definition(timeoutMs: 5_000), to: node)
+        cluster.send(.post("/api/workflows/w/execute"), #"{"id":"\#(id)"}"#, to: node) { [self] response in
             if response.isSuccess { acknowledged.append((id, response.source)) }
         }
     }
@@ -64,7 +65,7 @@ final class WorkflowWorkload: Workload {
     private func askOrApprove() {
         guard random.oneIn(16), let node = cluster.anyNode(&random) else { return }
         if let id = unanswered.popLast() {
-            cluster.send(.workflows(.answer(id, step: "s")), #"{"approved":true}"#, to: node) { [self] response in
+            cluster.send(.post("/api/executions/\(id)/steps/s/answer"), #"{"approved":true}"#, to: node) { [self] response in
                 if response.isSuccess { approved.append((id, response.source)) }
             }
         } else if asked < Self.approvals.count, random.oneIn(2) {
@@ -72,7 +73,7 @@ final class WorkflowWorkload: Workload {
             let id = Self.approvals[asked]
             (asked, unanswered) = (asked + 1, [id])
             if cluster.backdatesWrites(node) { backdated.insert(id) }
-            cluster.send(.workflows(.run(waitMs: 0)), #"{"id":"\#(id)","name":"w","steps":[\#(step)]}"#, to: node)
+            cluster.send(.post("/api/executions"), #"{"id":"\#(id)","name":"w","steps":[\#(step)]}"#, to: node)
         }
     }
 
@@ -80,7 +81,7 @@ final class WorkflowWorkload: Workload {
     private func work() {
         guard started > 0, let node = cluster.anyNode(&random) else { return }
         let done = completed[[node.index, node.history]] ?? []
-        cluster.send(.workflows(.claim), SumWorkflow.claim, to: node) { [self] (response) throws(Violation) in
+        cluster.send(.post("/api/tasks/claim"), SumWorkflow.claim, to: node) { [self] (response) throws(Violation) in
             for task in response.json.array ?? [] {
                 let work = try SumWorkflow.Work(task)
                 guard !done.contains(String(work.id.prefix { $0 != ":" })) else {
@@ -99,7 +100,7 @@ final class WorkflowWorkload: Workload {
     }
 
     func settle() throws(Violation) {
-        let running = AnyRequest.workflows(.executions(workflow: nil, status: "running", before: nil, limit: 1))
+        let running = Request.get("/api/executions?status=running&limit=1")
         try cluster.eventually("each execution ends", withinMs: 100_000 + cluster.clockSpreadMs) {
             (cluster) throws(Violation) in
             let list = try cluster.answer(running, at: 0).1
@@ -107,7 +108,7 @@ final class WorkflowWorkload: Workload {
             work()
             // A deadline from a wrong clock may be far away.
             for id in Self.approvals.prefix(asked) {
-                cluster.send(.workflows(.answer(id, step: "s")), #"{"approved":true}"#, to: cluster.nodes[0])
+                cluster.send(.post("/api/executions/\(id)/steps/s/answer"), #"{"approved":true}"#, to: cluster.nodes[0])
             }
             try cluster.run(milliseconds: 200)
             return "\(list)"
@@ -117,13 +118,13 @@ final class WorkflowWorkload: Workload {
     func check() throws(Violation) {
         for (id, source) in approved where cluster.survives(source) {
             let mayBeGone = backdated.contains(id) ? cluster.hasSkippedABackdatedWeek : cluster.hasSkippedAWeek
-            try cluster.everywhere("a timeout does not overrule an approval", .workflows(.execution(id))) {
+            try cluster.everywhere("a timeout does not overrule an approval", .get("/api/executions/\(id)")) {
                 $1["status"]?.text == "completed" || $0 == 404 && mayBeGone
             }
         }
         for (id, source) in acknowledged where cluster.survives(source) {
             let mayBeGone = cluster.hasSkippedAWeek && source.at < cluster.jumped.at
-            try cluster.everywhere("an execution completes with the results of its steps", .workflows(.execution(id))) {
+            try cluster.everywhere("an execution completes with the results of its steps", .get("/api/executions/\(id)")) {
                 workflow.isCompleted($1) || $0 == 404 && mayBeGone
             }
         }
@@ -146,10 +147,10 @@ struct SumWorkflow {
         }
 
         /// The request that completes or fails the step.
-        func report(fails: Bool) -> (request: AnyRequest, body: String) {
+        func report(fails: Bool) -> (request: Request, body: String) {
             let outcome = fails ? #""reason":"no""# : #""result":\#(result)"#
             return (
-                .workflows(.report(id, fails ? .fail : .complete)),
+                .post("/api/tasks/\(id)/\(fails ? "fail" : "complete")"),
                 #"{"agent_id":"\#(agent)","token":\#(token),\#(outcome)}"#
             )
         }

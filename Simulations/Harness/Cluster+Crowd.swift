@@ -3,6 +3,7 @@ import Engine
 import Events
 import Gossip
 import Graph
+import JSON
 import NodeCore
 
 /// What agents and subscribers do, and what becomes of it.
@@ -116,11 +117,11 @@ extension Cluster {
         switch crowd.calls[call].errand {
         case .event(let place, let other):
             feed(
-                node, .request(id, .events(.post), by: .local, after: clock, ack: level),
+                node, .request(id, .postEvent, by: .local, after: clock, ack: level),
                 other ? ledger[place].otherBody! : ledger[place].body)
         case .graph(let place):
             let write = ledger.graph.writes[place]
-            feed(node, .request(id, AnyRequest(write), by: .local, after: clock, ack: level), write.body(place))
+            feed(node, .request(id, .graph(write), by: .local, after: clock, ack: level), write.body(place))
         case .social(let place):
             let act = society.ask(place, at: now)
             if trace.isWritten { trace.line(at: now, "request \(call + 1) is to \(act.what)") }
@@ -130,9 +131,9 @@ extension Cluster {
                 feed(node, .request(id, act.request, by: claim, after: clock, ack: level), act.body(place))
             }
         case .read(.event(let place)):
-            feed(node, .request(id, .events(.event(id: ledger[place].key.text)), by: .local, after: clock))
+            feed(node, .request(id, .get("/api/events/\(ledger[place].key.text)"), by: .local, after: clock))
         case .read(.graph(let graphNode, _)):
-            feed(node, .request(id, .graph(.node(id: graphNode)), by: .local, after: clock))
+            feed(node, .request(id, .get("/api/nodes/\(graphNode)"), by: .local, after: clock))
         }
     }
 
@@ -363,16 +364,15 @@ extension Cluster {
     var openErrands: Int { crowd.calls.count { !$0.isDone } }
 }
 
-extension AnyRequest {
+extension Request {
     /// The request that asks for a write to the graph.
-    init(_ write: GraphWrite) {
-        self =
+    static func graph(_ write: GraphWrite) -> Request {
             switch write.what {
-            case .node: .graph(.postNode)
-            case .retype(let id), .note(let id), .unnote(let id): .graph(.patchNode(id: id))
-            case .remove(let id): .graph(.deleteNode(id: id))
-            case .edge(let from, _): .graph(.postEdge(node: from))
-            case .cut(let from, let edge): .graph(.deleteEdges(node: from, to: edge.to, type: edge.type))
+            case .node: .post("/api/nodes")
+            case .retype(let id), .note(let id), .unnote(let id): .patch("/api/nodes/\(id)")
+            case .remove(let id): .delete("/api/nodes/\(id)")
+            case .edge(let from, _): .post("/api/nodes/\(from)/edges")
+            case .cut(let from, let edge): .delete("/api/nodes/\(from)/edges/\(edge.to)", query: ["type": edge.type])
             }
     }
 }

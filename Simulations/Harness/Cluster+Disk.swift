@@ -1,8 +1,9 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Gossip
+import JSON
+import Kit
 import NodeCore
 
 /// Durable nodes and their disks: turns, jobs and their answers, and what a node finds when it starts again.
@@ -208,9 +209,9 @@ extension Cluster {
         var before: String?
         var topics = Crowd.allTopics[...]
         while true {
-            let page = AnyRequest.events(.newest(.init(limit: 500, before: before)))
+            let page = Request.get("/api/events?limit=500", query: ["before": before])
             let topic = topics.popFirst()
-            let list = topic.map { AnyRequest.events(.onTopic($0, .init(limit: 100_000))) } ?? page
+            let list = topic.map { Request.get("/api/events/topic/\($0)?limit=100000") } ?? page
             let answer = node.core!.look(list, now: clock)
             guard answer.status == 200 else { return nil }
             let events = (try? JSONReader.parse(answer.body))?.array ?? []

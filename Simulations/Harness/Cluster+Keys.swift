@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Keys in the virtual world, and somebody who reads along: what was sent is sent again, whole or changed, at any time.
@@ -43,7 +44,7 @@ extension Cluster {
         let random = (0..<36).map { _ in UInt8(truncatingIfNeeded: faults.next()) }
         feed(
             node,
-            .request(RequestID(1 << 42), .status(.rotateKey(random: random, evict: name)), by: node.operatorClaim)
+            .request(RequestID(1 << 42), .post("/api/cluster/keys", query: ["evict": name]).attaching(KeyMaterial(random)), by: node.operatorClaim)
         )
     }
 

@@ -134,7 +134,7 @@ extension Cluster {
         // As in a real turn of the loop, plain posts are collected, and come last in one burst.
         var (posts, bodies) = ([NodeCore.BurstItem](), [UInt8]())
         for (input, bytes) in backlog {
-            guard case .request(let id, .events(.post), Claim.local, nil, .local) = input else {
+            guard case .request(let id, let request, Claim.local, nil, .local) = input, request === Request.postEvent else {
                 feed(node, input, bytes)
                 continue
             }
@@ -142,7 +142,7 @@ extension Cluster {
             bodies += bytes
         }
         tally.add(.burstPosts, posts.count)
-        if !posts.isEmpty { feed(node, .burst(.events(.post), by: .local, posts), bodies) }
+        if !posts.isEmpty { feed(node, .burst(.postEvent, by: .local, posts), bodies) }
         if node.owesDiskAnswer, let turn = node.disk?.turn { diskIsDone(node, life, turn) }
     }
 

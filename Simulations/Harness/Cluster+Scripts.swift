@@ -1,6 +1,7 @@
 import Context
 import Engine
 import Gossip
+import JSON
 import Mailboxes
 import NodeCore
 import SoormaEvents
@@ -39,9 +40,8 @@ extension Cluster {
     /// Opens an event stream as a client of the Soorma agent `digger`.
     func openSoormaClient(at index: Int) -> Worker {
         let (worker, id) = addScriptedSession(at: index, firstID: Session.streams)
-        let request = SoormaEventsRequest.stream(
-            topics: ["action-requests"], agentID: "digger-\(worker.number)", agentName: "digger")
-        feed(nodes[index], .request(RequestID(id.rawValue), .soormaEvents(request), by: .local))
+        let request = Request.get("/v1/events/stream?topics=action-requests&agent_id=digger-\(worker.number)&agent_name=digger")
+        feed(nodes[index], .request(RequestID(id.rawValue), request, by: .local))
         return worker
     }
 
@@ -150,7 +150,7 @@ extension Cluster {
 
     /// The ids of the messages that wait for `agent-1`.
     func waitingMail(at node: Int) throws(Violation) -> [String] {
-        let (_, list) = try answer(.mailboxes(.peek(agent: "agent-1", type: nil, most: 2_000)), at: node)
+        let (_, list) = try answer(.get("/api/bus/peek?agent=agent-1&max=2000"), at: node)
         return (list.array ?? []).compactMap { $0["id"]?.text }
     }
 
@@ -166,15 +166,13 @@ extension Cluster {
 
     /// Writes a key, or deletes it if there is no value.
     func writeKey(_ key: String, _ value: Int?, at node: Int) throws(Violation) {
-        let request: ContextRequest =
-            value == nil
-            ? .delete(namespace: SocialAct.namespace, key: key) : .set(namespace: SocialAct.namespace, key: key)
+        let request = Request.make(value == nil ? .delete : .put, "/api/context/\(SocialAct.namespace)/\(key)")
         let body = value.map { Array(#"{"value":\#($0)}"#.utf8) } ?? []
-        try expect(200..<300, "a partition stops no write", .context(request), body, at: node)
+        try expect(200..<300, "a partition stops no write", request, body, at: node)
     }
 
     func readKey(_ key: String, at node: Int) throws(Violation) -> (status: Int, json: JSON) {
-        try answer(.context(.value(namespace: SocialAct.namespace, key: key)), at: node)
+        try answer(.get("/api/context/\(SocialAct.namespace)/\(key)"), at: node)
     }
 
     /// Expects a value at these nodes, or 404 if there is none.

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import JSON
 import NodeCore
 import SoormaEvents
 
@@ -67,9 +68,8 @@ extension Cluster {
         node.sessions.append(session)
         worker.connected(session, at: now)
         if isStream {
-            let request = SoormaEventsRequest.stream(
-                topics: ["action-requests"], agentID: "digger-\(number)", agentName: "digger")
-            return feed(node, .request(RequestID(id.rawValue), .soormaEvents(request), by: .local))
+            let request = Request.get("/v1/events/stream?topics=action-requests&agent_id=digger-\(number)&agent_name=digger")
+            return feed(node, .request(RequestID(id.rawValue), request, by: .local))
         }
         feed(node, .sessionOpened(id, by: .local))
         let subscription =

@@ -223,6 +223,7 @@ final class Cluster {
         swap(&effects, &spare)
         let work = node.core!.engine.meter.total
         node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
+        node.core!.checkInvariants()
         let steps = node.core!.engine.meter.total - work
         if steps > Meter.stepsPerInput {
             fail("no input keeps a node from serving", "n\(node.index): \(input.summary) took \(steps) steps")
@@ -339,7 +340,7 @@ final class Cluster {
     /// Asks a node on behalf of the checkers, without a network between. It answers at once, but for what a durable node
     /// may not tell before its disk has it: for that the world goes on a little.
     func ask(
-        _ node: Node, _ request: AnyRequest, by caller: Claim = .local, _ body: [UInt8] = []
+        _ node: Node, _ request: Request, by caller: Claim = .local, _ body: [UInt8] = []
     ) throws(Violation) -> (status: UInt16, body: [UInt8]) {
         queries += 1
         queryAnswer = nil

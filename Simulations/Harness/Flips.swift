@@ -1,9 +1,10 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Gossip
 import Graph
+import JSON
+import Kit
 import NodeCore
 
 /// Single bits, flipped in data directories of many shapes: whatever is started on such a directory answers as before,
@@ -76,8 +77,8 @@ struct Flips {
         mutating func everything() -> [[UInt8]?] {
             let at = Flips.wallMs + 600_000
             return [
-                AnyRequest.events(.newest(.init(limit: 100_000))), .graph(.nodes(limit: 10_000)),
-                .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: at)),
+                Request.get("/api/events?limit=100000"), .get("/api/nodes?limit=10000"),
+                .get("/api/signals", query: ["at": at]),
             ].map { give(.request(RequestID(1), $0, by: .local)) }
         }
     }

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Writes down what a report draws: what happened, and samples of what each peer believes and lacks.
@@ -112,7 +113,7 @@ final class Recorder {
             }
             let now = node.clock(at: time)
             waitingBytes += node.core!.engine.cluster.replication.waitingBytes
-            vectors.append(look(node.core!.look(.status(.cluster), now: now).body, node, nodes, at: time))
+            vectors.append(look(node.core!.look(.get("/api/cluster"), now: now).body, node, nodes, at: time))
         }
         var heads: [String: Int] = [:]
         for vector in vectors { for (log, last) in vector ?? [:] { heads[log] = max(heads[log] ?? 0, last) } }

@@ -6,6 +6,7 @@ import Chats
 import Context
 import Engine
 import Gossip
+import JSON
 import Mailboxes
 import NodeCore
 import Tasks
@@ -63,30 +64,30 @@ struct SocialAct: Sendable {
     static let parts = "parts"
 
     /// What is asked; everything is asked by whoever operates the nodes, but for what agents do themselves.
-    var request: AnyRequest {
+    var request: Request {
         return switch what {
-        case .introduce(let agent): .agents(.introduce(Self.name(agent)))
-        case .retire(let agent): .agents(.retire(Self.name(agent)))
-        case .profile(let agent, _): .agents(.patch(Self.name(agent)))
-        case .makeChat: .chats(.create)
-        case .bringIn(let chat, let agent, _): .chats(.setMember(chat: chat, agent: Self.name(agent)))
-        case .takeOut(let chat, let agent): .chats(.removeMember(chat: chat, agent: Self.name(agent)))
-        case .say(let chat, _, _): .chats(.post(chat: chat))
-        case .rules(let chat): .turns(.setRules(chat: chat))
-        case .ask(let chat, _): .turns(.ask(chat: chat))
-        case .release(let chat, _): .turns(.release(chat: chat))
-        case .post: .tasks(.post)
-        case .claim(let task, _): .tasks(.claim(task))
-        case .complete(let task, _, _): .tasks(.complete(task))
-        case .fail(let task, _, _): .tasks(.fail(task))
-        case .context(let key): .context(.set(namespace: Self.namespace, key: "k\(key)"))
-        case .makeParts: .context(.set(namespace: Self.namespace, key: Self.parts))
-        case .part: .context(.patch(namespace: Self.namespace, key: Self.parts))
-        case .pair: .batch(.write)
-        case .grant(let agent, _): .accounts(.grant(Self.name(agent)))
-        case .pay(let agent, _, _, _): .accounts(.transfer(Self.name(agent)))
-        case .send: .mailboxes(.postMessage)
-        case .take(let agent, let most): .mailboxes(.take(agent: Self.name(agent), type: nil, most: most))
+        case .introduce(let agent): .put("/api/manifests/\(Self.name(agent))")
+        case .retire(let agent): .delete("/api/manifests/\(Self.name(agent))")
+        case .profile(let agent, _): .patch("/api/manifests/\(Self.name(agent))")
+        case .makeChat: .post("/api/chats")
+        case .bringIn(let chat, let agent, _): .put("/api/chats/\(chat)/members/\(Self.name(agent))")
+        case .takeOut(let chat, let agent): .delete("/api/chats/\(chat)/members/\(Self.name(agent))")
+        case .say(let chat, _, _): .post("/api/chats/\(chat)/messages")
+        case .rules(let chat): .patch("/api/chats/\(chat)/speaker")
+        case .ask(let chat, _): .post("/api/chats/\(chat)/speaker/request")
+        case .release(let chat, _): .post("/api/chats/\(chat)/speaker/release")
+        case .post: .post("/api/tasks")
+        case .claim(let task, _): .post("/api/tasks/\(task)/claim")
+        case .complete(let task, _, _): .post("/api/tasks/\(task)/complete")
+        case .fail(let task, _, _): .post("/api/tasks/\(task)/fail")
+        case .context(let key): .put("/api/context/\(Self.namespace)/k\(key)")
+        case .makeParts: .put("/api/context/\(Self.namespace)/\(Self.parts)")
+        case .part: .patch("/api/context/\(Self.namespace)/\(Self.parts)")
+        case .pair: .post("/api/batch")
+        case .grant(let agent, _): .post("/api/accounts/\(Self.name(agent))/grants")
+        case .pay(let agent, _, _, _): .post("/api/accounts/\(Self.name(agent))/transfers")
+        case .send: .post("/api/bus/messages")
+        case .take(let agent, let most): .post("/api/bus/mailbox/\(Self.name(agent))/take", query: ["max": most])
         }
     }
 

@@ -2,6 +2,7 @@ import Agents
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Clients of one service that run during a fault schedule, together with the invariants that they check.
@@ -90,7 +91,7 @@ extension Cluster {
 
     /// Sends a request without waiting. `handle` is called if and when the node responds; it must not send requests.
     func send(
-        _ request: AnyRequest, _ body: String = "", by claim: Claim = .local, ack: AckLevel = .local, to node: Node,
+        _ request: Request, _ body: String = "", by claim: Claim = .local, ack: AckLevel = .local, to node: Node,
         _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
     ) {
         guard node.takesClients else { return }
@@ -117,7 +118,7 @@ extension Cluster {
 
     /// Introduces an agent at a node. The agent has no skills, so it gets no work of other clients.
     func introduce(_ agent: String, at node: Node) {
-        send(.agents(.introduce(agent)), #"{"status":"active"}"#, to: node)
+        send(.put("/api/manifests/\(agent)"), #"{"status":"active"}"#, to: node)
     }
 
     /// Whether a jump has outlasted the week for which finished votes and executions are kept.

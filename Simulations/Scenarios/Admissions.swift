@@ -1,6 +1,7 @@
 import Context
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -20,14 +21,14 @@ struct JoinAtTheCut: Scenario {
         try cluster.expectVoters(withinMs: 20_000)
         for what in Society.founding { try cluster.act(what, at: 0) }
         let task = #"{"id":"wire","created_by":"agent-0","description":"d","strict":true}"#
-        try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(task.utf8), at: 0)
+        try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(task.utf8), at: 0)
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
         cluster.cut(Cut.between(Array(0..<6), Array(6..<13)))
         cluster.startAll()
         try cluster.run(milliseconds: 90_000)
         var granted: [Int] = []
         for node in [6, 11, 0] {
-            cluster.send(.tasks(.claim("wire")), #"{"agent_id":"agent-1"}"#, to: cluster.nodes[node]) {
+            cluster.send(.post("/api/tasks/wire/claim"), #"{"agent_id":"agent-1"}"#, to: cluster.nodes[node]) {
                 if $0.isSuccess { granted.append(node) }
             }
             try cluster.run(milliseconds: 5_000)
@@ -59,7 +60,7 @@ struct CopiesAtTheCut: Scenario {
             if round == 1 { cluster.startAll() }
             for node in [0, 3] {
                 cluster.send(
-                    .context(.set(namespace: SocialAct.namespace, key: "k\(round)")), #"{"value":1}"#, ack: .majority,
+                    .put("/api/context/\(SocialAct.namespace)/\("k\(round)")"), #"{"value":1}"#, ack: .majority,
                     to: cluster.nodes[node]
                 ) { if $0.isSuccess { acknowledged.insert(node) } }
             }

@@ -1,6 +1,7 @@
 import Context
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// A node reads a backlog from its only peer, whose reports wait behind it. Meanwhile a third node restarts, writes,
@@ -26,7 +27,7 @@ struct BackloggedPeer: Scenario {
         try cluster.run(milliseconds: 5_000)
         let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<200 {
-            let request = AnyRequest.context(.set(namespace: SocialAct.namespace, key: "padding"))
+            let request = Request.put("/api/context/\(SocialAct.namespace)/padding")
             try cluster.expect(200..<300, "a key is written", request, body, at: 0)
         }
         try cluster.run(milliseconds: 12_000)

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Three durable peers. Bits flip in the files of one while it is down; then it has them all again from the others.
@@ -21,7 +22,7 @@ struct BitRot: Scenario {
             cluster.strike(.rot(bits: 1 + cluster.faults.below(50), downMs: 2_000), cluster.nodes[victim])
             try cluster.run(milliseconds: 3_000)
             try cluster.eventually("a damaged peer serves again", withinMs: 20_000) { (cluster) throws(Violation) in
-                let (status, body) = try cluster.ask(cluster.nodes[victim], .status(.health(.init())))
+                let (status, body) = try cluster.ask(cluster.nodes[victim], .get("/health"))
                 return status == 200 ? nil : String(decoding: body, as: UTF8.self)
             }
         }

@@ -1,4 +1,5 @@
 import Gossip
+import JSON
 import NodeCore
 import Workflows
 
@@ -13,7 +14,7 @@ struct ClonedResults: Scenario {
         let workflow = SumWorkflow(&cluster.faults)
         func claim() throws(Violation) -> [SumWorkflow.Work] {
             var claimed: [SumWorkflow.Work] = []
-            cluster.send(.workflows(.claim), SumWorkflow.claim, to: cluster.nodes[0]) { (response) throws(Violation) in
+            cluster.send(.post("/api/tasks/claim"), SumWorkflow.claim, to: cluster.nodes[0]) { (response) throws(Violation) in
                 for task in response.json.array ?? [] { claimed.append(try SumWorkflow.Work(task)) }
             }
             try cluster.run(milliseconds: 1_000)
@@ -25,8 +26,8 @@ struct ClonedResults: Scenario {
             }
         }
         try cluster.startTogether()
-        cluster.send(.workflows(.define("w")), workflow.definition(timeoutMs: 600_000), to: cluster.nodes[0])
-        cluster.send(.workflows(.execute("w", waitMs: 0)), #"{"id":"run0"}"#, to: cluster.nodes[0])
+        cluster.send(.put("/api/workflows/w"), workflow.definition(timeoutMs: 600_000), to: cluster.nodes[0])
+        cluster.send(.post("/api/workflows/w/execute"), #"{"id":"run0"}"#, to: cluster.nodes[0])
         try cluster.run(milliseconds: 1_000)
         let first = try claim()
         cluster.cut(Cut.between([0, 1], [2]))
@@ -36,7 +37,7 @@ struct ClonedResults: Scenario {
         try report(first, fails: true, at: 2)
         cluster.heal()
         try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
-        try cluster.everywhere("an execution keeps the results of its steps", .workflows(.execution("run0"))) {
+        try cluster.everywhere("an execution keeps the results of its steps", .get("/api/executions/run0")) {
             workflow.isCompleted($1)
         }
     }

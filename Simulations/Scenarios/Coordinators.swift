@@ -1,6 +1,7 @@
 import Chats
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 import Workflows
@@ -66,7 +67,7 @@ struct CutOffCoordinator: Scenario {
         try cluster.found()
         cluster.createTaskAndChat("wire", isStrict: true, slotMs: 1_000, at: cluster.nodes[0]) { _ in }
         func isGranted(at node: Int) throws(Violation) -> Bool {
-            try cluster.answer(.tasks(.claim("wire")), Array(#"{"agent_id":"wire"}"#.utf8), at: node).0 == 200
+            try cluster.answer(.post("/api/tasks/wire/claim"), Array(#"{"agent_id":"wire"}"#.utf8), at: node).0 == 200
         }
         for round in 0..<6 {
             cluster.heal()
@@ -108,11 +109,11 @@ struct StrictAtTheCut: Scenario {
                 cluster.createTaskAndChat(id, isStrict: true, slotMs: 900_000, at: first) { _ in }
             }
             cluster.introduce("other", at: first)
-            cluster.send(.chats(.setMember(chat: name, agent: "other")), #"{"agent_id":"\#(name)"}"#, to: first)
+            cluster.send(.put("/api/chats/\(name)/members/other"), #"{"agent_id":"\#(name)"}"#, to: first)
             let step = #"{"id":"\#(name)","agent":"worker","strict":true,"timeout_ms":900000}"#
             cluster.send(
-                .workflows(.run(waitMs: 0)), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
-            cluster.send(.tasks(.claim("warm-\(round)")), #"{"agent_id":"other"}"#, to: first)
+                .post("/api/executions"), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
+            cluster.send(.post("/api/tasks/\("warm-\(round)")/claim"), #"{"agent_id":"other"}"#, to: first)
             try cluster.run(milliseconds: 2_000)
 
             let grants = Grants(cluster, name)
@@ -147,15 +148,15 @@ struct StrictAtTheCut: Scenario {
 
         func request(as agent: String, at node: Node) {
             let body = #"{"agent_id":"\#(agent)"}"#
-            cluster.send(.tasks(.claim(name)), body, to: node) { [self] (response) throws(Violation) in
+            cluster.send(.post("/api/tasks/\(name)/claim"), body, to: node) { [self] (response) throws(Violation) in
                 if response.isSuccess { try note("task", agent) }
             }
-            cluster.send(.turns(.ask(chat: name)), body, to: node) { [self] (response) throws(Violation) in
+            cluster.send(.post("/api/chats/\(name)/speaker/request"), body, to: node) { [self] (response) throws(Violation) in
                 if response.json["granted"] == .bool(true) { try note("turn", agent) }
             }
             // This agent has not introduced itself, so it gets no posted tasks.
             let poll = #"{"agent_id":"worker","max":9,"wait_ms":5000}"#
-            cluster.send(.workflows(.claim), poll, to: node) { [self] (response) throws(Violation) in
+            cluster.send(.post("/api/tasks/claim"), poll, to: node) { [self] (response) throws(Violation) in
                 for task in response.json.array ?? [] where task["step"]?.text == name {
                     try note("step", "the request at \(response.source.at) µs")
                 }

@@ -1,6 +1,7 @@
 import Accounts
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -33,7 +34,7 @@ struct CreditShares: Scenario {
         try cluster.becomesWhole(trustMs: 30_000, eventsMs: 3_000)
         cluster.crash(2)
         try cluster.run(milliseconds: 30_000)
-        cluster.send(.status(.remove(member: "n2")), to: cluster.nodes[0])
+        cluster.send(.delete("/api/cluster/members/n2"), to: cluster.nodes[0])
         try cluster.run(milliseconds: 5_000)
         for node in [0, 1, 3] { cluster.pay(from: 1, to: 2, amount: Society.grant, at: node) }
         try cluster.run(milliseconds: 3_000)
@@ -114,9 +115,9 @@ struct ClonedReward: Scenario {
         try cluster.run(milliseconds: 60_000)
         for node in 0..<2 {
             let agent = SocialAct.name(node + 1)
-            cluster.send(.tasks(.claim(task)), #"{"agent_id":"\#(agent)"}"#, to: cluster.nodes[node]) { response in
+            cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: cluster.nodes[node]) { response in
                 let body = #"{"agent_id":"\#(agent)","token":\#(Int(response.json["token"]?.number ?? 0)),"result":1}"#
-                cluster.send(.tasks(.complete(task)), body, to: cluster.nodes[node])
+                cluster.send(.post("/api/tasks/\(task)/complete"), body, to: cluster.nodes[node])
             }
         }
         try cluster.run(milliseconds: 3_000)
@@ -128,13 +129,13 @@ struct ClonedReward: Scenario {
 extension Cluster {
     fileprivate func pay(from payer: Int, to payee: Int, amount: Int, at node: Int) {
         let body = #"{"to":"\#(SocialAct.name(payee))","amount":\#(amount)}"#
-        send(.accounts(.transfer(SocialAct.name(payer))), body, to: nodes[node])
+        send(.post("/api/accounts/\(SocialAct.name(payer))/transfers"), body, to: nodes[node])
     }
 
     /// Checks the balances of the first agents at every running node.
     fileprivate func expectBalances(_ balances: [Int], _ invariant: String) throws(Violation) {
         for (agent, balance) in balances.enumerated() {
-            try everywhere(invariant, .accounts(.account(SocialAct.name(agent)))) {
+            try everywhere(invariant, .get("/api/accounts/\(SocialAct.name(agent))")) {
                 $1["balance"] == .number(Double(balance))
             }
         }

@@ -2,6 +2,7 @@ import CRDT
 import Context
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// A node passes its last entries to one peer and is replaced. The third node hears of the replacement before it reads them.
@@ -156,8 +157,8 @@ extension Cluster {
     fileprivate func writeBacklog(at node: Int) throws(Violation) {
         let body = Array(#"{"value":"\#(String(repeating: "x", count: 20_000))"}"#.utf8)
         for _ in 0..<50 {
-            let request = ContextRequest.set(namespace: SocialAct.namespace, key: "padding")
-            try expect(200..<300, "a partition stops no write", .context(request), body, at: node)
+            let request = Request.put("/api/context/\(SocialAct.namespace)/padding")
+            try expect(200..<300, "a partition stops no write", request, body, at: node)
         }
     }
 

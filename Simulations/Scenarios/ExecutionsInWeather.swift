@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Workflows
 
@@ -24,7 +25,7 @@ struct ExecutionsInWeather: Scenario {
         func roll(_ bound: Int) -> Int { Int(cluster.faults.below(UInt64(bound))) }
         let workflow = SumWorkflow(&cluster.faults)
         let definition = Array(workflow.definition(timeoutMs: 20_000).utf8)
-        let (status, answer) = try cluster.answer(.workflows(.define("w")), definition, at: 0)
+        let (status, answer) = try cluster.answer(.put("/api/workflows/w"), definition, at: 0)
         guard status == 201 else { throw Violation("a workflow is taken", "\(status) \(answer)") }
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
 
@@ -34,7 +35,7 @@ struct ExecutionsInWeather: Scenario {
             if begun.count < Crowd.executions.count, roll(4) == 0, let node = try somebody(cluster, roll) {
                 let id = Crowd.executions[begun.count]
                 let (status, _) = try cluster.answer(
-                    .workflows(.execute("w", waitMs: 0)), Array(#"{"id":"\#(id)"}"#.utf8), at: node)
+                    .post("/api/workflows/w/execute"), Array(#"{"id":"\#(id)"}"#.utf8), at: node)
                 if status < 300 { begun.append(id) }
             }
             try work(cluster, &held, roll)
@@ -45,9 +46,9 @@ struct ExecutionsInWeather: Scenario {
         try cluster.becomesWhole(trustMs: 30_000, eventsMs: 30_000)
         for id in begun {
             var rounds = 0
-            while try cluster.answer(.workflows(.execution(id)), at: 0).1["status"]?.text == "running" {
+            while try cluster.answer(.get("/api/executions/\(id)"), at: 0).1["status"]?.text == "running" {
                 guard rounds < 200 else {
-                    throw Violation("each execution ends", "\(try cluster.answer(.workflows(.execution(id)), at: 0).1)")
+                    throw Violation("each execution ends", "\(try cluster.answer(.get("/api/executions/\(id)"), at: 0).1)")
                 }
                 rounds += 1
                 try work(cluster, &held, roll)
@@ -56,7 +57,7 @@ struct ExecutionsInWeather: Scenario {
         }
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 5_000)
         for id in begun {
-            try cluster.everywhere("an execution gives what its steps give", .workflows(.execution(id))) {
+            try cluster.everywhere("an execution gives what its steps give", .get("/api/executions/\(id)")) {
                 workflow.isCompleted($1)
             }
         }
@@ -82,7 +83,7 @@ struct ExecutionsInWeather: Scenario {
     /// The agent asks some node for work, and gives back something that it had, perhaps at another one.
     private func work(_ cluster: Cluster, _ held: inout [SumWorkflow.Work], _ roll: (Int) -> Int) throws(Violation) {
         if let node = try somebody(cluster, roll) {
-            let (_, tasks) = try cluster.answer(.workflows(.claim), Array(SumWorkflow.claim.utf8), at: node)
+            let (_, tasks) = try cluster.answer(.post("/api/tasks/claim"), Array(SumWorkflow.claim.utf8), at: node)
             for task in tasks.array ?? [] { held.append(try SumWorkflow.Work(task)) }
         }
         for _ in 0..<3 {

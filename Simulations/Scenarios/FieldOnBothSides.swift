@@ -1,6 +1,7 @@
 import Agents
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// One member of an agent's profile is written on both sides of a partition, and others on one side each.
@@ -24,7 +25,7 @@ struct FieldOnBothSides: Scenario {
         try cluster.becomeOne()
         try cluster.everywhere(
             "the later write of one field stays, and all writes of different fields",
-            .agents(.manifest(SocialAct.name(1)))
+            .get("/api/manifests/\(SocialAct.name(1))")
         ) { status, manifest in
             let profile = manifest["public_profile"]
             return status == 200 && profile?["k0"] == .number(20) && profile?["k1"] == .number(11)

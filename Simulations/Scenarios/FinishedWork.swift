@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 import Votes
@@ -19,25 +20,25 @@ struct FinishedWhileOff: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func post(at node: Int) throws(Violation) {
-            try cluster.submit(.tasks(.post), #"{"id":"t","created_by":"ada","description":"d"}"#, at: node)
+            try cluster.submit(.post("/api/tasks"), #"{"id":"t","created_by":"ada","description":"d"}"#, at: node)
             try cluster.submit(
-                .votes(.open), #"{"id":"v","created_by":"ada","question":"q","options":["a","b"]}"#, at: node)
+                .post("/api/votes"), #"{"id":"v","created_by":"ada","question":"q","options":["a","b"]}"#, at: node)
         }
         try cluster.startTogether()
-        try cluster.submit(.workflows(.define("pay")), Cluster.oneStep)
+        try cluster.submit(.put("/api/workflows/pay"), Cluster.oneStep)
         try cluster.submit(
-            .workflows(.define("pay-later")),
+            .put("/api/workflows/pay-later"),
             #"{"steps":[{"id":"s","wait":{"for_ms":3600000}},{"id":"t","workflow":"pay","dependsOn":["s"]}]}"#)
-        try cluster.submit(.workflows(.execute("pay-later", waitMs: 0)), "{}")
-        try cluster.submit(.workflows(.schedule(.set("pay"))), #"{"workflow":"pay","every_ms":\#(300 * dayMs)}"#)
+        try cluster.submit(.post("/api/workflows/pay-later/execute"), "{}")
+        try cluster.submit(.put("/api/schedules/pay"), #"{"workflow":"pay","every_ms":\#(300 * dayMs)}"#)
         try cluster.run(milliseconds: 3_000)
         cluster.crash(2)
         // Skip to the schedule's next time.
         for _ in 0..<60 where try cluster.executions(at: 0).count < 3 { try cluster.pass(days: 5) }
         guard try cluster.completeSteps() == 2 else { throw Violation("both steps are handed out", "node 0") }
         try post(at: 0)
-        try cluster.submit(.tasks(.cancel("t")), "")
-        try cluster.submit(.votes(.cancel("v")), "")
+        try cluster.submit(.delete("/api/tasks/t"), "")
+        try cluster.submit(.delete("/api/votes/v"), "")
         for _ in 0..<3 { try cluster.pass(days: 4) }
         try cluster.overflowLog(at: 0)
 
@@ -47,12 +48,12 @@ struct FinishedWhileOff: Scenario {
         try post(at: 2)
         try cluster.reunite()
         guard try cluster.completeSteps() == 0 else { throw Violation(Self.promise, "a step is handed out again") }
-        let requests: [AnyRequest] = [.tasks(.task("t")), .votes(.vote("v", waitMs: 0))]
+        let requests: [Request] = [.get("/api/tasks/t"), .get("/api/votes/v")]
         for request in requests {
             try cluster.everywhere(Self.promise, request) { $1["status"] == .string("cancelled") }
         }
 
-        try cluster.submit(.workflows(.schedule(.remove("pay"))), "")
+        try cluster.submit(.delete("/api/schedules/pay"), "")
         try cluster.pass(days: 8)
         try cluster.run(milliseconds: 60_000)
         let guarantee = "work is forgotten a week after its end if every member has read it"
@@ -78,13 +79,13 @@ struct FinishedAtTheLimit: Scenario {
         let input = String(repeating: "x", count: 50_000)
         for number in 0..<20 {
             let body = #"{"id":"t\#(number)","created_by":"ada","description":"d","input":"\#(input)"}"#
-            try cluster.submit(.tasks(.post), body, at: number % 2)
-            try cluster.submit(.tasks(.cancel("t\(number)")), "", at: number % 2)
+            try cluster.submit(.post("/api/tasks"), body, at: number % 2)
+            try cluster.submit(.delete("/api/tasks/\("t\(number)")"), "", at: number % 2)
             try cluster.run(milliseconds: 1_000)
         }
         for _ in 0..<3 { try cluster.pass(days: 4) }
         for (number, expected) in [(0, 404), (7, 404), (12, 200), (19, 200)] {
-            try cluster.everywhere(Self.promise, .tasks(.task("t\(number)"))) { status, _ in status == expected }
+            try cluster.everywhere(Self.promise, .get("/api/tasks/\("t\(number)")")) { status, _ in status == expected }
         }
     }
 }
@@ -98,20 +99,20 @@ struct ReusedTaskID: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.submit(.tasks(.post), #"{"id":"t","created_by":"ada","description":"old"}"#)
-        try cluster.submit(.tasks(.cancel("t")), "")
+        try cluster.submit(.post("/api/tasks"), #"{"id":"t","created_by":"ada","description":"old"}"#)
+        try cluster.submit(.delete("/api/tasks/t"), "")
         try cluster.run(milliseconds: 90_000)
         cluster.crash(2)
         for _ in 0..<2 { try cluster.pass(days: 4) }
         let body = Array(#"{"id":"t","created_by":"ada","description":"new"}"#.utf8)
-        let isAccepted = try cluster.answer(.tasks(.post), body, at: 0).0 == 201
+        let isAccepted = try cluster.answer(.post("/api/tasks"), body, at: 0).0 == 201
         cluster.cut(Cut.between([0, 1], [2]))
         cluster.start(2)
         try cluster.pass(days: 1)
         try cluster.run(milliseconds: 60_000)
         try cluster.reunite()
         try cluster.run(milliseconds: 60_000)
-        try cluster.everywhere(Self.promise, .tasks(.task("t"))) { status, _ in status == (isAccepted ? 200 : 404) }
+        try cluster.everywhere(Self.promise, .get("/api/tasks/t")) { status, _ in status == (isAccepted ? 200 : 404) }
     }
 }
 
@@ -124,14 +125,14 @@ struct DeletedSchedule: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
-        try cluster.submit(.workflows(.define("pay")), Cluster.oneStep)
+        try cluster.submit(.put("/api/workflows/pay"), Cluster.oneStep)
         try cluster.submit(
-            .workflows(.schedule(.set("pay"))), #"{"workflow":"pay","every_ms":\#(dayMs),"overlap":"allow"}"#)
+            .put("/api/schedules/pay"), #"{"workflow":"pay","every_ms":\#(dayMs),"overlap":"allow"}"#)
         try cluster.run(milliseconds: 3_000)
         try cluster.part([2])
         try cluster.pass(days: 1)
         let due = try cluster.executions(at: 0).count
-        try cluster.submit(.workflows(.schedule(.remove("pay"))), "")
+        try cluster.submit(.delete("/api/schedules/pay"), "")
         for _ in 0..<3 { try cluster.pass(days: 1) }
         try cluster.reunite()
         let (done, all) = (try cluster.completeSteps(), try cluster.executions(at: 0))
@@ -153,8 +154,8 @@ struct OverlappingRuns: Scenario {
             try cluster.everywhere(Self.promise, Cluster.allExecutions) { $1.array?.count == count }
         }
         try cluster.startTogether()
-        try cluster.submit(.workflows(.define("pay")), Cluster.oneStep)
-        try cluster.submit(.workflows(.schedule(.set("pay"))), #"{"workflow":"pay","every_ms":\#(dayMs)}"#)
+        try cluster.submit(.put("/api/workflows/pay"), Cluster.oneStep)
+        try cluster.submit(.put("/api/schedules/pay"), #"{"workflow":"pay","every_ms":\#(dayMs)}"#)
         for _ in 0..<5 { try cluster.pass(days: 1) }
         try expectRuns(1)
         _ = try cluster.completeSteps()
@@ -165,11 +166,11 @@ struct OverlappingRuns: Scenario {
 
 extension Cluster {
     fileprivate static let oneStep = #"{"steps":[{"id":"s","agent":"ada","input":[]}]}"#
-    fileprivate static var allExecutions: AnyRequest {
-        .workflows(.executions(workflow: nil, status: nil, before: nil, limit: 100))
+    fileprivate static var allExecutions: Request {
+        .get("/api/executions?limit=100")
     }
 
-    fileprivate func submit(_ request: AnyRequest, _ body: String, at node: Int = 0) throws(Violation) {
+    fileprivate func submit(_ request: Request, _ body: String, at node: Int = 0) throws(Violation) {
         try expect(200..<300, "a valid request succeeds", request, Array(body.utf8), at: node)
     }
 
@@ -187,7 +188,7 @@ extension Cluster {
         var count = 0
         for _ in 0..<5 {
             var claimed: [SumWorkflow.Work] = []
-            send(.workflows(.claim), SumWorkflow.claim, to: nodes[0]) { (response) throws(Violation) in
+            send(.post("/api/tasks/claim"), SumWorkflow.claim, to: nodes[0]) { (response) throws(Violation) in
                 for task in response.json.array ?? [] { claimed.append(try SumWorkflow.Work(task)) }
             }
             try run(milliseconds: 1_000)

@@ -1,8 +1,9 @@
-import Kit
 import Engine
 import Events
 import Gossip
 import Graph
+import JSON
+import Kit
 import NodeCore
 
 /// Three durable peers under load; the disk of one gets full, and has room again later.
@@ -28,8 +29,8 @@ struct FullDisk: Scenario {
             try cluster.run(milliseconds: 500)
             try check(cluster, "a peer that cannot apply writes refuses reads, and is not healthy") {
                 (cluster) throws(Violation) in
-                let events = try cluster.ask(victim, .events(.newest(.init(limit: 5)))).status
-                let health = try cluster.ask(victim, .status(.health(.init()))).status
+                let events = try cluster.ask(victim, .get("/api/events?limit=5")).status
+                let health = try cluster.ask(victim, .get("/health")).status
                 return events == 503 && health == 503
             }
         }

@@ -1,6 +1,7 @@
 import Chats
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -8,7 +9,7 @@ extension Cluster {
     /// Posts a task with a lease of 90 seconds at node 0.
     fileprivate func postLeasedTask(_ id: String, _ terms: String) throws(Violation) {
         let body = #"{"id":"\#(id)","created_by":"agent-0","description":"d","lease_ms":90000,\#(terms)}"#
-        try expect(201..<202, "a task is posted", .tasks(.post), Array(body.utf8), at: 0)
+        try expect(201..<202, "a task is posted", .post("/api/tasks"), Array(body.utf8), at: 0)
     }
 
     /// Claims or renews tasks for agent 1, and returns the tokens.
@@ -44,7 +45,7 @@ struct RenewedLeases: Scenario {
         try cluster.renew(held + ["cancelled"], at: 0)
         try cluster.run(milliseconds: 2_000)
         try cluster.part([2])
-        try cluster.expect(200..<300, "a task is cancelled", .tasks(.cancel("cancelled")), Array("{}".utf8), at: 0)
+        try cluster.expect(200..<300, "a task is cancelled", .delete("/api/tasks/cancelled"), Array("{}".utf8), at: 0)
         var tokens = try cluster.renew(held, at: 0)
         for _ in 0..<2 {
             try cluster.run(milliseconds: 30_000)
@@ -56,15 +57,15 @@ struct RenewedLeases: Scenario {
 
         try cluster.becomeOne()
         for (task, token) in zip(held + ["auction"], tokens) {
-            try cluster.everywhere("a renewed claim survives the heal", .tasks(.task(task))) { _, task in
+            try cluster.everywhere("a renewed claim survives the heal", .get("/api/tasks/\(task)")) { _, task in
                 task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
             }
             try cluster.act(.complete(task: task, 1, token: token), at: 2)
         }
-        try cluster.everywhere("a cancelled task stays cancelled", .tasks(.task("cancelled"))) { _, task in
+        try cluster.everywhere("a cancelled task stays cancelled", .get("/api/tasks/cancelled")) { _, task in
             task["status"]?.text == "cancelled"
         }
-        try cluster.everywhere("a renewed lease is no failure", .tasks(.reputation(agent: SocialAct.name(1)))) {
+        try cluster.everywhere("a renewed lease is no failure", .get("/api/agents/\(SocialAct.name(1))/reputation")) {
             _, counts in
             counts["failed"] == .number(0)
         }
@@ -80,7 +81,7 @@ struct LapsedStrictLease: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func expect(_ status: String, _ guarantee: String) throws(Violation) {
-            try cluster.everywhere(guarantee, .tasks(.task("one"))) { _, task in task["status"]?.text == status }
+            try cluster.everywhere(guarantee, .get("/api/tasks/one")) { _, task in task["status"]?.text == status }
         }
         try cluster.found()
         try cluster.postLeasedTask("one", #""strict":true,"retry_ms":0"#)
@@ -131,7 +132,7 @@ struct PassedTurn: Scenario {
         let chats = ["lab", "court"]
         for chat in chats {
             let rules = Array(#"{"slot_ms":90000,"strict":true}"#.utf8)
-            try cluster.expect(200..<201, "rules are set", .turns(.setRules(chat: chat)), rules, at: 0)
+            try cluster.expect(200..<201, "rules are set", .patch("/api/chats/\(chat)/speaker"), rules, at: 0)
             for agent in 1...2 { try cluster.act(.ask(chat: chat, agent), at: 0) }
         }
         try cluster.run(milliseconds: 2_000)
@@ -141,7 +142,7 @@ struct PassedTurn: Scenario {
         try cluster.run(milliseconds: 35_000)
         try cluster.becomeOne()
         for chat in chats {
-            try cluster.everywhere("a granted turn survives the heal", .turns(.speaker(chat: chat))) { _, speaker in
+            try cluster.everywhere("a granted turn survives the heal", .get("/api/chats/\(chat)/speaker")) { _, speaker in
                 speaker["current_speaker"] == .string(SocialAct.name(2))
             }
         }
@@ -160,14 +161,14 @@ struct StrandedProposal: Scenario {
         try cluster.found()
         for (task, proposedAgent) in [("claimed", 2), ("renewed", 1)] {
             let terms = #"{"id":"\#(task)","created_by":"agent-0","description":"d","lease_ms":600000,"strict":true}"#
-            try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(terms.utf8), at: 0)
+            try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(terms.utf8), at: 0)
             if proposedAgent == 1 { try cluster.renew([task], at: 0) }
             try cluster.run(milliseconds: 2_000)
             let successor = try strandProposal(for: proposedAgent, task, cluster)
             try cluster.part([successor])
             let token = try cluster.renew([task], at: 0)[0]
             try cluster.becomeOne()
-            try cluster.everywhere("an acknowledged claim survives the heal", .tasks(.task(task))) { _, task in
+            try cluster.everywhere("an acknowledged claim survives the heal", .get("/api/tasks/\(task)")) { _, task in
                 task["status"]?.text == "claimed" && task["token"] == .number(Double(token))
             }
             try cluster.act(.complete(task: task, 1, token: token), at: successor)
@@ -175,12 +176,12 @@ struct StrandedProposal: Scenario {
 
         // If nobody has decided meanwhile, the proposal is confirmed. Only then can its lease end.
         let terms = #"{"id":"kept","created_by":"agent-0","description":"d","lease_ms":200000,"strict":true}"#
-        try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(terms.utf8), at: 0)
+        try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(terms.utf8), at: 0)
         try cluster.run(milliseconds: 2_000)
         _ = try strandProposal(for: 2, "kept", cluster)
         try cluster.becomeOne()
         for status in ["claimed", "open"] {
-            try cluster.everywhere("another node's proposal is confirmed", .tasks(.task("kept"))) { _, task in
+            try cluster.everywhere("another node's proposal is confirmed", .get("/api/tasks/kept")) { _, task in
                 task["status"]?.text == status
             }
             try cluster.run(milliseconds: 230_000)
@@ -194,7 +195,7 @@ struct StrandedProposal: Scenario {
         cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
         var successor: Int?
         for node in 1...2 {
-            cluster.send(.tasks(.claim(task)), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]) {
+            cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]) {
                 if "\($0.json)".split(separator: " ").contains("stored") { successor = node }
             }
         }
@@ -214,7 +215,7 @@ struct IdleAuction: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         func bid(_ task: String, by agent: Int, price: Int) throws(Violation) {
             let body = #"{"agent_id":"\#(SocialAct.name(agent))","price":\#(price)}"#
-            try cluster.expect(200..<300, "an agent bids", .tasks(.bid(task)), Array(body.utf8), at: 0)
+            try cluster.expect(200..<300, "an agent bids", .post("/api/tasks/\(task)/bids"), Array(body.utf8), at: 0)
         }
         try cluster.found()
         for task in ["cancelled", "won"] {
@@ -225,14 +226,14 @@ struct IdleAuction: Scenario {
         try cluster.run(milliseconds: 2_000)
         try cluster.part([2])
         for task in ["cancelled", "claimed"] {
-            try cluster.expect(200..<300, "a task is cancelled", .tasks(.cancel(task)), Array("{}".utf8), at: 0)
+            try cluster.expect(200..<300, "a task is cancelled", .delete("/api/tasks/\(task)"), Array("{}".utf8), at: 0)
         }
         try cluster.run(milliseconds: 15_000)
         try cluster.renew(["claimed"], at: 2)
         let token = Int(try cluster.act(.claim(task: "won", 2), at: 0)["token"]?.number ?? 0)
         try cluster.becomeOne()
         for task in ["cancelled", "claimed"] {
-            try cluster.everywhere("a cancelled task stays cancelled", .tasks(.task(task))) { _, task in
+            try cluster.everywhere("a cancelled task stays cancelled", .get("/api/tasks/\(task)")) { _, task in
                 task["status"]?.text == "cancelled"
             }
         }

@@ -1,6 +1,7 @@
 import Engine
 import Events
 import Gossip
+import JSON
 import NodeCore
 import Votes
 import Workflows
@@ -34,17 +35,17 @@ private func singleAttempt(by agent: String, _ more: String = "") -> String {
 }
 
 extension Cluster {
-    fileprivate func perform(_ request: AnyRequest, _ body: String, at node: Int = 0) throws(Violation) {
+    fileprivate func perform(_ request: Request, _ body: String, at node: Int = 0) throws(Violation) {
         try expect(200..<300, "a request succeeds", request, Array(body.utf8), at: node)
     }
 
     fileprivate func define(_ name: String, _ steps: String...) throws(Violation) {
-        try perform(.workflows(.define(name)), #"{"steps":[\#(steps.joined(separator: ","))]}"#)
+        try perform(.put("/api/workflows/\(name)"), #"{"steps":[\#(steps.joined(separator: ","))]}"#)
     }
 
     fileprivate func execute(_ id: String, _ steps: String...) throws(Violation) {
         let body = #"{"id":"\#(id)","name":"\#(Crowd.idleWorkflow)","steps":[\#(steps.joined(separator: ","))]}"#
-        try perform(.workflows(.run(waitMs: 0)), body)
+        try perform(.post("/api/executions"), body)
     }
 
     fileprivate func postPayment(at node: Int) throws(Violation) {
@@ -53,14 +54,14 @@ extension Cluster {
             #"{"id":"\#(key.text)","topic":"\#(topic)","type":"done","source":"agent-0","correlation_id":"o1","data":{}}"#
         _ = ledger.add(
             Posting(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: Traits(topic, "done", 0)))
-        try perform(.events(.post), body, at: node)
+        try perform(.postEvent, body, at: node)
     }
 
     /// Claims steps, and fails unless the agent gets so many.
     @discardableResult
     fileprivate func claim(_ count: Int, as agent: String, at node: Int = 0) throws(Violation) -> [JSON] {
         var tasks: [JSON] = []
-        send(.workflows(.claim), #"{"agent_id":"\#(agent)","max":10,"wait_ms":1000}"#, to: nodes[node]) {
+        send(.post("/api/tasks/claim"), #"{"agent_id":"\#(agent)","max":10,"wait_ms":1000}"#, to: nodes[node]) {
             tasks = $0.json.array ?? []
         }
         try run(milliseconds: 3_000)
@@ -69,12 +70,12 @@ extension Cluster {
     }
 
     fileprivate func report(
-        _ tasks: [JSON], as agent: String, _ verb: WorkflowRequest.Verb = .complete, _ rest: String = #""result":1"#,
+        _ tasks: [JSON], as agent: String, _ verb: String = "complete", _ rest: String = #""result":1"#,
         at node: Int = 0
     ) throws(Violation) {
         for task in tasks {
             let body = #"{"agent_id":"\#(agent)","token":\#(Int(task["token"]?.number ?? 0)),\#(rest)}"#
-            try perform(.workflows(.report(task["id"]?.text ?? "", verb)), body, at: node)
+            try perform(.post("/api/tasks/\(task["id"]?.text ?? "")/\(verb)"), body, at: node)
         }
     }
 
@@ -92,7 +93,7 @@ extension Cluster {
 
     fileprivate func expectStatus(_ status: String, of ids: String...) throws(Violation) {
         for id in ids {
-            try everywhere("execution \(id) is \(status)", .workflows(.execution(id))) { $1["status"]?.text == status }
+            try everywhere("execution \(id) is \(status)", .get("/api/executions/\(id)")) { $1["status"]?.text == status }
         }
     }
 }
@@ -123,9 +124,9 @@ struct StepAfterConflict: IdleSide {
         try cluster.execute("e", singleAttempt(by: "x"), each)
         let tasks = try cluster.claim(1, as: "x")
         try cluster.part([2])
-        try cluster.report(tasks, as: "x", .complete, #""result":{"list":[1],"side":2}"#, at: 2)
+        try cluster.report(tasks, as: "x", "complete", #""result":{"list":[1],"side":2}"#, at: 2)
         try cluster.run(milliseconds: 1_000)
-        try cluster.report(tasks, as: "x", .complete, #""result":{"list":[1],"side":0}"#)
+        try cluster.report(tasks, as: "x", "complete", #""result":{"list":[1],"side":0}"#)
         try cluster.report(try cluster.claim(1, as: "later"), as: "later")
         try cluster.healAndWait()
         try cluster.claim(0, as: "later")
@@ -145,10 +146,10 @@ struct IdleSideTimeouts: IdleSide {
         let tasks = try cluster.claim(1, as: "x")
         try cluster.part([2])
         try cluster.report(tasks, as: "x")
-        try cluster.perform(.workflows(.answer("approved", step: "s")), #"{"approved":true}"#)
+        try cluster.perform(.post("/api/executions/approved/steps/s/answer"), #"{"approved":true}"#)
         try cluster.postPayment(at: 0)
         try cluster.run(milliseconds: 45_000)
-        let strict = try cluster.answer(.workflows(.execution("strict")), at: 2).1
+        let strict = try cluster.answer(.get("/api/executions/strict"), at: 2).1
         try cluster.healAndWait()
         try cluster.expectStatus("running", of: "approved", "event", "strict")
         guard strict["status"]?.text == "running" else {
@@ -171,11 +172,11 @@ struct IdleSideChildren: IdleSide {
         try cluster.execute("e", approval(else: "approve"), #"{"id":"t","workflow":"idle-child","dependsOn":["s"]}"#)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
-        try cluster.perform(.workflows(.answer("e", step: "s")), #"{"approved":false}"#)
+        try cluster.perform(.post("/api/executions/e/steps/s/answer"), #"{"approved":false}"#)
         try cluster.outlastTimers()
         try cluster.expectStatus("failed", of: "e")
         try cluster.claim(0, as: "publisher")
-        let cancelled = AnyRequest.workflows(.executions(workflow: nil, status: "cancelled", before: nil, limit: 9))
+        let cancelled = Request.get("/api/executions?status=cancelled&limit=9")
         try cluster.everywhere("both descendants are cancelled", cancelled) { $1.array?.count == 2 }
     }
 }
@@ -192,11 +193,11 @@ struct IdleSideParents: IdleSide {
         try cluster.execute("b", #"{"id":"s","workflow":"idle-passes"}"#, nextStep)
         try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
         let tasks = try cluster.claim(1, as: "x")
-        let children = AnyRequest.workflows(.executions(workflow: "idle-passes", status: nil, before: nil, limit: 1))
+        let children = Request.get("/api/executions?workflow=idle-passes&limit=1")
         let child = try cluster.answer(children, at: 0).1.array?.first?["executionId"]?.text ?? ""
         try cluster.part([2])
         try cluster.report(tasks, as: "x")
-        try cluster.perform(.workflows(.answer(child, step: "s")), #"{"approved":false}"#)
+        try cluster.perform(.post("/api/executions/\(child)/steps/s/answer"), #"{"approved":false}"#)
         try cluster.outlastTimers()
         try cluster.claim(0, as: "hotel")
         try cluster.expectStatus("running", of: "a")
@@ -216,8 +217,8 @@ struct IdleSideClaims: IdleSide {
         try cluster.execute("final", #"{"id":"s","agent":"y","timeout_ms":90000}"#)
         let (lost, refused) = (try cluster.claim(1, as: "x"), try cluster.claim(1, as: "y"))
         try cluster.part([2])
-        try cluster.report(refused, as: "y", .fail, #""retry":false"#)
-        try cluster.report(lost, as: "x", .fail, #""lost":true"#)
+        try cluster.report(refused, as: "y", "fail", #""retry":false"#)
+        try cluster.report(lost, as: "x", "fail", #""lost":true"#)
         let tasks = try cluster.claim(1, as: "x")
         try cluster.outlastTimers()
         try cluster.expectStatus("running", of: "again")
@@ -250,18 +251,18 @@ struct IdleSideVote: IdleSide {
 
     func play(_ cluster: Cluster) throws(Violation) {
         func cast(_ option: String, by agent: String, at node: Int) throws(Violation) {
-            try cluster.perform(.votes(.cast("v")), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, at: node)
+            try cluster.perform(.post("/api/votes/v/ballots"), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, at: node)
         }
         for agent in ["ada", "bob"] { cluster.introduce(agent, at: cluster.nodes[0]) }
         try cluster.run(milliseconds: 1_000)
-        try cluster.perform(.votes(.open), #"{"id":"v","question":"?","options":["yes","no"],"closes_in_ms":90000}"#)
+        try cluster.perform(.post("/api/votes"), #"{"id":"v","question":"?","options":["yes","no"],"closes_in_ms":90000}"#)
         try cast("yes", by: "ada", at: 0)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
         try cast("no", by: "ada", at: 0)
         try cast("no", by: "bob", at: 2)
         try cluster.outlastTimers()
-        try cluster.everywhere("the last ballot of each agent counts", .votes(.vote("v", waitMs: 0))) {
+        try cluster.everywhere("the last ballot of each agent counts", .get("/api/votes/v")) {
             $1["outcome"]?.text == "no" && $1["counts"]?["no"] == .number(2)
         }
     }
@@ -275,25 +276,25 @@ struct StrandedStep: IdleSide {
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("e", #"{"id":"s","agent":"x","timeout_ms":900000,"strict":true}"#)
         // A first attempt uses the first term.
-        try cluster.report(try cluster.claim(1, as: "x"), as: "x", .fail, #""retry_after_ms":5000"#)
+        try cluster.report(try cluster.claim(1, as: "x"), as: "x", "fail", #""retry_after_ms":5000"#)
         try cluster.run(milliseconds: 2_000)
         cluster.cut(Cut.between([0], [1, 2]))
         try cluster.run(milliseconds: 30_000)
         cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
         for node in 1...2 {
-            cluster.send(.workflows(.claim), #"{"agent_id":"x","wait_ms":1000}"#, to: cluster.nodes[node]) { _ in }
+            cluster.send(.post("/api/tasks/claim"), #"{"agent_id":"x","wait_ms":1000}"#, to: cluster.nodes[node]) { _ in }
         }
         try cluster.run(milliseconds: 30_000)
         func hasProposal(_ node: Int) throws(Violation) -> Bool {
-            try cluster.answer(.workflows(.execution("e")), at: node).1["steps"]?.array?.first?["attempt"] == .number(2)
+            try cluster.answer(.get("/api/executions/e"), at: node).1["steps"]?.array?.first?["attempt"] == .number(2)
         }
         let successor = try hasProposal(1) ? 1 : 2
         guard try hasProposal(successor) else { throw Violation("a successor makes a proposal", "neither has one") }
         try cluster.part([successor])
         let tasks = try cluster.claim(1, as: "x")
-        let granted = try cluster.answer(.workflows(.execution("e")), at: 0).1["steps"]
+        let granted = try cluster.answer(.get("/api/executions/e"), at: 0).1["steps"]
         try cluster.healAndWait()
-        try cluster.everywhere("an acknowledged claim survives the heal", .workflows(.execution("e"))) {
+        try cluster.everywhere("an acknowledged claim survives the heal", .get("/api/executions/e")) {
             $1["steps"] == granted
         }
         for node in cluster.nodes { try cluster.claim(0, as: "x", at: node.index) }
@@ -313,7 +314,7 @@ struct IdleSideCancellation: IdleSide {
             "e", #"{"id":"s","wait":{"for_ms":90000}}"#, #"{"id":"t","workflow":"idle-child","dependsOn":["s"]}"#)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
-        try cluster.perform(.workflows(.wish("e", .cancelled)), "{}")
+        try cluster.perform(.post("/api/executions/e/cancel"), "{}")
         try cluster.outlastTimers()
         try cluster.expectStatus("cancelled", of: "e")
         try cluster.claim(0, as: "publisher")
@@ -331,7 +332,7 @@ struct LateResult: IdleSide {
         let task = try cluster.claim(1, as: "x")[0]
         try cluster.run(milliseconds: 95_000)
         let body = #"{"agent_id":"x","token":\#(Int(task["token"]?.number ?? 0)),"result":1}"#
-        let request = AnyRequest.workflows(.report(task["id"]?.text ?? "", .complete))
+        let request = Request.post("/api/tasks/\(task["id"]?.text ?? "")/complete")
         try cluster.expect(409..<410, "a late result is refused", request, Array(body.utf8), at: 0)
         try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
         try cluster.run(milliseconds: 2_000)

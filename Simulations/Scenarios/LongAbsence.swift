@@ -2,6 +2,7 @@ import Accounts
 import Context
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -14,11 +15,9 @@ struct LongAbsence: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func write(_ key: String, _ value: Int?, at node: Int) throws(Violation) {
-            let request: ContextRequest =
-                value == nil
-                ? .delete(namespace: SocialAct.namespace, key: key) : .set(namespace: SocialAct.namespace, key: key)
+            let request = Request.make(value == nil ? .delete : .put, "/api/context/\(SocialAct.namespace)/\(key)")
             let body = value.map { Array(#"{"value":\#($0)}"#.utf8) } ?? []
-            try cluster.expect(200..<300, "a partition stops no write", .context(request), body, at: node)
+            try cluster.expect(200..<300, "a partition stops no write", request, body, at: node)
         }
         try cluster.found()
         for key in ["kept", "gone-here", "gone-there", "changed", "made-again"] { try write(key, 1, at: 0) }
@@ -44,7 +43,7 @@ struct LongAbsence: Scenario {
             ("new-there", 5),
         ] {
             let promise = value == nil ? "a deletion stays" : "an acknowledged write stays"
-            try cluster.everywhere(promise, .context(.value(namespace: SocialAct.namespace, key: key))) {
+            try cluster.everywhere(promise, .get("/api/context/\(SocialAct.namespace)/\(key)")) {
                 status, json in
                 value.map { json["value"] == .number(Double($0)) } ?? (status == 404)
             }
@@ -64,11 +63,11 @@ struct LoneMajority: Scenario {
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 1_000)
         for what in Society.founding { try cluster.act(what, at: 0) }
         let task = #"{"id":"wire","created_by":"agent-0","description":"d","strict":true}"#
-        try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(task.utf8), at: 0)
+        try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(task.utf8), at: 0)
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
         func claim(_ statuses: Range<Int>, _ promise: String, at node: Int) throws(Violation) {
             try cluster.expect(
-                statuses, promise, .tasks(.claim("wire")), Array(#"{"agent_id":"agent-1"}"#.utf8), at: node)
+                statuses, promise, .post("/api/tasks/wire/claim"), Array(#"{"agent_id":"agent-1"}"#.utf8), at: node)
         }
         cluster.cut(Cut.between([0, 1], [2, 3, 4]))
         try cluster.run(milliseconds: 60_000)
@@ -84,7 +83,7 @@ struct LoneMajority: Scenario {
         for node in 2..<5 { try claim(503..<504, "new nodes make no majority", at: node) }
         try claim(200..<201, "the majority grants a strict claim", at: 0)
         try cluster.reunite()
-        try cluster.everywhere("new nodes vote once they have met a majority", .status(.cluster)) { _, json in
+        try cluster.everywhere("new nodes vote once they have met a majority", .get("/api/cluster")) { _, json in
             json["members"]?.array?.count { $0["roster"] == .string("voter") } == 5
         }
     }
@@ -99,27 +98,27 @@ struct WaitingShare: Scenario {
     func options(_ dice: inout Dice) -> Options { .longAbsence(size: 3, &dice) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        func operate(_ request: AnyRequest, _ body: String = "", at node: Int) throws(Violation) {
+        func operate(_ request: Request, _ body: String = "", at node: Int) throws(Violation) {
             let claim = cluster.nodes[node].operatorClaim
             try cluster.expect(
                 200..<300, "an operator's request is done", request, by: claim, Array(body.utf8), at: node)
         }
         func pay(_ statuses: Range<Int>, _ promise: String, at node: Int) throws(Violation) {
             let body = Array(#"{"to":"agent-2","amount":100}"#.utf8)
-            try cluster.expect(statuses, promise, .accounts(.transfer("agent-1")), body, at: node)
+            try cluster.expect(statuses, promise, .post("/api/accounts/agent-1/transfers"), body, at: node)
         }
         try cluster.found()
-        try operate(.accounts(.grant("agent-1")), #"{"amount":100}"#, at: 2)
+        try operate(.post("/api/accounts/agent-1/grants"), #"{"amount":100}"#, at: 2)
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
         try cluster.part([2])
         try cluster.passAYear()
         for node in 0..<2 { try pay(409..<410, "time moves no share", at: node) }
-        try operate(.status(.remove(member: "n2")), at: 0)
+        try operate(.delete("/api/cluster/members/n2"), at: 0)
         try cluster.run(milliseconds: 5_000)
         try pay(200..<201, "the share of a removed node can be spent", at: 1)
         cluster.heal()
         try cluster.eventually("a removed node says so", withinMs: 120_000) { (cluster) throws(Violation) in
-            let health = try cluster.answer(.status(.health(.init())), at: 2).1
+            let health = try cluster.answer(.get("/health"), at: 2).1
             return health["status"] == .string("removed") ? nil : "\(health)"
         }
         try pay(503..<504, "a removed node takes no write", at: 2)
@@ -129,7 +128,7 @@ struct WaitingShare: Scenario {
 extension Cluster {
     /// Asks a node, and expects one of these statuses.
     func expect(
-        _ statuses: Range<Int>, _ promise: String, _ request: AnyRequest, by caller: Claim = .local, _ body: [UInt8],
+        _ statuses: Range<Int>, _ promise: String, _ request: Request, by caller: Claim = .local, _ body: [UInt8],
         at node: Int
     ) throws(Violation) {
         let (status, json) = try answer(request, by: caller, body, at: node)

@@ -1,6 +1,7 @@
 import Context
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Spending
 
@@ -18,7 +19,7 @@ struct LostSpending: Scenario {
             var before: Int
             repeat {
                 before = spent
-                cluster.send(.spending(.reserve("ada")), #"{"model":"m","promptTokens":10}"#, to: cluster.nodes[node]) {
+                cluster.send(.post("/api/budgets/ada/reserve"), #"{"model":"m","promptTokens":10}"#, to: cluster.nodes[node]) {
                     if $0.json["id"] != nil { spent += 10 }
                 }
                 try cluster.run(milliseconds: 2_000)
@@ -26,9 +27,9 @@ struct LostSpending: Scenario {
         }
         try cluster.found()
         let owner = cluster.nodes[1]
-        cluster.send(.context(.set(namespace: "budgets", key: "ada")), #"{"value":{"tokens":100}}"#, to: owner)
+        cluster.send(.put("/api/context/budgets/ada"), #"{"value":{"tokens":100}}"#, to: owner)
         // The first reservation creates the shares, and half of the budget stays with this node.
-        cluster.send(.spending(.reserve("ada")), #"{"model":"m"}"#, to: owner)
+        cluster.send(.post("/api/budgets/ada/reserve"), #"{"model":"m"}"#, to: owner)
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
         try cluster.part([1])
         try spendAll(at: 1)

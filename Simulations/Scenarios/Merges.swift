@@ -4,6 +4,7 @@ import Engine
 import Events
 import Gossip
 import Graph
+import JSON
 import Mailboxes
 import NodeCore
 import Queues
@@ -30,7 +31,7 @@ struct BatchCatchUp: Scenario {
         for number in 0..<40 {
             let pair = SocialAct.pair.map { write(SocialAct.pairs, $0, "\(number)") }
             let body = Array(#"{"writes":[\#(pair[0]),\#(padding),\#(pair[1])]}"#.utf8)
-            try cluster.expect(200..<300, "a batch is written", .batch(.write), body, at: 0)
+            try cluster.expect(200..<300, "a batch is written", .post("/api/batch"), body, at: 0)
         }
         cluster.heal()
         for _ in 0..<1_000 {
@@ -58,17 +59,17 @@ struct MergedDocuments: Scenario {
         func create(at node: Int) throws(Violation) -> String {
             let id = EventKey(&cluster.faults).text
             let body = Array(#"{"id":"\#(id)","type":"idea","data":{}}"#.utf8)
-            try cluster.expect(201..<202, "a partition stops no write", .graph(.postNode), body, at: node)
+            try cluster.expect(201..<202, "a partition stops no write", .post("/api/nodes"), body, at: node)
             exists[id] = true
             return id
         }
         func delete(_ id: String, at node: Int) throws(Violation) {
-            try cluster.expect(204..<205, "a partition stops no write", .graph(.deleteNode(id: id)), [], at: node)
+            try cluster.expect(204..<205, "a partition stops no write", .delete("/api/nodes/\(id)"), [], at: node)
             exists[id] = false
         }
         func expectGraph(_ guarantee: String) throws(Violation) {
             for (id, isThere) in exists.sorted(by: { $0.key < $1.key }) {
-                try cluster.everywhere(guarantee, .graph(.node(id: id))) { status, _ in status == (isThere ? 200 : 404)
+                try cluster.everywhere(guarantee, .get("/api/nodes/\(id)")) { status, _ in status == (isThere ? 200 : 404)
                 }
             }
         }
@@ -77,7 +78,7 @@ struct MergedDocuments: Scenario {
         try cluster.sendMail(at: 0)
         try cluster.run(milliseconds: 1_000)
         let backup = cluster.nodes[1].disk!.image()
-        try cluster.expect(204..<205, "a mailbox is closed", .mailboxes(.closeMailbox(agent: "agent-1")), [], at: 0)
+        try cluster.expect(204..<205, "a mailbox is closed", .delete("/api/bus/mailbox/agent-1"), [], at: 0)
         try delete(old, at: 0)
         try cluster.run(milliseconds: 60_000)
         try cluster.part([1])
@@ -107,21 +108,21 @@ struct MergedRemoval: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         let id = EventKey(&cluster.faults).text
-        func write(_ request: GraphRequest, _ body: String, at node: Int) throws(Violation) {
-            try cluster.expect(200..<300, "a partition stops no write", .graph(request), Array(body.utf8), at: node)
+        func write(_ request: Request, _ body: String, at node: Int) throws(Violation) {
+            try cluster.expect(200..<300, "a partition stops no write", request, Array(body.utf8), at: node)
         }
         let idea = #"{"id":"\#(id)","type":"idea","data":{}}"#
         try cluster.startTogether()
-        try write(.postNode, idea, at: 0)
+        try write(.post("/api/nodes"), idea, at: 0)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([1])
-        try write(.patchNode(id: id), #"{"data":{"note":1}}"#, at: 1)
+        try write(.patch("/api/nodes/\(id)"), #"{"data":{"note":1}}"#, at: 1)
         try cluster.run(milliseconds: 5_000)
-        try write(.deleteNode(id: id), "", at: 0)
-        try write(.postNode, idea, at: 0)
+        try write(.delete("/api/nodes/\(id)"), "", at: 0)
+        try write(.post("/api/nodes"), idea, at: 0)
         try cluster.overflowLog(at: 0)
         try cluster.reunite()
-        try cluster.everywhere(Self.promise, .graph(.node(id: id))) { $1["data"] == .object([:]) }
+        try cluster.everywhere(Self.promise, .get("/api/nodes/\(id)")) { $1["data"] == .object([:]) }
         for node in cluster.nodes {
             try Finally.allHonest(try cluster.testimony(of: node), excused: cluster.excusedCounters)
         }
@@ -227,10 +228,10 @@ struct MergedHistory: Scenario {
         let held = cluster.publishJob(at: 0)
         try cluster.run(milliseconds: 100)
         try cluster.startTogether()
-        try cluster.everywhere("a merge brings the held events", .events(.event(id: held))) { status, _ in status == 200
+        try cluster.everywhere("a merge brings the held events", .get("/api/events/\(held)")) { status, _ in status == 200
         }
         try cluster.expect(
-            200..<201, "a repeated id is recognised after a merge", .events(.post), cluster.ledger[dropped].body, at: 1)
+            200..<201, "a repeated id is recognised after a merge", .postEvent, cluster.ledger[dropped].body, at: 1)
     }
 }
 
@@ -248,7 +249,7 @@ struct MergedDates: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func created(at node: Int) throws(Violation) -> String {
-            try cluster.answer(.queues(.group(Crew.name)), at: node).1["created"]?.text ?? "none"
+            try cluster.answer(.get("/api/groups/\(Crew.name)"), at: node).1["created"]?.text ?? "none"
         }
         for node in [0, 2] { cluster.start(node) }
         try cluster.writeKey("before", 1, at: 0)
@@ -318,7 +319,6 @@ extension Cluster {
 
     /// The strength of the only signal.
     fileprivate func strength(at node: Int) throws(Violation) -> Double {
-        let request = EventsRequest.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil)
-        return try answer(.events(request), at: node).1.array?.first?["strength"]?.number ?? 0
+        return try answer(.get("/api/signals"), at: node).1.array?.first?["strength"]?.number ?? 0
     }
 }

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Queues
 
@@ -80,7 +81,7 @@ struct GroupRetries: Scenario {
         cluster.settleJob(twin, by: both)
         try cluster.expectJobs([], at: [both], afterMs: 25_000, "an ack counts for all copies of an id")
 
-        try cluster.expect(204..<205, "a group is deleted", .queues(.delete(Crew.name)), [], at: 0)
+        try cluster.expect(204..<205, "a group is deleted", .delete("/api/groups/\(Crew.name)"), [], at: 0)
         try cluster.run(milliseconds: 1_000)
         let third = cluster.openConsumer(at: 1, topic: "news")
         try cluster.run(milliseconds: 1_000)

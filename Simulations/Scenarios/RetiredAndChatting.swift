@@ -2,6 +2,7 @@ import Agents
 import Chats
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// An agent is retired on one side of a partition and goes on chatting on the other.
@@ -25,21 +26,21 @@ struct RetiredAndChatting: Scenario {
         try cluster.act(.say(chat: "lab", 1, id: after), at: other)
         try cluster.becomeOne()
 
-        try cluster.everywhere("who is retired stays retired", .agents(.manifest(SocialAct.name(1)))) {
+        try cluster.everywhere("who is retired stays retired", .get("/api/manifests/\(SocialAct.name(1))")) {
             status, _ in status == 404
         }
-        let messages = AnyRequest.chats(.messages(chat: "lab", after: nil, before: nil, limit: 100))
+        let messages = Request.get("/api/chats/lab/messages?limit=100")
         func find(_ id: String, _ list: JSON) -> JSON? { list.array?.first { $0["id"]?.text == id } }
         for reader in [nil, SocialAct.name(0)] {
             try cluster.everywhere(
-                "what was said after a removal is kept and tagged", messages, by: Claim(reader, .loopback)
+                "what was said after a removal is kept and tagged", messages, by: Claim(reader.map { Name($0) }, .loopback)
             ) {
                 _, list in
                 find(after, list)?["after_removal"] == .bool(true)
                     && find(before, list).map { $0["after_removal"] != .bool(true) } ?? false
             }
         }
-        try cluster.everywhere("and hidden from whoever is no admin", messages, by: Claim(SocialAct.name(2), .loopback))
+        try cluster.everywhere("and hidden from whoever is no admin", messages, by: Claim(Name(SocialAct.name(2)), .loopback))
         {
             status, list in
             status == 200 && find(after, list) == nil && find(before, list) != nil

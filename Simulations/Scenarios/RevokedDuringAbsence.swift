@@ -1,6 +1,7 @@
 import Access
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// A token is revoked while a node that has accepted it is cut off. Retention drops the entry before the node returns.
@@ -18,19 +19,19 @@ struct RevokedDuringAbsence: Scenario {
         let token = NewToken(id: "t1", text: "hyt_t1_secret", digest: [UInt8](repeating: 7, count: 32))
         let claim = Claim(nil, .token(token.id, digest: token.digest))
         try cluster.found()
-        cluster.send(.access(.createToken(token)), #"{"subject":"ada"}"#, to: cluster.nodes[0])
+        cluster.send(.post("/api/access/tokens").attaching(token), #"{"subject":"ada"}"#, to: cluster.nodes[0])
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
-        try cluster.everywhere("a valid token works at every node", .access(.me), by: claim) { status, _ in
+        try cluster.everywhere("a valid token works at every node", .get("/api/access/me"), by: claim) { status, _ in
             status == 200
         }
         try cluster.part([2])
-        cluster.send(.access(.revokeToken(token.id)), to: cluster.nodes[0])
+        cluster.send(.delete("/api/access/tokens/\(token.id)"), to: cluster.nodes[0])
         for _ in 0..<4 * cluster.options.keptEntries { try cluster.act(.context(key: 0), at: 0) }
         cluster.jump(milliseconds: 86_400_000)
         try cluster.run(milliseconds: 60_000)
         cluster.heal()
         try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
-        try cluster.everywhere("a revoked token stays revoked", .access(.me), by: claim) { status, _ in status == 401 }
+        try cluster.everywhere("a revoked token stays revoked", .get("/api/access/me"), by: claim) { status, _ in status == 401 }
     }
 }
 
@@ -48,15 +49,15 @@ struct RevokedWhileOff: Scenario {
     func run(_ cluster: Cluster) throws(Violation) {
         let token = NewToken(id: "t1", text: "hyt_t1_secret", digest: [UInt8](repeating: 7, count: 32))
         try cluster.startTogether()
-        cluster.send(.access(.createToken(token)), #"{"subject":"ada"}"#, to: cluster.nodes[0])
+        cluster.send(.post("/api/access/tokens").attaching(token), #"{"subject":"ada"}"#, to: cluster.nodes[0])
         try cluster.run(milliseconds: 3_000)
         cluster.crash(1)
-        cluster.send(.access(.revokeToken(token.id)), to: cluster.nodes[0])
+        cluster.send(.delete("/api/access/tokens/\(token.id)"), to: cluster.nodes[0])
         for number in 0..<200 { try cluster.writeKey("key-\(number)", number, at: 0) }
         cluster.jump(milliseconds: 10 * 86_400_000)
         cluster.start(1)
         try cluster.eventually("a revoked token stays revoked", withinMs: 60_000) { (cluster) throws(Violation) in
-            let status = try cluster.answer(.access(.me), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1)
+            let status = try cluster.answer(.get("/api/access/me"), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1)
                 .0
             guard status != 200 else { throw Violation(Self.promise, "200 at node 1") }
             return status == 401 ? nil : "\(status)"

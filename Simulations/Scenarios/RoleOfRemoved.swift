@@ -1,6 +1,7 @@
 import Chats
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// One side of a partition removes a member, the other makes it an admin, before or after.
@@ -24,7 +25,7 @@ struct RoleOfRemoved: Scenario {
         try cluster.becomeOne()
         try cluster.everywhere(
             "a member that was removed stays removed, whatever role the other side gave it",
-            .chats(.chat("lab"))
+            .get("/api/chats/lab")
         ) { status, chat in
             status == 200 && chat["participants"]?.array?.contains(.string(SocialAct.name(1))) == false
                 && chat["access_rights"]?[SocialAct.name(1)] == nil

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -19,11 +20,11 @@ struct RosterChanges: Scenario {
         func expectMajority(_ hasMajority: Bool, at node: Int, _ guarantee: String) throws(Violation) {
             count += 1
             let task = #"{"id":"t\#(count)","created_by":"agent-0","description":"d","strict":true}"#
-            try cluster.expect(201..<202, "a task is posted", .tasks(.post), Array(task.utf8), at: node)
+            try cluster.expect(201..<202, "a task is posted", .post("/api/tasks"), Array(task.utf8), at: node)
             try cluster.run(milliseconds: 1_000)
             let claim = Array(#"{"agent_id":"agent-1"}"#.utf8)
             try cluster.expect(
-                hasMajority ? 200..<201 : 503..<504, guarantee, .tasks(.claim("t\(count)")), claim, at: node)
+                hasMajority ? 200..<201 : 503..<504, guarantee, .post("/api/tasks/\("t\(count)")/claim"), claim, at: node)
         }
         try cluster.found()
         try cluster.run(milliseconds: 20_000)
@@ -46,7 +47,7 @@ struct RosterChanges: Scenario {
         try expectMajority(false, at: 0, "time makes no majority")
         for name in ["n1", "n2"] {
             try cluster.expect(
-                204..<205, "an operator removes a node", .status(.remove(member: name)),
+                204..<205, "an operator removes a node", .delete("/api/cluster/members/\(name)"),
                 by: cluster.nodes[0].operatorClaim, [], at: 0)
         }
         try expectMajority(true, at: 0, "a removed node does not count")
@@ -75,7 +76,7 @@ struct FullCoordinator: Scenario {
         for number in 0..<300 { try cluster.writeKey("filler", number, at: 1) }
         try cluster.run(milliseconds: 10_000)
         try check(cluster, "a node with a full disk is not healthy") { (cluster) throws(Violation) in
-            try cluster.answer(.status(.health(.init())), at: 0).0 == 503
+            try cluster.answer(.get("/health"), at: 0).0 == 503
         }
         try cluster.expectMail([message], by: cluster.openReceiver(at: 1), "a full disk blocks no mailbox")
         try cluster.drainJobs([job], by: cluster.openConsumer(at: 1), "a full disk blocks no queue group")

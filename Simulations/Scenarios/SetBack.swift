@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Three durable peers under load. One comes back with a copy of its disk made a while ago, once told that it is one and
@@ -22,7 +23,7 @@ struct SetBack: Scenario {
             try cluster.run(milliseconds: 10_000)
             try cluster.eventually("a peer with an old disk serves again", withinMs: 30_000) {
                 (cluster) throws(Violation) in
-                let (status, body) = try cluster.ask(victim, .status(.health(.init())))
+                let (status, body) = try cluster.ask(victim, .get("/health"))
                 return status == 200 ? nil : String(decoding: body, as: UTF8.self)
             }
             try cluster.run(milliseconds: 5_000)

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Three durable peers under load; no sync of one of them ends for a while.
@@ -23,7 +24,7 @@ struct StuckDisk: Scenario {
             try cluster.runTrusting(milliseconds: 1_000)
             try check(cluster, "how a peer is does not wait for its disk") { (cluster) throws(Violation) in
                 let began = cluster.now
-                health = try cluster.answer(.status(.health(.init())), at: victim.index).1["status"]?.text
+                health = try cluster.answer(.get("/health"), at: victim.index).1["status"]?.text
                 return ["ok", "disk stuck"].contains(health) && cluster.now == began
             }
             try check(cluster, "nothing leaves a peer whose disk is stuck") { _ in

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 import Tasks
 
@@ -18,7 +19,7 @@ struct TaskOnBothSides: Scenario {
                 #"{"id":"\#(task)","created_by":"agent-0","description":"d","skills_required":["\#(SocialAct.skill)"],"#
                 + #""lease_ms":900000}"#
             let (status, answer) = try cluster.answer(
-                .tasks(.post), Array(body.utf8), at: Int(cluster.faults.below(UInt64(cluster.nodes.count)))
+                .post("/api/tasks"), Array(body.utf8), at: Int(cluster.faults.below(UInt64(cluster.nodes.count)))
             )
             guard status == 201 else { throw Violation("a task is posted", "\(status) \(answer)") }
             try cluster.run(milliseconds: 1_000)
@@ -39,14 +40,14 @@ struct TaskOnBothSides: Scenario {
         try cluster.act(.complete(task: "two", 1, token: token), at: one, place: 7)
 
         try cluster.becomeOne()
-        try cluster.everywhere("of two claims the one with the higher token stays", .tasks(.task("one"))) {
+        try cluster.everywhere("of two claims the one with the higher token stays", .get("/api/tasks/one")) {
             _, task in
             guard task["status"]?.text == "claimed", tokens[0] != tokens[1] else {
                 return task["status"]?.text == "claimed"
             }
             return task["assigned_to"] == .array([.string(SocialAct.name(tokens[0] < tokens[1] ? 2 : 1))])
         }
-        try cluster.everywhere("a completed task stays completed", .tasks(.task("two"))) { _, task in
+        try cluster.everywhere("a completed task stays completed", .get("/api/tasks/two")) { _, task in
             task["status"]?.text == "completed" && task["result"] == .number(7)
                 && task["assigned_to"] == .array([.string(SocialAct.name(1))])
         }

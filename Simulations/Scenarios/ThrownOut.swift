@@ -1,4 +1,5 @@
 import Gossip
+import JSON
 import NodeCore
 
 /// One of four peers is thrown out while agents post. It goes on alone, and the others without it.
@@ -35,7 +36,7 @@ struct ThrownOut: Scenario {
             }
         }
         try check(cluster, "who is thrown out is not healthy") { (cluster) throws(Violation) in
-            try cluster.ask(cluster.nodes[out], .status(.health(.init()))).status == 503
+            try cluster.ask(cluster.nodes[out], .get("/health")).status == 503
         }
         try cluster.run(milliseconds: 30_000)
         guard try cluster.all(others, take: others, for: "alive") else {

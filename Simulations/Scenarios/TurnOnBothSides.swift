@@ -1,6 +1,7 @@
 import Chats
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Both sides of a partition grant the turn in one chat; in another one, whose turns are strict, only the larger may.
@@ -21,7 +22,7 @@ struct TurnOnBothSides: Scenario {
         try cluster.found()
         for (chat, rules) in [("lab", #"{"slot_ms":900000}"#), ("court", #"{"slot_ms":900000,"strict":true}"#)] {
             let (status, answer) = try cluster.answer(
-                .turns(.setRules(chat: chat)), Array(rules.utf8), at: 0)
+                .patch("/api/chats/\(chat)/speaker"), Array(rules.utf8), at: 0)
             guard status == 200 else { throw Violation("rules are set", "\(status) \(answer)") }
         }
         try cluster.becomesWhole(trustMs: 10_000, eventsMs: 3_000)
@@ -48,7 +49,7 @@ struct TurnOnBothSides: Scenario {
 
         try cluster.becomeOne()
         try cluster.everywhere(
-            "of two turns the one with the higher token stays", .turns(.speaker(chat: "lab"))
+            "of two turns the one with the higher token stays", .get("/api/chats/lab/speaker")
         ) { _, speaker in
             guard low != high else { return speaker["current_speaker"]?.text != nil }
             return speaker["current_speaker"] == .string(SocialAct.name(low < high ? 2 : 1))

@@ -1,8 +1,9 @@
-import Kit
 import CRDT
 import Engine
 import Events
 import Gossip
+import JSON
+import Kit
 import NodeCore
 
 /// What the stories of two sides have in common: agents and chats, a cut of which both sides are sure, and the heal.
@@ -45,7 +46,7 @@ extension Cluster {
 
     /// Asks a node whatever it is.
     func answer(
-        _ request: AnyRequest, by caller: Claim = .local, _ body: [UInt8] = [], at node: Int
+        _ request: Request, by caller: Claim = .local, _ body: [UInt8] = [], at node: Int
     ) throws(Violation) -> (Int, JSON) {
         let (status, bytes) = try ask(nodes[node], request, by: caller, body)
         return (Int(status), (try? JSONReader.parse(bytes)) ?? .null)
@@ -53,7 +54,7 @@ extension Cluster {
 
     /// Every node answers a request so.
     func everywhere(
-        _ promise: String, _ request: AnyRequest, by caller: Claim = .local, _ isRight: (Int, JSON) -> Bool
+        _ promise: String, _ request: Request, by caller: Claim = .local, _ isRight: (Int, JSON) -> Bool
     ) throws(Violation) {
         for node in running {
             let (status, json) = try answer(request, by: caller, at: node.index)
@@ -63,7 +64,7 @@ extension Cluster {
 
     /// A `cluster.healed` event tells of a conflict of this kind.
     func isTold(_ kind: String, of subject: String) throws(Violation) {
-        let (_, events) = try answer(.events(.onTopic("ClusterEvents", .init(limit: 100))), at: 0)
+        let (_, events) = try answer(.get("/api/events/topic/ClusterEvents?limit=100"), at: 0)
         let conflicts = (events.array ?? []).flatMap { $0["data"]?["conflicts"]?.array ?? [] }
         let isThere = conflicts.contains {
             $0["kind"]?.text == kind && ($0["subject"]?.text ?? "").hasSuffix(subject)

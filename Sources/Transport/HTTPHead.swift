@@ -119,6 +119,21 @@ public struct HTTPHead: Sendable {
         }
     }
 
+    /// The values of all headers with a name, joined with commas (RFC 9110, section 5.3); nil if there is none. It
+    /// allocates, unlike the methods that take a constant name.
+    public func values(of name: String, in bytes: RawSpan) -> String? {
+        let prefix = Array(name.lowercased().utf8) + [UInt8(ascii: ":")]
+        guard nameLengths & Self.lengthBit(prefix.count - 1) != 0 else { return nil }
+        let found = bytes.extracting(lines.range).withUnsafeBytes { text in
+            text.split { $0 == 10 || $0 == 13 }.filter { $0.starts(with: prefix) { $0 | 0x20 == $1 | 0x20 } }.map { line in
+                var value = line.dropFirst(prefix.count).drop { $0 == 32 || $0 == 9 }
+                while value.last == 32 || value.last == 9 { value.removeLast() }
+                return String(decoding: value, as: UTF8.self)
+            }
+        }
+        return found.isEmpty ? nil : found.joined(separator: ",")
+    }
+
     static func lengthBit(_ length: Int) -> UInt32 { 1 << UInt32(min(length, 31)) }
 
     @inline(__always)

@@ -217,7 +217,7 @@ def test_a_revoked_token_ends_everywhere_at_once(guarded):
     threads = [threading.Thread(target=wait, args=(node,)) for node in guarded]
     for thread in threads:
         thread.start()
-    poll(lambda: all(node.metric("hypha_reply_waiting") == 1 for node in guarded), 5, "a request waits at each node")
+    poll(lambda: all(node.metric('hypha_requests_waiting{route="request"}') == 1 for node in guarded), 5, "a request waits at each node")
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(connect(node.ws_url + "?agent=tom", additional_headers=token, proxy=None))
                    for node in guarded]

@@ -55,7 +55,7 @@ def test_a_revocation_ends_waiting_requests_at_another_node(pair):
     with (remote.send("POST", "/api/tasks/claim", {"wait_ms": 15_000}) as claim,
           remote.send("POST", "/api/bus/mailbox/bob/take?wait_ms=15000") as take,
           remote.send("POST", "/api/request?timeout_ms=15000", event("q", source="bob")) as ask):
-        poll(lambda: pair[1].metric("hypha_reply_waiting") == 1 and pair[1].metric("hypha_workers") == 1, 5, "the requests wait")
+        poll(lambda: pair[1].metric('hypha_requests_waiting{route="request"}') == 1 and pair[1].metric("hypha_workers") == 1, 5, "the requests wait")
         pair.revoke(bob)
         assert [wire.answer().status for wire in (claim, take, ask)] == [401] * 3
 

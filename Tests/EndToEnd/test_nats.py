@@ -161,7 +161,7 @@ def test_many_questions_hold_up_no_client(node):
     client.send(f"PUB $HYPHA.api _INBOX.a {len(text)}\r\n{text}\r\n")
     assert b"questions of this client are open" in client.until(b"}\r\n")
     client.socket.close()
-    poll(lambda: node.metric("hypha_task_waits") == 0 and node.metric("hypha_workers") == 0, 10, "nobody waits for it")
+    poll(lambda: node.metric('hypha_requests_waiting{route="tasks"}') == 0 and node.metric("hypha_workers") == 0, 10, "nobody waits for it")
 
 
 def test_bursts_are_done_whole_and_in_order(node):
@@ -208,10 +208,10 @@ def test_what_a_client_does_not_wait_for_ends(one):
     clients = [socket.create_connection((one.host, one.http)) for _ in range(20)]
     for client in clients:
         client.sendall(request.encode())
-    poll(lambda: one.metric("hypha_task_waits") == 20, 10, "all wait")
+    poll(lambda: one.metric('hypha_requests_waiting{route="tasks"}') == 20, 10, "all wait")
     for client in clients:
         client.close()
-    poll(lambda: one.metric("hypha_task_waits") == 0, 10, "none waits")
+    poll(lambda: one.metric('hypha_requests_waiting{route="tasks"}') == 0, 10, "none waits")
 
 
 @pytest.fixture(scope="module")

@@ -111,7 +111,7 @@ def test_a_large_reply_reaches_all_requests_that_wait_for_it(node, clients):
         client.send(json.dumps({"type": "subscribe", "filter": {"topic": "nothing"}}))
         event = bus(correlation_id=correlation, response_topic="answers")
         client.send(json.dumps({"type": "request", "event": event, "timeout_ms": 120_000, "ref": 1}))
-    poll(lambda: node.metric("hypha_reply_waiting") == len(clients), 30, "all requests wait")
+    poll(lambda: node.metric('hypha_requests_waiting{route="ws"}') == len(clients), 30, "all requests wait")
     node.emit(bus("x" * 900_000, topic="answers", correlation_id=correlation))
     for client in clients:
         assert len(receive(client, "reply")["data"]["data"]) == 900_000

@@ -86,60 +86,52 @@ extension Character {
 enum Rules {
     /// Every rule on one file.
     static func offences(_ page: Page) -> [Offence] {
-        imports(page) + outsideWorld(page) + responses(page) + dependencies(page) + length(page) + marks(page)
+        imports(page) + outsideWorld(page) + layers(page) + dependencies(page) + length(page) + marks(page)
     }
 
     // MARK: One-way imports
 
-    /// What every room of the node but `JSON` may build on.
     private static let base: Set = ["CRDT", "Gossip", "JSON"]
-    /// What a service may build on. Few may use another service.
-    private static let service = base.union(["Engine", "Deciding", "API"])
-    private static let services: Set = [
-        "Access", "Accounts", "Agents", "Batch", "Chats", "Console", "Context", "Events", "Graph", "Mailboxes",
-        "Quarantine", "Replies",
-        "Soorma", "SoormaEvents", "SoormaIdentity", "SoormaMemory", "SoormaRegistry", "SoormaTracker", "Spending",
-        "Subjects", "Tasks", "Votes", "Workflows",
-    ]
-    private static let parts = service.union(["Queues", "Search"]).union(services)
+    private static let kit = base.union(["Engine", "Kit"])
+    private static let system: Set = ["JSON", "Transport", "CEpoll", "Glibc", "Synchronization"]
+    private static let programs: Set = ["Client", "Gateway", "Runner", "Bridge"]
+
+    /// The services and adapters that `Package.swift` declares, with the other modules that each uses.
+    private static let features: [(name: String, directory: String, uses: Set<String>)] = {
+        let manifest = (try? String(contentsOf: root.appending(path: "Package.swift"), encoding: .utf8)) ?? ""
+        let line = /(service|adapter)\("(\w+)"(?:, "(.*?)")?(?:, uses: \[(.*?)\])?/
+        return manifest.matches(of: line).map { found in
+            let folder = found.1 == "service" ? "Services" : "Adapters"
+            let uses = (found.4 ?? "").matches(of: /\w+/).map { String($0.0) }
+            return (String(found.2), "Sources/Node/\(folder)/\(found.3 ?? found.2)/", Set(uses))
+        }
+    }()
+
+    private static let parts = kit.union(["Search"]).union(features.map(\.name))
     private static let test: Set = ["Testing", "Foundation"]
 
-    /// What the files of a directory may import besides the standard library. The longest prefix that fits counts.
-    /// `Package.swift` says the same to the compiler, which does not always notice.
-    static let mayImport: [(directory: String, modules: Set<String>)] = [
+    /// The modules that the files of a directory may import besides the standard library. The longest prefix that fits
+    /// counts. `Package.swift` says the same to the compiler, which does not always notice.
+    static let mayImport: [(directory: String, modules: Set<String>)] =
+        others + features.map { ($0.directory, kit.union($0.uses)) }
+
+    private static let others: [(directory: String, modules: Set<String>)] = [
         ("Sources/CRDT/", []),
         ("Sources/Gossip/", ["CRDT"]),
         ("Sources/Transport/", ["CEpoll", "Glibc", "Synchronization"]),
-        ("Sources/Node/JSON/", ["CRDT"]),
-        ("Sources/Node/Search/", ["CRDT", "Gossip"]),
-        ("Sources/Node/API/", ["JSON"]),
+        ("Sources/Node/Kit/JSON/", ["CRDT"]),
+        ("Sources/Node/Kit/Search/", base),
         ("Sources/Node/Engine/", base),
-        ("Sources/Node/Deciding/", base.union(["Engine"])),
-        ("Sources/Node/Queues/", service),
-        ("Sources/Node/Services/", service),
-        ("Sources/Node/Services/Context/", service.union(["Search"])),
-        ("Sources/Node/Services/Batch/", service.union(["Context", "Graph"])),
-        ("Sources/Node/Services/Tasks/", service.union(["Accounts"])),
-        ("Sources/Node/Services/Votes/", service.union(["Chats"])),
-        ("Sources/Node/Services/Workflows/", service.union(["Access", "Tasks", "Spending", "Soorma"])),
-        ("Sources/Node/Services/Agents/", service.union(["Chats", "Tasks", "Mailboxes"])),
-        ("Sources/Node/Services/Soorma/Events/", service.union(["Soorma", "Queues"])),
-        ("Sources/Node/Services/Soorma/Identity/", service.union(["Soorma", "Access"])),
-        ("Sources/Node/Services/Soorma/Registry/", service.union(["Soorma", "Agents", "Chats"])),
-        ("Sources/Node/Services/Soorma/Memory/", service.union(["Soorma", "Search"])),
-        ("Sources/Node/Services/Soorma/Tracker/", service.union(["Soorma", "SoormaMemory"])),
+        ("Sources/Node/Kit/", base.union(["Engine"])),
         ("Sources/Node/Core/", parts),
-        ("Sources/Node/Doors/", ["CRDT", "JSON", "API"]),
-        ("Sources/Node/Tools/", ["JSON", "Transport", "CEpoll", "Glibc", "Synchronization"]),
+        ("Sources/Node/Client/", system),
+        ("Sources/Node/Gateway/", system.union(["Client"])),
+        ("Sources/Node/Runner/", system.union(["Client"])),
+        ("Sources/Node/Bridge/", system.union(["Client"])),
+        ("Sources/Node/Commands/", system.union(programs)),
         (
-            "Sources/Node/Shell/",
-            base.union([
-                "Engine", "API", "NodeCore", "Doors", "Access", "Subjects", "SoormaEvents", "SoormaIdentity", "Console",
-                "Tools",
-                "Transport", "CEpoll",
-                "Glibc",
-                "Synchronization",
-            ])
+            "Sources/Node/Server/",
+            kit.union(system).union(["NodeCore", "Access", "Console", "NATS", "Client", "Commands"])
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),
@@ -147,17 +139,15 @@ enum Rules {
         ("Tests/CRDTTests/", test.union(["CRDT"])),
         ("Tests/GossipTests/", test.union(["CRDT", "Gossip"])),
         ("Tests/TransportTests/", test.union(["Transport", "Glibc", "Synchronization"])),
-        ("Tests/NodeCoreTests/", test.union(parts).union(["NodeCore"])),
         (
             "Tests/NodeTests/",
-            test.union(parts).union([
-                "NodeCore", "Node", "Fuzz", "Doors", "Tools", "Transport", "Glibc", "Synchronization",
+            test.union(parts).union(system).union(programs).union([
+                "NodeCore", "Server", "Fuzz", "Commands", "PollsExample",
             ])
         ),
         ("Tests/SimulationTests/", test.union(parts).union(["NodeCore", "Simulate"])),
         ("Tests/Fuzz/", parts.union(["NodeCore", "Transport", "Glibc"])),
-        ("Tests/Examples/", service),
-        ("Tests/ExamplesTests/", test.union(service).union(["PollsExample"])),
+        ("Tests/Examples/", kit),
         ("Tests/TidyTests/", test),
     ]
 
@@ -176,7 +166,7 @@ enum Rules {
             guard let module = importedModule(line.text), !row.modules.contains(module) else { return nil }
             let instead =
                 module.hasPrefix("Foundation")
-                ? "use the standard library; JSON, dates and numbers for the hot path are ours (Sources/Node/JSON)"
+                ? "use the standard library; JSON, dates and numbers for the hot path are ours (Sources/Node/Kit/JSON)"
                 : "\(row.directory) may import \(row.modules.isEmpty ? "nothing" : row.modules.sorted().joined(separator: ", "))"
                     + "; hand in what is needed as a value, or move the code to where the arrow allows it"
             return Offence(file: page.path, line: line.number, found: "imports \(module)", instead: instead)
@@ -201,7 +191,7 @@ enum Rules {
     /// Directories whose code is a function of its inputs, in the node and in the simulator alike.
     static let pure =
         ["Sources/CRDT/", "Sources/Gossip/", "Simulations/"]
-        + ["JSON", "Search", "Engine", "Deciding", "Queues", "API", "Services", "Core", "Doors"].map {
+        + ["Engine", "Kit", "Services", "Adapters", "Core"].map {
             "Sources/Node/\($0)/"
         }
 
@@ -240,18 +230,37 @@ enum Rules {
         }
     }
 
-    /// Only the engine computes where the body of a response lies: other bytes can get between the two ends of a range.
-    static func responses(_ page: Page) -> [Offence] {
-        guard ["Services", "Queues", "Deciding"].contains(where: { page.path.hasPrefix("Sources/Node/\($0)/") }) else {
-            return []
+    // MARK: Layers
+
+    private static let adapterNames = ["soorma", "aethermind", "nats", "mcp", "a2a"]
+
+    /// The engine is closed, schemas come from records, and adapters stay at the edge.
+    static func layers(_ page: Page) -> [Offence] {
+        func isIn(_ folders: String...) -> Bool { folders.contains { page.path.hasPrefix("Sources/Node/\($0)/") } }
+        guard page.path.hasSuffix(".swift") else { return [] }
+        var found: [Offence] = []
+        func refuse(_ line: Int, _ what: String, _ instead: String) {
+            found.append(Offence(file: page.path, line: line, found: what, instead: instead))
         }
-        return page.code.compactMap { line in
-            guard line.text.contains("append(.reply(") || line.text.drop(while: \.isWhitespace).hasPrefix(".reply(")
-            else { return nil }
-            return Offence(
-                file: page.path, line: line.number, found: "builds a reply effect",
-                instead: "use one of the `reply` methods of `Reaction`")
+        for line in page.code {
+            if !isIn("Engine"), line.text.hasPrefix("extension Engine"), line.text.hasWord("Engine") {
+                refuse(line.number, "extends Engine", "add a member to a view of `Transaction`")
+            }
+            guard isIn("Services", "Adapters"), importedModule(line.text) == nil else { continue }
+            for type in ["Engine", "Reaction"] where strstr(line.text, type) != nil && line.text.hasWord(type) {
+                refuse(line.number, "names \(type)", "use the `Transaction` that the core passes in")
+            }
+            if strstr(line.text, "Schema") != nil, line.text.hasWord("Schema") {
+                refuse(line.number, "writes a schema", "declare a `JSONRecord`, from which the schema follows")
+            }
         }
+        guard isIn("Engine", "Kit", "Services") else { return found }
+        for (index, line) in page.lines.enumerated() {
+            for name in adapterNames where strstr(line.lowercased(), name) != nil {
+                refuse(index + 1, "names the adapter \(name)", "move this to the adapter, or use a neutral name")
+            }
+        }
+        return found
     }
 
     // MARK: The house

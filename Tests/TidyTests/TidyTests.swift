@@ -2,7 +2,7 @@ import Foundation
 import Testing
 
 /// The repository's root, from where this file stands.
-private let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
+let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
     .deletingLastPathComponent()
 
 /// Every file the rules are for: Swift and C headers of the program, Python of its tests, and scripts.
@@ -44,7 +44,7 @@ struct Sample: Sendable, CustomTestStringConvertible {
 @Test(
     "Each rule refuses what it is for, and lets pass what only looks like it",
     arguments: [
-        .refused("Sources/Node/Shell/Main.swift", "import Foundation"),
+        .refused("Sources/Node/Server/Main.swift", "import Foundation"),
         .refused("Sources/Transport/A.swift", "internal import FoundationEssentials"),
         .refused("Simulations/A.swift", "@preconcurrency import Foundation"),
         .refused("Sources/CRDT/A.swift", "import struct Foundation.Date"),
@@ -56,11 +56,18 @@ struct Sample: Sendable, CustomTestStringConvertible {
         .fine("Sources/Gossip/A.swift", "public import CRDT"),
         .refused("Sources/Node/Core/A.swift", "import Transport"),
         .fine("Sources/Node/Core/A.swift", "public import Gossip"),
-        .fine("Sources/Node/Shell/A.swift", "internal import Transport"),
+        .fine("Sources/Node/Server/A.swift", "internal import Transport"),
         .refused("Sources/Node/Engine/A.swift", "import Tasks"),
         .refused("Sources/Node/Services/Tasks/A.swift", "import Chats"),
         .refused("Sources/Node/Services/Tasks/A.swift", "import NodeCore"),
         .fine("Sources/Node/Services/Agents/A.swift", "import Tasks"),
+        .refused("Sources/Node/Services/Tasks/A.swift", "import Soorma"),
+        .refused("Sources/Node/Services/Tasks/A.swift", "func f(_ engine: inout Engine) {}"),
+        .fine("Sources/Node/Services/Tasks/A.swift", "import Engine"),
+        .refused("Sources/Node/Core/A.swift", "extension Engine {"),
+        .fine("Sources/Node/Engine/A.swift", "extension Engine {"),
+        .refused("Sources/Node/Services/Tasks/A.swift", "let shape = Schema.boolean"),
+        .refused("Sources/Node/Kit/A.swift", "/// As Soorma does."),
         .refused("Sources/Transport/A.swift", "import CRDT"),
         .refused("Simulations/Harness/A.swift", "import Transport"),
         .refused("Simulations/Harness/A.swift", "import Glibc"),
@@ -87,7 +94,7 @@ struct Sample: Sendable, CustomTestStringConvertible {
         .refused("Sources/CRDT/A.swift", "let text = \"\"\"\n    a\n    \"\"\"\nlet now = Date()"),
         .fine("Sources/CRDT/A.swift", "/// Not Date(), but a stamp."),
         .refused("Sources/CRDT/A.swift", "let text = \"a \\\" b\"; let now = Date()"),
-        .fine("Sources/Node/Shell/SystemClock.swift", "clock_gettime(CLOCK_MONOTONIC, &spec)"),
+        .fine("Sources/Node/Server/SystemClock.swift", "clock_gettime(CLOCK_MONOTONIC, &spec)"),
         .refused("Package.swift", "    dependencies: [.package(url: \"x\", from: \"1.0.0\")],"),
         .fine("Package.swift", "    // no .package( here"),
         .refused("Sources/CRDT/A.swift", String(repeating: "\n", count: 701)),
@@ -107,10 +114,8 @@ func exampleOnThePage() throws {
     func text(_ path: String) throws -> String { try String(contentsOf: root.appending(path: path), encoding: .utf8) }
     let page = try text("docs/internals/services.md")
     let service = try text("Tests/Examples/Polls/Polls.swift")
-    // On the page the service is part of the node, under its own name.
-    let test = try text("Tests/ExamplesTests/PollsTests.swift")
-        .replacingOccurrences(of: "import PollsExample\n", with: "import Polls\n")
+    let test = try text("Tests/NodeTests/Services/PollsTests.swift")
     #expect(page.contains("```swift\n" + service + "```\n"))
     #expect(page.contains("```swift\n" + test + "```\n"))
-    #expect((service + test).split(separator: "\n", omittingEmptySubsequences: false).count <= 100)
+    #expect(service.count { $0 == "\n" } <= 50)
 }

@@ -59,6 +59,13 @@ package struct NodeCore: ~Copyable, Sendable {
                 dice: dice, progress: progress), .standard)
     }
 
+    /// Stops the process if the state contradicts itself. The simulator calls it after every input.
+    package func checkInvariants() {
+        precondition(engine.caller.rights === Caller.nobody.rights, "a caller has outlived its request")
+        precondition(!engine.isAnswering, "a request is still being answered")
+        services.dispatcher.checkInvariants()
+    }
+
     /// A copy of a service, for tests and the simulator to inspect.
     package func service<Owner: Service>(_ type: Owner.Type) -> Owner { services.directory[type].service }
 
@@ -72,7 +79,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Where clients of NATS reach the nodes of the cluster, this one first.
     package var natsAddresses: [String] {
-        let own = engine.settings.natsAddress
+        let own = engine.settings.pubSubAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
         // Another machine's loopback is of no use here.
         let others = service(Subjects.self).addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
@@ -399,7 +406,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 services.due = nil
                 let decision = try Decision(handler(&self, request, body, &reaction))
                 reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
-            case .server: throw NodeError(status: 501, message: "\(request.description.shown) is served over HTTP alone")
+            case .exchange, .server: throw NodeError(status: 501, message: "\(request.description.shown) is served over HTTP alone")
             }
         }
     }

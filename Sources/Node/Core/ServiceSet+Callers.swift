@@ -6,8 +6,8 @@ import Kit
 /// Authentication, grants and rate limits for every input of a client.
 extension ServiceSet {
     private var access: Access {
-        _read { yield directory[Access.self].service }
-        nonmutating _modify { yield &directory[Access.self].service }
+        _read { yield accessEntry.service }
+        nonmutating _modify { yield &accessEntry.service }
     }
 
     /// Verifies a claim, makes it the engine's caller, and checks that it may make a request.
@@ -42,7 +42,7 @@ extension ServiceSet {
         // Verifying a claim has no effects.
         var none = Effects()
         var silent = Reaction(now: reaction.now, taking: &none)
-        let access = directory[Access.self]
+        let access = accessEntry
         do throws(NodeError) {
             let (caller, isDueEarlier) = try engine.withTransaction(directory, &silent) { (tx) throws(NodeError) in
                 let caller = try access.service.admit(claim, tx)

@@ -7,6 +7,8 @@ import Kit
 struct ServiceSet: Sendable {
     let directory = ServiceDirectory()
     var dispatcher: Dispatcher
+    /// Every request needs it, so it is looked up once.
+    let accessEntry: ServiceDirectory.Entry<Access>
     private let hosts: [any ServiceHost]
     /// When some service is due, and which kinds of events some service follows; nil if `schedule` has to find out again.
     var due: (wake: Instant?, events: EventKinds)?
@@ -18,6 +20,8 @@ struct ServiceSet: Sendable {
         }
         dispatcher = Dispatcher(directory, router)
         hosts = router.services.map { [directory] in host($0, directory) }
+        accessEntry = directory[Access.self]
+        for type in router.services { type.configure(directory) }
     }
 
     /// When some service is due; nil for never.

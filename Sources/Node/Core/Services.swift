@@ -32,6 +32,8 @@ enum Services {
         SoormaRegistry.self,
         SoormaMemory.self,
         SoormaTracker.self,
+        MCP.self,
+        A2A.self,
     ]
 
     /// The routes that no service handles.

@@ -1,105 +1,219 @@
-import Kit
 import CRDT
 import Engine
 import Gossip
 import JSON
-import Queues
+import Kit
 
-/// What a client can ask about the node itself and its cluster.
-package enum StatusRequest: ServiceRequest {
-    /// `GET /health`. The shell adds what only it can measure.
-    indirect case health(ShellMetrics)
-    /// `GET /metrics`, in the Prometheus text format.
-    indirect case metrics(ShellMetrics)
-    /// `GET /api/cluster`.
-    case cluster
-    /// `DELETE /api/cluster/members/{name}`: the dead member will not come back.
-    case remove(member: String)
-    /// `GET /api/cluster/keys`.
-    case keys
-    /// `POST /api/cluster/keys`: a new key, of random bytes that the shell adds.
-    case rotateKey(random: [UInt8], evict: String?)
-    /// `DELETE /api/cluster/keys/{id}`.
-    case dropKey(String)
-    /// `GET /api/presence`.
-    case presence
-    /// `GET /api/presence/{agent}`.
-    case presenceOf(agent: String)
+/// Random bytes for a new key of the cluster, which the server attaches to the request.
+package struct KeyMaterial: Sendable {
+    let bytes: [UInt8]
 
-    package var needs: [Need] {
-        switch self {
-        case .health: []
-        case .metrics, .cluster: [.read(.cluster, "status")]
-        case .remove: [.manage("members")]
-        case .keys, .rotateKey, .dropKey: [.manage("keys")]
-        case .presence: [.read(.agent)]
-        case .presenceOf(let agent): [.read(.agent, agent)]
-        }
-    }
-
-    /// What the topic `Audit` tells of it, and about what; nil for what changes nothing.
-    var change: (type: String, subject: String)? {
-        switch self {
-        case .health, .metrics, .cluster, .keys, .presence, .presenceOf: nil
-        case .remove(let member): ("member.removed", member)
-        case .rotateKey(_, let evicted): evicted.map { ("member.evicted", $0) } ?? ("key.created", "")
-        case .dropKey(let key): ("key.dropped", key)
-        }
-    }
-
-    package var traits: RequestTraits {
-        switch self {
-        case .presence: RequestTraits(.status, isList: true, needsState: false)
-        case .health, .metrics, .cluster, .remove, .keys, .rotateKey, .dropKey, .presenceOf:
-            RequestTraits(.status, needsState: false)
-        }
-    }
-
+    /// It takes 36 bytes.
+    package init(_ bytes: [UInt8]) { self.bytes = bytes }
 }
 
-extension Services {
-    /// Answers a request about the node itself.
-    mutating func answer(
-        _ request: StatusRequest, _ id: RequestID, _ engine: inout Engine, _ reaction: inout Reaction
-    ) throws(NodeError) {
-        switch request {
-        case .health(let shell): showHealth(id, shell, engine, &reaction)
-        case .metrics(let shell):
-            var out = MetricsWriter()
-            engine.measure(now: reaction.now, into: &out)
-            measure(&engine, &reaction, into: &out)
-            shell.measure(engine, into: &out)
-            reaction.reply(id, Reply(status: 200, content: .metrics)) { $0 += out.bytes }
-        case .cluster: engine.showCluster(id, &reaction)
-        case .remove(let name):
-            try engine.remove(member: name, &reaction)
-            reaction.reply(id, Reply(status: 204))
-        case .keys: try engine.listKeys(id, &reaction)
-        case .rotateKey(let random, let evicted):
-            try engine.rotateKey(id, random: random, evicting: evicted, &reaction)
-        case .dropKey(let key):
-            try engine.dropKey(key, &reaction)
-            reaction.reply(id, Reply(status: 204))
-        case .presence: engine.listPresence(id, &reaction)
-        case .presenceOf(let agent): try engine.showPresence(id, agent, &reaction)
+/// The routes about the node itself and its cluster. They need the engine, so no service can have them.
+extension NodeCore {
+    private typealias Entry = (Operation, Endpoint.Target)
+
+    private static func route<Input: JSONRecord, Output>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", label: String, needs: [Need],
+        statuses: KeyValuePairs<Int, String> = [:], with change: (inout Operation) -> Void = { _ in },
+        _ handler: @escaping @Sendable (inout NodeCore, Input, Request, inout Reaction) throws -> Response<Output>
+    ) -> Entry {
+        let layout = RequestLayout<Input>(method, path)
+        var operation = Operation(
+            method, path, summary, about: about, tag: Tag("Cluster and node", label: label, readsAgent: false),
+            needs: needs, traits: RequestTraits(.status, isList: path == "/api/presence", needsState: false),
+            statuses: statuses, input: layout, output: Output.self)
+        change(&operation)
+        let target = Endpoint.Target.node { (core, request, body, reaction) throws(NodeError) in
+            let input = try layout.read(request.parameters, body: body, .strict)
+            do { return try handler(&core, input, request, &reaction).outcome } catch { throw NodeError(error) }
+        }
+        return (operation, target)
+    }
+
+    static var statusRoutes: [(Operation, Endpoint.Target)] {
+        [health("/health"), health("/api/health")] + memberRoutes + keyRoutes + [metrics] + presenceRoutes
+    }
+
+    private mutating func audit(_ type: String, _ subject: String, _ reaction: inout Reaction) throws {
+        try withTransaction(&reaction) { Access.audit(type, ["name": .string(subject)] as JSONValue, &$0) }
+    }
+
+    // MARK: - Health and metrics
+
+    private struct Health: JSONView {
+        let engine: EngineHealth, groups: Int, server: ShellMetrics
+
+        static let schemaName: String? = "Health"
+        static let fields: [JSONField<Self>] = [
+            .inline(computed: \.engine), .computed("groups", \.groups, .count),
+            .computed("connections", \.server.clients.connections, .count),
+            .computed("loop_lag_ms", { Double($0.server.loop.longestMicroseconds) / 1_000 }, .number),
+        ]
+    }
+
+    private static func health(_ path: String) -> Entry {
+        route(.get, path, "Check the node's health", label: "health", needs: []) {
+            $0.attachment = ShellMetrics.self
+            $0.respond(503, "The node should get no traffic; `status` says why.", Health.self)
+        } _: { (core, _: NoInput, request, reaction) -> Response<Health> in
+            let server = request.attachment as? ShellMetrics ?? ShellMetrics()
+            let engine = EngineHealth(core.engine, now: reaction.now, problem: server.tenantProblem)
+            let health = Health(engine: engine, groups: core.service(Queues.self).count, server: server)
+            return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
         }
     }
 
-    private func showHealth(
-        _ id: RequestID, _ shell: ShellMetrics, _ engine: borrowing Engine, _ reaction: inout Reaction
-    ) {
-        let (now, problem) = (reaction.now, engine.problem ?? shell.tenantProblem)
-        reaction.reply(id, Reply(status: problem == nil ? 200 : 503)) { bytes in
-            var out = JSONObjectWriter(&bytes)
-            engine.describe(problem, &out, now: now, into: &bytes)
-            out.add("timestamp", time: engine.cluster.nowMs(now), into: &bytes)
-            out.add("safe_mode", engine.settings.isSafeMode, into: &bytes)
-            out.add("quarantined", json: JSONValue.texts(engine.quarantinedNames).encoded(), into: &bytes)
-            out.add("groups", queues.count, into: &bytes)
-            out.add("connections", shell.clients.connections, into: &bytes)
-            out.add("loop_lag_ms", Double(shell.loop.longestMicroseconds) / 1_000, into: &bytes)
-            out.close(into: &bytes)
+    /// The Prometheus text format 0.0.4.
+    private struct Exposition: TextBody {
+        static let mediaType = "text/plain"
+        static let content = Reply.Content.metrics
+        let bytes: [UInt8]
+    }
+
+    private static var metrics: Entry {
+        route(.get, "/metrics", "Read the metrics for Prometheus", label: "metrics", needs: [.read(.cluster, "status")]) {
+            $0.attachment = ShellMetrics.self
+        } _: { (core, _: NoInput, request, reaction) -> Response<Exposition> in
+            var out = MetricsWriter()
+            core.engine.measure(now: reaction.now, into: &out)
+            core.services.measure(into: &out)
+            (request.attachment as? ShellMetrics ?? ShellMetrics()).measure(core.engine, into: &out)
+            return .ok(Exposition(bytes: out.bytes))
         }
+    }
+
+    // MARK: - Members
+
+    private static let forOperator = "It needs the operator's token; `hypha key show --token` prints it."
+
+    private struct NamedMember: JSONRecord {
+        var name = ""
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "Its name, or its replica id.")]
+    }
+
+    private static var memberRoutes: [Entry] {
+        let list = route(.get, "/api/cluster", "List the members", label: "cluster", needs: [.read(.cluster, "status")]) {
+            (core, _: NoInput, _, _) in .ok(MemberList(core.engine))
+        }
+        let remove = route(
+            .delete, "/api/cluster/members/{name}", "Remove a dead member",
+            about: """
+                `ack=majority` and strict requests no longer count it, and another node takes over its shares of credits and \
+                budgets. If it has spent them meanwhile, accounts can be overdrawn. If it comes back, its writes are merged, \
+                and it takes no new ones.
+                """, label: "cluster", needs: [.manage("members")],
+            statuses: [
+                401: forOperator, 404: "There is no such member.",
+                409: "It is alive, or several dead members have this name.",
+            ]
+        ) { (core, member: NamedMember, _, reaction) -> Response<NoContent> in
+            try core.engine.remove(member: member.name, &reaction)
+            try core.audit("member.removed", member.name, &reaction)
+            return .noContent()
+        }
+        return [list, remove]
+    }
+
+    // MARK: - Keys
+
+    private struct Rotation: JSONRecord {
+        var evicted: String?
+        static let fields: [JSONField<Self>] = [
+            .field(
+                "evict", \.evicted, .optional(.text(bytes: 1...Int.max)),
+                "A member to evict, by its name or replica id: it gets no new key, and all other keys end at once."
+            ).inQuery
+        ]
+    }
+
+    private struct NewKey: JSONView {
+        let key: ClusterKey
+        static let fields: [JSONField<Self>] = [
+            .computed("id", { "\($0.key.id)" }, .text), .computed("key", \.key.text, .text),
+        ]
+    }
+
+    private struct NamedKey: JSONRecord {
+        var id = ""
+        static let fields: [JSONField<Self>] = [.required("id", \.id, .text, "The key's id.")]
+    }
+
+    private static var keyRoutes: [Entry] {
+        let (needs, noKeys) = ([Need.manage("keys")], "The cluster has no key, or this one is needed.")
+        let list = route(
+            .get, "/api/cluster/keys", "List the cluster's keys, and who has them", label: "keys", needs: needs,
+            statuses: [401: forOperator, 409: noKeys]
+        ) { (core, _: NoInput, _, _) in .ok(try core.engine.listKeys()) }
+        let rotate = route(
+            .post, "/api/cluster/keys", "Create a new key",
+            about: "The members use it as soon as all linked peers have it, and accept the old one until it is dropped.",
+            label: "keys", needs: needs,
+            statuses: [
+                201: "The new key. Machines that were away when the old one ended need it.", 401: forOperator,
+                404: "There is no such member.", 409: noKeys,
+            ]
+        ) {
+            $0.attachment = KeyMaterial.self
+        } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
+            guard let material = request.attachment as? KeyMaterial else {
+                throw NodeError.unavailable("this node has no source of random bytes")
+            }
+            let key = try core.engine.rotateKey(random: material.bytes, evicting: rotation.evicted, &reaction)
+            try core.audit(rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
+            return .created(NewKey(key: key))
+        }
+        let drop = route(
+            .delete, "/api/cluster/keys/{id}", "Drop a key",
+            about: "A member that was away and has no other key needs a new one by hand.", label: "keys", needs: needs,
+            statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys]
+        ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
+            try core.engine.dropKey(key.id, &reaction)
+            try core.audit("key.dropped", key.id, &reaction)
+            return .noContent()
+        }
+        return [list, rotate, drop]
+    }
+
+    // MARK: - Presence
+
+    private struct PresenceList: JSONView {
+        static let maximumAgents = 10_000
+
+        let agents: [AgentPresence], reachable: Int
+
+        static let fields: [JSONField<Self>] = [
+            .computed("agents", { Array($0.agents.prefix(maximumAgents)) }, .record, "At most 10,000."),
+            .computed("truncated", { $0.agents.count > maximumAgents }, .bool),
+            .computed("reachable", \.reachable, .count, "Members that are alive."),
+        ]
+    }
+
+    private struct NamedAgent: JSONRecord {
+        var agent: Name = ""
+        static let fields: [JSONField<Self>] = [.required("agent", \.agent, .anyName, "The agent.")]
+    }
+
+    private static var presenceRoutes: [Entry] {
+        let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)]) {
+            $0.headers = ["Hypha-Reachable"]
+        } _: { (core, _: NoInput, _, reaction) -> Response<PresenceList> in
+            let caller = core.engine.caller
+            let agents = AgentPresence.all(core.engine, now: reaction.now).filter { caller.may(.read, .agent, $0.agent) }
+            return .ok(PresenceList(agents: agents, reachable: core.engine.cluster.membership.aliveCount))
+        }
+        let one = route(
+            .get, "/api/presence/{agent}", "Show where an agent is connected", label: "presence",
+            needs: [.read(.agent, "{agent}")], statuses: [404: "It is not connected anywhere."]
+        ) { (core, named: NamedAgent, _, reaction) -> Response<AgentPresence> in
+            guard let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })
+            else { throw NodeError.notFound("no agent \(named.agent.shown) is connected to any node that this one hears of") }
+            return .ok(found)
+        }
+        return [list, one]
     }
 }
 

@@ -40,7 +40,7 @@ package enum Effect: Sendable {
     case stream(RequestID)
     /// Send one text message to one session; a piece of its stream where it is one.
     case send(SessionID, Range<Int>)
-    /// Give a message to a client of NATS, for the subscription that it knows by this number. The first two bytes say how long the part
+    /// Give a message to a publish-subscribe client, for the subscription that it knows by this number. The first two bytes say how long the part
     /// is that comes before that number; the rest comes behind it.
     case message(SessionID, subscription: UInt32, Range<Int>)
     /// Say `sessionEmptied` once all that was sent to this session has left this process.

@@ -32,8 +32,8 @@ package struct NodeSettings: Sendable {
     package var advertise: Address
     /// The HTTP address to show to clients: `127.0.0.1:5000`, or a whole URL.
     package var httpAddress: String
-    /// Where clients of NATS reach this node, as `host:port`; empty if it takes none.
-    package var natsAddress = ""
+    /// Where publish-subscribe clients reach this node, as `host:port`; empty if it takes none.
+    package var pubSubAddress = ""
     /// It is to join others, whose addresses may not be known yet.
     package var joins = false
     /// The cluster's keys; nil for a cluster that anybody may join who reaches it.

@@ -14,11 +14,17 @@ package protocol Service: Sendable {
     /// Its commands on `/ws`.
     static var commands: [Command<Self>] { get }
 
+    /// The routes of an adapter that only makes requests to other routes.
+    static var exchanges: [ExchangeRoute] { get }
+
     /// Its background work on documents.
     static var reconcilers: [Reconciler<Self>] { get }
 
     /// What the engine has to know about its documents and topics.
     static var declarations: Declarations { get }
+
+    /// Configures the services that it uses. Called once, before the first input.
+    static func configure(_ services: ServiceDirectory)
 
     /// The kinds of events for which `apply` is called. `apply` itself cannot change them.
     var followedEvents: EventKinds { get }
@@ -45,8 +51,10 @@ package protocol Service: Sendable {
 extension Service {
     package static var routes: [Route<Self>] { [] }
     package static var commands: [Command<Self>] { [] }
+    package static var exchanges: [ExchangeRoute] { [] }
     package static var reconcilers: [Reconciler<Self>] { [] }
     package static var declarations: Declarations { Declarations() }
+    package static func configure(_ services: ServiceDirectory) {}
     package var followedEvents: EventKinds { [] }
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {}
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}

@@ -1,5 +1,6 @@
-import Engine
+import Client
 import Commands
+import Engine
 
 /// `hypha completions`: the script that lets a shell complete commands and flags.
 struct CompletionsCommand: Command {

@@ -1,5 +1,6 @@
-import Engine
+import Client
 import Commands
+import Engine
 
 /// What one call of the program asks for.
 enum Invocation {

@@ -1,9 +1,10 @@
+import Client
+import Commands
 import Engine
-import Gossip
 import Glibc
+import Gossip
 import JSON
 import Synchronization
-import Commands
 import Transport
 
 /// The log of the process: one line for each record, on standard error.

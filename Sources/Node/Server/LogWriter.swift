@@ -1,6 +1,6 @@
+import Client
 import Glibc
 import Synchronization
-import Commands
 import Transport
 
 /// Writes log lines on a thread of its own, so that a slow reader of the log never stops the node.

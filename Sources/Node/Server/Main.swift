@@ -1,5 +1,6 @@
-import Glibc
+import Client
 import Commands
+import Glibc
 
 /// The program. Exit codes: 0 for success, 1 for a failure at run time, 2 for a mistake in how it was called.
 @main struct Hypha {

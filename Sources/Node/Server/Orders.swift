@@ -1,5 +1,6 @@
-import Glibc
+import Client
 import Commands
+import Glibc
 import Transport
 
 /// What `hypha cluster` tells a node over its standard input, of which it holds the other end.

@@ -1,6 +1,6 @@
+import Client
 import Glibc
 import Synchronization
-import Commands
 import Transport
 
 /// Looks up the names of `--join` on a thread of its own, because that may take seconds.

@@ -1,7 +1,8 @@
-import JSON
+import Client
+import Commands
 import Engine
 import Gossip
-import Commands
+import JSON
 
 /// `hypha serve`: runs one node.
 struct ServeCommand: Command, Equatable {

@@ -1,8 +1,8 @@
 import CRDT
+import Client
 import Engine
 import Gossip
 import NodeCore
-import Commands
 import Transport
 
 /// The cores of tenants start, stop, and share the sockets.

@@ -1,14 +1,14 @@
-import Kit
 import Access
 import CEpoll
 import CRDT
+import Client
+import Commands
 import Engine
 import Glibc
 import Gossip
 import JSON
+import Kit
 import NodeCore
-import SoormaIdentity
-import Commands
 import Transport
 
 /// Runs one node until SIGTERM or until its disk fails, and returns the exit code.
@@ -76,7 +76,7 @@ final class Shell {
     /// Where the nodes are, as the tenants' cores know it.
     var toldPeers: [Address] = []
     /// Where clients of NATS reach this node, and where they reach all of them, as `clients` know it.
-    private var natsAddress = ""
+    private var pubSubAddress = ""
     private var natsAddresses: [String] = []
     /// The addresses of the cluster's nodes, as `clients` know them.
     private var members: [String] = []
@@ -138,7 +138,7 @@ final class Shell {
             httpAddress: options.publicURL.isEmpty ? Self.told(urls) : options.publicURL, cluster: options.cluster,
             profile: options.profile, decay: options.decay, replication: options.replication,
             clockWaitMs: options.clockWaitMs)
-        settings.natsAddress = natsAddress
+        settings.pubSubAddress = pubSubAddress
         settings.joins = !options.join.isEmpty
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
@@ -326,8 +326,8 @@ final class Shell {
             let kept = min(256, descriptors / 4) + settings.spareConnections
             settings.connections = min(settings.connections, max(1, descriptors - kept))
         }
-        settings.request.longBodies = Route.endpoints.compactMap { endpoint in
-            endpoint.operation.body?.maximumBytes.map { (Array(endpoint.operation.path.utf8), $0) }
+        settings.request.longBodies = Router.standard.endpoints.compactMap { endpoint in
+            endpoint.operation.maximumBodyBytes.map { (Array(endpoint.operation.path.utf8), $0) }
         }
         settings.connections /= max(1, options.ioThreads)
         let node = ClientSide.Surroundings(
@@ -352,12 +352,12 @@ final class Shell {
             let address = try sides[0].server.listen(
                 on: Self.address(of: place), option: "--nats", as: identity, speaksLines: true)
             // Others are told one that other machines reach, if there is any.
-            if natsAddress.isEmpty || !place.isLoopback { natsAddress = Self.told(address, options) }
+            if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.told(address, options) }
         }
         for side in sides {
             side.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
             side.nats.settings.name = options.name
-            side.nats.addresses = natsAddress.isEmpty ? [] : [natsAddress]
+            side.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
         }
         for side in sides.dropFirst() { try side.server.listen(besides: sides[0].server) }
         return urls
@@ -519,9 +519,9 @@ final class Shell {
         // Many long answers need not be in memory together.
         if instance.effects.bytes.count > 1 << 20 || instance.effects.list.count > 1 << 16 { carryOut(instance) }
         switch input {
-        case .request(_, .status, _, _, _), .request(_, .access(.createToken), _, _, _),
-            .request(_, .soormaIdentity, _, _, _):
-            return instance.handle(completed(input, for: instance), bytes, at: loop.now)
+        case .request(let id, let request, let claim, let token, let ack) where request.needsAttachment:
+            let completed = attachment(for: request, instance).map(request.attaching) ?? request
+            return instance.handle(.request(id, completed, by: claim, after: token, ack: ack), bytes, at: loop.now)
         case .sessionOverran(let session, _):
             carryOut(instance)
             clients.heardOverrun(of: session)
@@ -530,27 +530,15 @@ final class Shell {
         instance.handle(input, bytes, at: loop.now)
     }
 
-    /// A request with what only the shell has: measurements and random numbers.
-    private func completed(_ input: NodeCore.Input, for instance: Instance) -> NodeCore.Input {
-        guard case .request(let id, var request, let claim, let token, let ack) = input else { return input }
-        var measurements: ShellMetrics { meters.read(clients.metrics, datagrams, disk: instance.store?.health) }
-        var newToken: NewToken? { try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
-        switch request {
-        case .status(.health):
-            var measurements = measurements
-            let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
-            measurements.tenantProblem = [.diskFull, .diskStuck].first(where: problems.contains)
-            request = .status(.health(measurements))
-        case .status(.metrics): request = .status(.metrics(measurements))
-        case .status(.rotateKey(_, let evicted)):
-            request = .status(.rotateKey(random: SystemCipher.randomBytes(36), evict: evicted))
-        case .access(.createToken): request = .access(.createToken(newToken))
-        case .soormaIdentity(var inner):
-            inner.token = newToken
-            request = .soormaIdentity(inner)
-        default: break
-        }
-        return .request(id, request, by: claim, after: token, ack: ack)
+    /// The value that a route needs and only the server has: measurements or random bytes.
+    private func attachment(for request: Request, _ instance: Instance) -> (any Sendable)? {
+        let type = request.endpoint?.operation.attachment
+        if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) }
+        if type == NewToken.self { return try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
+        var measurements = meters.read(clients.metrics, datagrams, disk: instance.store?.health)
+        let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
+        measurements.tenantProblem = [.diskFull, .diskStuck].first(where: problems.contains)
+        return measurements
     }
 
     /// Tells those who serve clients, and the tenants' cores, which nodes there are, if that has changed.
@@ -563,7 +551,7 @@ final class Shell {
             certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
             if certificates.constraints != before { tellAuthorities() }
         }
-        let addresses = natsAddress.isEmpty ? [] : own.core.natsAddresses
+        let addresses = pubSubAddress.isEmpty ? [] : own.core.natsAddresses
         if addresses != natsAddresses {
             natsAddresses = addresses
             clients.run { $0.nats.addresses = addresses }

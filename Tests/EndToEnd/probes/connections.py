@@ -383,11 +383,11 @@ def nats_open_requests(t):
     t.send(POST("/api/tasks", {"id": "t", "description": "d"}, by="ada"))
     client = t.nats()
     client.ask(b"SUB _INBOX.a 1\r\n" + api_request("/api/tasks/t?wait_ms=600000") * 1_024)
-    t.await_metric("task_waits", 1_024)
+    t.await_metric('requests_waiting{route="tasks"}', 1_024)
     client.send(api_request("/health"))
     assert b"1024" in client.until(b"}\r\n").replace(b",", b"")
     t.send(DELETE("/api/tasks/t", by="ada"))
-    t.await_metric("task_waits", 0)
+    t.await_metric('requests_waiting{route="tasks"}', 0)
 
 
 @probe("changes that wait for a watcher of a bucket", slow=True)

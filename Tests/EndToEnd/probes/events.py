@@ -440,7 +440,7 @@ def remote_agent(t) -> str:
     for agent in names(64):
         t.send(mail(agent))
         assert len(t.send(take(agent))) == 1
-        if t.metric("takes_asked_total"):
+        if t.metric("forwards_total"):
             return agent
     raise AssertionError("this node coordinates all of 64 mailboxes")
 
@@ -482,7 +482,7 @@ def message_senders(t):
 def waiting_takes(t):
     agent = remote_agent(t)
     with t.frozen_peer():
-        t.hold(4_096, lambda _: take(agent), "takes_waiting")
+        t.hold(4_096, lambda _: take(agent), "forwards_waiting")
 
 
 probe.unreachable("A reservation expires only if the peer that requested it fails before it confirms.",
@@ -495,8 +495,8 @@ def waiting_requests(t):
         return POST(f"/api/request?timeout_ms={timeout_ms}", bus(correlation_id="c", response_topic="replies"))
 
     t.send(request(timeout_ms=600_001), 400)
-    wires = t.hold(4_096, request, "reply_waiting")
-    assert len(t.get(f"/api/events/topic/probe?{ALL}")) == 4_096
+    wires = t.hold(10_000, request, 'requests_waiting{route="request"}')
+    assert len(t.get(f"/api/events/topic/probe?{ALL}")) == 10_000
     t.send(publish(bus(numbers(10_000), topic="replies", correlation_id="c")))
     assert {wire.answer().status for wire in wires} == {200}
 

@@ -2,11 +2,12 @@ import Engine
 import JSON
 import Kit
 
-/// Polls. A poll is a document with one ballot for each agent.
+/// A poll is a document with one ballot for each agent.
 package struct Polls: Service {
-    private static let kind = DocumentKind(rawValue: "poll")
-    private static let ballots = Table(kind, "ballot", .name)
+    private static let ballots = Table(DocumentKind(rawValue: "poll"), "ballot", .name)
     private static let tag = Tag("Polls")
+
+    package init() {}
 
     private struct Vote: JSONRecord {
         var poll: Name = "", option: Name = ""
@@ -39,11 +40,9 @@ package struct Polls: Service {
             (_, read: Read, tx) -> Response<Tally> in
             let tally = try tally(read.poll, tx)
             guard tally.counts.values.reduce(0, +) < read.quorum else { return .ok(tally) }
-            return .wait(for: .document(kind, read.poll), ms: read.waitMs, else: .ok(tally))
+            return .wait(for: .document(ballots.kind, read.poll), ms: read.waitMs, else: .ok(tally))
         },
     ]
-
-    package init() {}
 
     private static func tally(_ poll: Name, _ tx: borrowing Transaction) throws -> Tally {
         Tally(counts: Dictionary(try ballots.entries(of: poll, tx).map { ($0.value, 1) }, uniquingKeysWith: +))

@@ -15,18 +15,18 @@ import Testing
 struct SoormaCatalogTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func event(_ i: Int, _ body: String) -> Answer { world.ask(i, registry: .registerEvent, body) }
-    private mutating func schema(_ i: Int, _ body: String) -> Answer { world.ask(i, registry: .registerSchema, body) }
+    private mutating func event(_ i: Int, _ body: String) -> Answer { world.soorma(i, .registerEvent, body) }
+    private mutating func schema(_ i: Int, _ body: String) -> Answer { world.soorma(i, .registerSchema, body) }
 
     private mutating func events(_ i: Int, name: String? = nil, topic: String? = nil) -> [String] {
-        let answer = world.ask(i, registry: .events(name: name, topic: topic))
+        let answer = world.soorma(i, .events(name: name, topic: topic))
         let list = answer.object["events"] as? [[String: Any]] ?? []
         #expect(answer.status == 200 && answer.object["count"] as? Int == list.count)
         return list.compactMap { $0["eventName"] as? String }
     }
 
     private mutating func schemas(_ i: Int, owner: String? = nil) -> [String] {
-        let answer = world.ask(i, registry: .schemas(owner: owner))
+        let answer = world.soorma(i, .schemas(owner: owner))
         let list = answer.object["schemas"] as? [[String: Any]] ?? []
         #expect(answer.status == 200 && answer.object["count"] as? Int == list.count)
         return list.map { "\($0["schemaName"] ?? "")@\($0["version"] ?? "")" }
@@ -48,10 +48,10 @@ struct SoormaCatalogTests {
         #expect(made.text == #"{"eventName":"b/1","success":true,"message":"The event is registered."}"#)
         _ = event(0, #"{"event_name":"a","topic":"task-events"}"#)
         world.deliver()
-        #expect(world.ask(1, registry: .events(name: "b/1", topic: nil)).text == #"{"events":[\#(said)],"count":1}"#)
+        #expect(world.soorma(1, .events(name: "b/1", topic: nil)).text == #"{"events":[\#(said)],"count":1}"#)
         #expect(events(1) == ["a", "b/1"] && events(1, topic: "task-events") == ["a"])
         #expect(events(1, name: "a", topic: "business-facts").isEmpty && events(1, name: "c").isEmpty)
-        #expect(world.ask(1, registry: .events(name: "a", topic: nil)).text.contains(#""description":"""#))
+        #expect(world.soorma(1, .events(name: "a", topic: nil)).text.contains(#""description":"""#))
         // The same again is no write, another is.
         let before = world.nodes[1].engine.cluster.log.end
         #expect(event(1, #"{"event":\#(said)}"#).status == 200 && world.nodes[1].engine.cluster.log.end == before)
@@ -71,15 +71,15 @@ struct SoormaCatalogTests {
             )
         }
         world.deliver()
-        let latest = world.ask(1, registry: .schema(name: "s", version: nil))
+        let latest = world.soorma(1, .schema(name: "s"))
         let time = "2025-02-19T21:20:30.123Z"
         #expect(
             latest.text
                 == #"{"schemaName":"s","version":"2.0.0-rc.1","jsonSchema":{"type":"object"},"description":null,"#
                 + #""ownerAgentId":null,"createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
-        #expect(world.ask(1, registry: .schema(name: "s", version: "1.2")).object["version"] as? String == "1.2")
-        #expect(world.ask(1, registry: .schema(name: "s", version: "3")).status == 404)
-        #expect(world.ask(1, registry: .schema(name: "t", version: nil)).status == 404)
+        #expect(world.soorma(1, .schema(name: "s", version: "1.2")).object["version"] as? String == "1.2")
+        #expect(world.soorma(1, .schema(name: "s", version: "3")).status == 404)
+        #expect(world.soorma(1, .schema(name: "t")).status == 404)
         #expect(schemas(1) == ["s@2.0.0-rc.1", "s@1.10.0", "s@1.9.0", "s@1.2", "s@draft"])
     }
 
@@ -92,7 +92,7 @@ struct SoormaCatalogTests {
         #expect(world.nodes[0].engine.cluster.log.end == before)
         #expect(schemas(0, owner: "w") == ["s@1"])
         #expect(schema(0, Self.version("1", owner: #""v""#)).status == 200)
-        let shown = world.ask(0, registry: .schema(name: "s", version: nil)).object
+        let shown = world.soorma(0, .schema(name: "s")).object
         #expect(shown["createdAt"] as? String == "2025-02-19T21:20:30.123Z")
         #expect(shown["updatedAt"] as? String == "2025-02-19T21:20:31.123Z")
         #expect(schemas(0, owner: "w").isEmpty && schemas(0, owner: "v") == ["s@1"])
@@ -120,8 +120,8 @@ struct SoormaCatalogTests {
     @Test("At a bound what is new is refused with 507 and counted, what is there may change")
     mutating func bounds() {
         world.tamper(0) {
-            ($0.services.soormaRegistry.eventTypes.maximum, $0.services.soormaRegistry.schemas.maximum) = (1, 1)
-            $0.services.soormaRegistry.schemas.maximumVariants = 2
+            ($0.services.directory[SoormaRegistry.self].service.eventTypes.maximum, $0.services.directory[SoormaRegistry.self].service.schemas.maximum) = (1, 1)
+            $0.services.directory[SoormaRegistry.self].service.schemas.maximumVariants = 2
         }
         _ = event(0, #"{"eventName":"a","topic":"t"}"#)
         #expect(event(0, #"{"eventName":"b","topic":"t"}"#).status == 507)

@@ -8,7 +8,6 @@ import Testing
 @testable import Mailboxes
 @testable import Soorma
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
@@ -46,9 +45,10 @@ private struct EnvelopeWorld {
         _ session: UInt64, at node: Int, as name: String, _ topics: [String] = ["action-requests", "action-results"],
         agent: String? = nil
     ) -> Answer? {
-        let request = SoormaEventsRequest.stream(
-            topics: topics, agentID: agent ?? "\(name)-\(session)", agentName: name)
-        let answer = world.give(.request(RequestID(session), .soormaEvents(request), by: .local), [], to: node)
+        let request = Request.get(
+            "/v1/events/stream",
+            query: ["topics": topics.joined(separator: ","), "agent_id": agent ?? "\(name)-\(session)", "agent_name": name])
+        let answer = world.give(.request(RequestID(session), request, by: .local), [], to: node)
         run(50)
         return answer
     }
@@ -56,7 +56,7 @@ private struct EnvelopeWorld {
     @discardableResult
     mutating func publish(_ members: String, at node: Int, by source: String = "p") -> Answer {
         let answer = world.ask(
-            node, .soormaEvents(.publish), #"{"event":{"source":"\#(source)",\#(members)}}"#)
+            node, .post("/v1/events/publish"), #"{"event":{"source":"\#(source)",\#(members)}}"#)
         run(50)
         return answer
     }
@@ -113,7 +113,7 @@ struct SoormaEventTests {
         #expect(got[1]["specversion"] as? String == "1.0")
         #expect((got[1]["time"] as? String)?.hasSuffix("Z") == true)
         // It is on the bus like any other.
-        #expect(it.world.ask(0, .events(.onTopic("action-results", .init(limit: 9)))).list.count == 2)
+        #expect(it.world.ask(0, .get("/api/events/topic/action-results?limit=9")).list.count == 2)
         // And what others say there comes to SDKs.
         #expect(it.world.post(0, #"{"topic":"action-results","type":"b","source":"s"}"#).status == 201)
         it.run(50)
@@ -165,7 +165,7 @@ struct SoormaEventTests {
         for task in 0..<6 {
             let subs = (0..<4).map { "t\(task)s\($0)" }
             let body = #"{"taskId":"t\#(task)","eventType":"e","subTasks":["\#(subs.joined(separator: #"",""#))"]}"#
-            #expect(it.world.ask(0, .soormaMemory(.memory(.storeTaskContext, Tenancy())), body).status == 200)
+            #expect(it.world.soorma(0, .storeTaskContext, body).status == 200)
             it.run(50)
             for (n, sub) in subs.enumerated() {
                 it.publish(#""topic":"action-results","type":"done","correlation_id":"\#(sub)""#, at: n % 2)
@@ -230,7 +230,7 @@ struct SoormaEventTests {
         it.listen(1, at: 1, as: "w")
         let request =
             #"{"event":{"id":"\#(id(1))","source":"p","topic":"action-requests","type":"do","correlation_id":"c","response_event":"done"}}"#
-        for node in 0..<2 { #expect(it.world.ask(node, .soormaEvents(.publish), request).status == 200) }
+        for node in 0..<2 { #expect(it.world.ask(node, .post("/v1/events/publish"), request).status == 200) }
         it.run(100)
         #expect(it.ids(1, at: 1) == [id(1)])
         if isAnswered { it.publish(#""topic":"action-results","type":"done","correlation_id":"c""#, at: 0, by: "w") }
@@ -272,11 +272,11 @@ struct SoormaEventTests {
     func stopping() {
         var it = EnvelopeWorld()
         let agent = #"{"agent":{"agentId":"w-a","name":"w","description":"","capabilities":[]}}"#
-        #expect(it.world.ask(1, .soormaRegistry(.registerAgent), agent).status == 200)
+        #expect(it.world.soorma(1, .registerAgent, agent).status == 200)
         it.listen(1, at: 0, as: "w", agent: "w-a")
         _ = it.ask("c", at: 0)
         // At another node than its stream's.
-        #expect(it.world.ask(1, .soormaRegistry(.removeAgent("w-a"))).status == 204)
+        #expect(it.world.soorma(1, .removeAgent("w-a")).status == 204)
         it.run(100)
         #expect(it.world.closedSessions[0].isEmpty)
         it.world.close(1, at: 0)
@@ -368,7 +368,7 @@ struct SoormaEventTests {
         it.listen(1, at: 0, as: "w", ["action-requests"])
         it.listen(2, at: 0, as: "gone", ["action-requests"])
         it.world.close(2, at: 0)
-        #expect(it.world.ask(0, .queues(.delete("soorma/w/action-requests"))).status == 204)
+        #expect(it.world.ask(0, .delete("/api/groups/\("soorma/w/action-requests")")).status == 204)
         it.run(50)
         let asked = it.ask("c", at: 0)
         #expect(it.ids(1, at: 0) == [asked])
@@ -376,8 +376,8 @@ struct SoormaEventTests {
             it.world.tick(0, afterMs: 60_000)
             it.run(10)
         }
-        #expect(it.world.ask(0, .queues(.group("soorma/gone/action-requests"))).status == 404)
-        #expect(it.world.ask(0, .queues(.group("soorma/w/action-requests"))).status == 200)
+        #expect(it.world.ask(0, .get("/api/groups/\("soorma/gone/action-requests")")).status == 404)
+        #expect(it.world.ask(0, .get("/api/groups/\("soorma/w/action-requests")")).status == 200)
         #expect(it.world.metric(0, "soorma_idle_groups_total") == 1)
     }
 
@@ -387,8 +387,8 @@ struct SoormaEventTests {
         it.listen(1, at: 0, as: "stays", ["action-requests"])
         for n in 0..<(Queues.maximumGroups / 8) {
             let session = UInt64(n) + 10
-            let request = SoormaEventsRequest.stream(topics: ["*"], agentID: "run-\(n)", agentName: nil)
-            it.world.give(.request(RequestID(session), .soormaEvents(request), by: .local), [], to: 0)
+            let request = Request.get("/v1/events/stream?topics=*&agent_id=run-\(n)")
+            it.world.give(.request(RequestID(session), request, by: .local), [], to: 0)
             it.world.close(session, at: 0)
         }
         it.world.deliver()
@@ -408,7 +408,7 @@ struct SoormaEventTests {
         for n in 0..<12 {
             let event =
                 #"{"event":{"source":"p","topic":"action-requests","type":"big","data":{"n":\#(n),"x":"\#(data)"}}}"#
-            #expect(it.world.ask(0, .soormaEvents(.publish), event).status == 200)
+            #expect(it.world.ask(0, .post("/v1/events/publish"), event).status == 200)
         }
         #expect(it.frames(1, at: 0).count == 6)
         it.run(50)

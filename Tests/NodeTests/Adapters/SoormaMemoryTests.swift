@@ -18,20 +18,20 @@ struct SoormaMemoryTests {
 
     private mutating func plan(_ i: Int, _ id: String, session: String = "s", of tenancy: Tenancy = Tenancy()) -> Answer
     {
-        world.remember(
+        world.soorma(
             i, .createPlan, of: tenancy,
             #"{"planId":"\#(id)","sessionId":"\#(session)","goalEvent":"g","goalData":{"a":[1.0]}}"#)
     }
 
     private mutating func keep(_ i: Int, _ id: String, _ more: String = "", of tenancy: Tenancy = Tenancy()) -> Answer {
-        world.remember(
+        world.soorma(
             i, .storePlanContext, of: tenancy, #"{"planId":"\#(id)","goalEvent":"g","goalData":{}\#(more)}"#)
     }
 
     private mutating func plans(
         _ i: Int, status: String? = nil, session: String? = nil, limit: Int = 20, of tenancy: Tenancy = Tenancy()
     ) -> [String] {
-        world.remember(i, .plans(status: status, session: session, limit: limit), of: tenancy).list.map {
+        world.soorma(i, .plans(status: status, session: session, limit: limit), of: tenancy).list.map {
             "\($0["planId"] ?? "") \($0["status"] ?? "")"
         }
     }
@@ -48,7 +48,7 @@ struct SoormaMemoryTests {
                 + #""status":"running","parentPlanId":null,"createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
         #expect(made.status == 200)
         world.later()
-        #expect(world.remember(1, .plans(status: nil, session: nil, limit: 9), of: acme).text == "[\(made.text)]")
+        #expect(world.soorma(1, .plans(status: nil, session: nil, limit: 9), of: acme).text == "[\(made.text)]")
         let before = world.written(1)
         #expect(plan(1, "p/1", of: Tenancy(tenant: "acme", user: "bob")).text == made.text)
         #expect(world.written(1) == before)
@@ -61,7 +61,7 @@ struct SoormaMemoryTests {
             world.later()
         }
         _ = plan(0, "other", of: acme)
-        _ = world.remember(0, .updatePlan("a"), #"{"status":"paused"}"#)
+        _ = world.soorma(0, .updatePlan("a"), #"{"status":"paused"}"#)
         world.later()
         #expect(plans(1) == ["c running", "b running", "a paused"])
         #expect(plans(1, limit: 2) == ["c running", "b running"])
@@ -81,7 +81,7 @@ struct SoormaMemoryTests {
         _ = keep(1, "p", #","state":{"status":"pending","n":1}"#)
         world.later()
         #expect(plans(0) == ["p pending"])
-        let put = world.remember(0, .updatePlan("p"), #"{"status":"paused"}"#)
+        let put = world.soorma(0, .updatePlan("p"), #"{"status":"paused"}"#)
         #expect(put.object["status"] as? String == "paused")
         world.later()
         #expect(plans(1, status: "paused") == ["p paused"])
@@ -92,14 +92,14 @@ struct SoormaMemoryTests {
         _ = keep(1, "p", #","state":{"status":"pending","n":2}"#)
         world.later()
         #expect(plans(0) == ["p pending"])
-        _ = world.remember(0, .updatePlanContext("p"), #"{"state":{"n":3}}"#)
+        _ = world.soorma(0, .updatePlanContext("p"), #"{"state":{"n":3}}"#)
         world.later()
         #expect(plans(1) == ["p paused"], "the context says nothing any more")
         // What its context says already need not be said again; the plan's own word, later, counts again.
-        _ = world.remember(0, .updatePlanContext("p"), #"{"state":{"status":"completed"}}"#)
+        _ = world.soorma(0, .updatePlanContext("p"), #"{"state":{"status":"completed"}}"#)
         world.later()
-        #expect(!world.isWritten(1) { $0.remember(1, .updatePlan("p"), #"{"status":"completed"}"#) })
-        #expect(world.isWritten(1) { $0.remember(1, .updatePlan("p"), #"{"status":"paused"}"#) })
+        #expect(!world.isWritten(1) { $0.soorma(1, .updatePlan("p"), #"{"status":"completed"}"#) })
+        #expect(world.isWritten(1) { $0.soorma(1, .updatePlan("p"), #"{"status":"paused"}"#) })
         #expect(plans(1) == ["p paused"])
     }
 
@@ -107,15 +107,15 @@ struct SoormaMemoryTests {
     mutating func planDeletion() {
         _ = plan(0, "p")
         _ = keep(0, "p", #","correlationIds":["c"]"#)
-        _ = world.remember(0, .setWorking(plan: "p", key: "k"), #"{"value":1}"#)
+        _ = world.soorma(0, .setWorking(plan: "p", key: "k"), #"{"value":1}"#)
         world.later()
-        let deleted = world.remember(1, .deletePlan("p"))
+        let deleted = world.soorma(1, .deletePlan("p"))
         #expect(deleted.status == 204 && deleted.text.isEmpty)
-        #expect(world.remember(1, .deletePlan("p")).status == 404)
+        #expect(world.soorma(1, .deletePlan("p")).status == 404)
         world.later()
-        #expect(plans(0) == [] && world.remember(0, .planContext("p")).status == 404)
-        #expect(world.remember(0, .planContextOf(correlation: "c")).status == 404)
-        #expect(world.remember(0, .working(plan: "p", key: "k")).status == 404)
+        #expect(plans(0) == [] && world.soorma(0, .planContext("p")).status == 404)
+        #expect(world.soorma(0, .planContextOf(correlation: "c")).status == 404)
+        #expect(world.soorma(0, .working(plan: "p", key: "k")).status == 404)
     }
 
     // MARK: - Contexts of plans
@@ -134,29 +134,29 @@ struct SoormaMemoryTests {
                 + #""createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
         world.later()
         for request in [
-            MemoryRequest.planContext("p"), .planContextOf(correlation: "c"), .planContextOf(correlation: "p"),
+            SoormaRequest.planContext("p"), .planContextOf(correlation: "c"), .planContextOf(correlation: "p"),
         ] {
-            #expect(world.remember(1, request).text == made.text)
+            #expect(world.soorma(1, request).text == made.text)
         }
-        #expect(world.remember(1, .planContextOf(correlation: "")).status == 404)
-        #expect(world.remember(1, .planContext("p"), of: acme).status == 404)
+        #expect(world.soorma(1, .planContextOf(correlation: "")).status == 404)
+        #expect(world.soorma(1, .planContext("p"), of: acme).status == 404)
         #expect(
             !world.isWritten(1) {
-                $0.remember(1, .updatePlanContext("p"), #"{"state":{"b":1,"a":2},"currentState":null}"#)
+                $0.soorma(1, .updatePlanContext("p"), #"{"state":{"b":1,"a":2},"currentState":null}"#)
             })
         // Two sides change different members.
         world.unlink(0, 1)
-        _ = world.remember(0, .updatePlanContext("p"), #"{"state":{"status":"running"}}"#)
-        _ = world.remember(1, .updatePlanContext("p"), #"{"currentState":"y","correlationIds":["d"]}"#)
+        _ = world.soorma(0, .updatePlanContext("p"), #"{"state":{"status":"running"}}"#)
+        _ = world.soorma(1, .updatePlanContext("p"), #"{"currentState":"y","correlationIds":["d"]}"#)
         world.link(0, 1)
         for i in 0...1 {
-            let text = world.remember(i, .planContextOf(correlation: "d")).text
+            let text = world.soorma(i, .planContextOf(correlation: "d")).text
             #expect(text.contains(#""state":{"status":"running"},"currentState":"y","correlationIds":["d"]"#))
-            #expect(world.remember(i, .planContextOf(correlation: "c")).message.contains("correlation id c"))
+            #expect(world.soorma(i, .planContextOf(correlation: "c")).message.contains("correlation id c"))
         }
-        #expect(world.remember(0, .deletePlanContext("p")).status == 204)
-        #expect(world.remember(0, .deletePlanContext("p")).status == 404)
-        #expect(world.remember(0, .updatePlanContext("p"), "{}").message.contains("POST /v1/memory/plan-context"))
+        #expect(world.soorma(0, .deletePlanContext("p")).status == 204)
+        #expect(world.soorma(0, .deletePlanContext("p")).status == 404)
+        #expect(world.soorma(0, .updatePlanContext("p"), "{}").message.contains("POST /v1/memory/plan-context"))
     }
 
     @Test("finds the newest plan with a correlation id")
@@ -165,13 +165,13 @@ struct SoormaMemoryTests {
             _ = keep(0, id, #","correlationIds":["same"]"#, of: id == "c" ? acme : Tenancy())
             world.later()
         }
-        let found = MemoryRequest.planContextOf(correlation: "same")
-        #expect(world.remember(1, found).object["planId"] as? String == "a")
-        _ = world.remember(1, .deletePlanContext("a"))
-        #expect(world.remember(1, found).object["planId"] as? String == "b")
+        let found = SoormaRequest.planContextOf(correlation: "same")
+        #expect(world.soorma(1, found).object["planId"] as? String == "a")
+        _ = world.soorma(1, .deletePlanContext("a"))
+        #expect(world.soorma(1, found).object["planId"] as? String == "b")
         world.later()
         _ = keep(1, "a", #","correlationIds":["same"]"#)
-        #expect(world.remember(1, found).object["planId"] as? String == "a")
+        #expect(world.soorma(1, found).object["planId"] as? String == "a")
     }
 
     // MARK: - Sessions
@@ -179,9 +179,9 @@ struct SoormaMemoryTests {
     @Test("lists sessions, those first that something happened in last")
     mutating func sessions() {
         func list(_ limit: Int = 20, of tenancy: Tenancy = Tenancy()) -> [String] {
-            world.remember(1, .sessions(limit: limit), of: tenancy).list.compactMap { $0["sessionId"] as? String }
+            world.soorma(1, .sessions(limit: limit), of: tenancy).list.compactMap { $0["sessionId"] as? String }
         }
-        let made = world.remember(0, .createSession, #"{"session_id":"s","name":"talk","metadata":{"a":1}}"#)
+        let made = world.soorma(0, .createSession, #"{"session_id":"s","name":"talk","metadata":{"a":1}}"#)
         let time = made.object["createdAt"] as? String ?? ""
         #expect(
             made.text
@@ -189,23 +189,23 @@ struct SoormaMemoryTests {
                 + #""name":"talk","metadata":{"a":1},"createdAt":"\#(time)","lastInteraction":"\#(time)"}"#)
         world.later()
         for (id, user) in [("t", "eve"), ("u", "ada")] {
-            _ = world.remember(1, .createSession, of: Tenancy(user: user), #"{"sessionId":"\#(id)"}"#)
+            _ = world.soorma(1, .createSession, of: Tenancy(user: Name(user)), #"{"sessionId":"\#(id)"}"#)
             world.later()
         }
         #expect(list() == ["u", "t", "s"] && list(1) == ["u"] && list(of: Tenancy(user: "eve")) == ["t"])
-        #expect(!world.isWritten(1) { $0.remember(1, .createSession, #"{"sessionId":"s","name":null}"#) })
+        #expect(!world.isWritten(1) { $0.soorma(1, .createSession, #"{"sessionId":"s","name":null}"#) })
         _ = plan(0, "p")
         world.later()
         #expect(list() == ["s", "u", "t"])
-        _ = world.remember(0, .createSession, #"{"sessionId":"t","metadata":{"b":2}}"#)
+        _ = world.soorma(0, .createSession, #"{"sessionId":"t","metadata":{"b":2}}"#)
         world.later()
         #expect(list() == ["t", "s", "u"])
         _ = keep(0, "p", #","state":{"status":"completed"}"#)
         world.later()
         #expect(list() == ["s", "t", "u"] && list(of: acme) == [])
-        let last = world.remember(0, .sessions(limit: 1)).list.first?["lastInteraction"] as? String
+        let last = world.soorma(0, .sessions(limit: 1)).list.first?["lastInteraction"] as? String
         #expect(
-            last == world.remember(0, .plans(status: nil, session: "s", limit: 1)).list.first?["updatedAt"] as? String)
+            last == world.soorma(0, .plans(status: nil, session: "s", limit: 1)).list.first?["updatedAt"] as? String)
     }
 
     // MARK: - Working memory
@@ -214,42 +214,42 @@ struct SoormaMemoryTests {
     mutating func working() {
         let key = "_soorma:goal/x y/é"
         for value in ["null", "1.50", #"{"b":[{}],"a":null}"#, #""""#] {
-            let set = world.remember(0, .setWorking(plan: "p", key: key), of: acme, #"{"value":\#(value)}"#)
+            let set = world.soorma(0, .setWorking(plan: "p", key: key), of: acme, #"{"value":\#(value)}"#)
             let time = set.object["updatedAt"] as? String ?? ""
             #expect(
                 set.text
                     == #"{"id":"p/\#(key)","tenantId":"acme","planId":"p","key":"\#(key)","value":\#(value),"#
                     + #""updatedAt":"\#(time)"}"#)
             world.later()
-            #expect(world.remember(1, .working(plan: "p", key: key), of: acme).text == set.text)
+            #expect(world.soorma(1, .working(plan: "p", key: key), of: acme).text == set.text)
             let before = world.written(1)
             #expect(
-                world.remember(1, .setWorking(plan: "p", key: key), of: acme, #"{"value":\#(value)}"#).text == set.text)
+                world.soorma(1, .setWorking(plan: "p", key: key), of: acme, #"{"value":\#(value)}"#).text == set.text)
             #expect(world.written(1) == before)
         }
-        #expect(world.remember(1, .working(plan: "p", key: key)).message.contains("PUT sets one"))
-        let delete = MemoryRequest.deleteWorking(plan: "p", key: key)
-        #expect(world.remember(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":true,"message":""#))
-        #expect(world.remember(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":false,"message":""#))
-        for key in ["a", "b/c"] { _ = world.remember(0, .setWorking(plan: "p", key: key), #"{"value":1}"#) }
+        #expect(world.soorma(1, .working(plan: "p", key: key)).message.contains("PUT sets one"))
+        let delete = SoormaRequest.deleteWorking(plan: "p", key: key)
+        #expect(world.soorma(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":true,"message":""#))
+        #expect(world.soorma(1, delete, of: acme).text.hasPrefix(#"{"success":true,"deleted":false,"message":""#))
+        for key in ["a", "b/c"] { _ = world.soorma(0, .setWorking(plan: "p", key: key), #"{"value":1}"#) }
         world.later()
-        let all = MemoryRequest.deleteWorking(plan: "p", key: nil)
-        #expect(world.remember(1, all).text.hasPrefix(#"{"success":true,"countDeleted":2,"message":""#))
-        #expect(world.remember(1, all).text.hasPrefix(#"{"success":true,"countDeleted":0,"message":""#))
+        let all = SoormaRequest.deleteWorking(plan: "p")
+        #expect(world.soorma(1, all).text.hasPrefix(#"{"success":true,"countDeleted":2,"message":""#))
+        #expect(world.soorma(1, all).text.hasPrefix(#"{"success":true,"countDeleted":0,"message":""#))
         world.later()
-        #expect(world.remember(0, .working(plan: "p", key: "a")).status == 404)
-        _ = world.remember(0, .setWorking(plan: "p", key: "a"), #"{"value":2}"#)
-        #expect(world.remember(0, .working(plan: "p", key: "b/c")).status == 404)
+        #expect(world.soorma(0, .working(plan: "p", key: "a")).status == 404)
+        _ = world.soorma(0, .setWorking(plan: "p", key: "a"), #"{"value":2}"#)
+        #expect(world.soorma(0, .working(plan: "p", key: "b/c")).status == 404)
     }
 
     @Test("keeps what two sides set under different keys of a plan")
     mutating func workingAtTwoSides() {
         world.unlink(0, 1)
-        for i in 0...1 { _ = world.remember(i, .setWorking(plan: "p", key: "k\(i)"), #"{"value":\#(i)}"#) }
+        for i in 0...1 { _ = world.soorma(i, .setWorking(plan: "p", key: "k\(i)"), #"{"value":\#(i)}"#) }
         world.link(0, 1)
         for i in 0...1 {
             for k in 0...1 {
-                #expect(world.remember(i, .working(plan: "p", key: "k\(k)")).object["value"] as? Int == k)
+                #expect(world.soorma(i, .working(plan: "p", key: "k\(k)")).object["value"] as? Int == k)
             }
         }
     }
@@ -258,8 +258,8 @@ struct SoormaMemoryTests {
 
     @Test("refuses what it cannot keep, and says what to do")
     mutating func refusals() {
-        func refused(_ request: MemoryRequest, _ body: String, _ status: UInt16, _ says: String) {
-            let answer = world.remember(0, request, body)
+        func refused(_ request: SoormaRequest, _ body: String, _ status: UInt16, _ says: String) {
+            let answer = world.soorma(0, request, body)
             #expect(answer.status == status && answer.message.contains(says), "\(answer.text)")
         }
         refused(.createPlan, #"{"goalEvent":"g"}"#, 422, "planId: required")
@@ -287,18 +287,18 @@ struct SoormaMemoryTests {
         #expect(world.written(0) == 0)
 
         world.tamper(0) { node in
-            node.services.soormaMemory.index.maximumKeys = 2
-            node.services.soormaMemory.index.maximumDocuments = 1
+            node.services.directory[SoormaMemory.self].service.index.maximumKeys = 2
+            node.services.directory[SoormaMemory.self].service.index.maximumDocuments = 1
         }
         for key in ["a", "b", "a"] {
-            #expect(world.remember(0, .setWorking(plan: "p", key: key), #"{"value":"\#(key)"}"#).status == 200)
+            #expect(world.soorma(0, .setWorking(plan: "p", key: key), #"{"value":"\#(key)"}"#).status == 200)
         }
         refused(.setWorking(plan: "p", key: "c"), #"{"value":1}"#, 507, "has 2 keys")
         refused(.setWorking(plan: "q", key: "c"), #"{"value":1}"#, 507, "1 documents working already")
         #expect(plan(0, "p").status == 200 && keep(0, "p").status == 200)
         refused(.createPlan, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents plan already")
         refused(.storePlanContext, #"{"planId":"q","goalEvent":"g"}"#, 507, "1 documents plan-context already")
-        #expect(world.remember(0, .deletePlan("p")).status == 204)
+        #expect(world.soorma(0, .deletePlan("p")).status == 204)
         #expect(plan(0, "q").status == 200)
     }
 
@@ -306,11 +306,11 @@ struct SoormaMemoryTests {
     mutating func leaving() {
         world.give(.leave, [], to: 0)
         for request in [
-            MemoryRequest.createPlan, .storeTaskContext, .storePlanContext, .createSession,
-            .deletePlan("p"), .setWorking(plan: "p", key: "k"), .deleteWorking(plan: "p", key: nil),
+            SoormaRequest.createPlan, .storeTaskContext, .storePlanContext, .createSession,
+            .deletePlan("p"), .setWorking(plan: "p", key: "k"), .deleteWorking(plan: "p"),
             .deleteWorking(plan: "p", key: "k"),
         ] {
-            #expect(world.remember(0, request, "{}").status == 503)
+            #expect(world.soorma(0, request, "{}").status == 503)
         }
     }
 }

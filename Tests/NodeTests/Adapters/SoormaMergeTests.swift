@@ -12,7 +12,6 @@ import Testing
 @testable import SoormaEvents
 @testable import Tasks
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
@@ -30,20 +29,20 @@ struct SoormaMergeTests {
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 3_000)
         func write(_ i: Int) {
-            let texts: [(SearchRequest, String)] = [
+            let texts: [(SoormaRequest, String)] = [
                 (.storeKnowledge, #"{"content":"entry \#(i)"}"#),
                 (.logInteraction, #"{"agentId":"bot","role":"user","content":"said \#(i)"}"#),
                 (.storeProcedure, #"{"agentId":"bot","procedureType":"system_prompt","content":"rule \#(i)"}"#),
             ]
             for (request, body) in texts {
-                #expect(world.ask(i, .soormaMemory(.search(request, Tenancy())), body).status == 200)
+                #expect(world.soorma(i, request, body).status == 200)
             }
             let task = #"{"taskId":"t\#(i)","planId":"p","eventType":"e","subTasks":["s\#(i)"]}"#
-            #expect(world.remember(i, .storeTaskContext, task).status == 200)
+            #expect(world.soorma(i, .storeTaskContext, task).status == 200)
             let plan = #"{"planId":"p\#(i)","sessionId":"s","goalEvent":"g","parentPlanId":"p"}"#
-            #expect(world.remember(i, .createPlan, plan).status == 200)
+            #expect(world.soorma(i, .createPlan, plan).status == 200)
             let event = #"{"event":{"eventName":"e\#(i)","topic":"t"}}"#
-            #expect(world.ask(i, registry: .registerEvent, event).status == 200)
+            #expect(world.soorma(i, .registerEvent, event).status == 200)
         }
         for i in 0..<2 { write(i) }
         world.run(milliseconds: 500)
@@ -72,15 +71,15 @@ struct SoormaMergeTests {
 
     /// What each of the services finds by more than a name.
     private static func seen(_ world: inout NodeWorld, _ i: Int, _ writers: Int) -> [Seen] {
-        let recalled: [SearchRequest] = [
+        let recalled: [SoormaRequest] = [
             .queryKnowledge("entry", limit: 9, includePublic: true), .recentInteractions(agent: "bot", limit: 9),
             .searchInteractions(agent: "bot", "said", limit: 9),
         ]
-        var found = recalled.map { Seen(world.ask(i, .soormaMemory(.search($0, Tenancy())))) }
-        found.append(Seen(world.remember(i, .plans(status: "running", session: "s", limit: 9))))
-        found.append(Seen(world.ask(i, tracker: .subPlans(plan: "p"))))
-        found.append(Seen(world.ask(i, registry: .events(name: nil, topic: "t"))))
-        for writer in 0..<writers { found.append(Seen(world.remember(i, .taskContextOf(subTask: "s\(writer)")))) }
+        var found = recalled.map { Seen(world.soorma(i, $0)) }
+        found.append(Seen(world.soorma(i, .plans(status: "running", session: "s", limit: 9))))
+        found.append(Seen(world.soorma(i, .subPlans(plan: "p"))))
+        found.append(Seen(world.soorma(i, .events(name: nil, topic: "t"))))
+        for writer in 0..<writers { found.append(Seen(world.soorma(i, .taskContextOf(subTask: "s\(writer)")))) }
         return found
     }
 }

@@ -5,20 +5,19 @@ import Testing
 @testable import Gossip
 @testable import Kit
 @testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
-@testable import Queues
+@testable import Search
 @testable import Soorma
 @testable import SoormaMemory
 @testable import Tasks
 
 extension NodeWorld {
     fileprivate mutating func recall(
-        _ i: Int, _ request: SearchRequest, tenant: String? = nil, as user: String? = nil, _ body: String = ""
+        _ i: Int, _ request: SoormaRequest, tenant: String? = nil, as user: String? = nil, _ body: String = ""
     ) -> Answer {
-        ask(i, .soormaMemory(.search(request, Tenancy(tenant: tenant, user: user))), body)
+        soorma(i, request, of: Tenancy(tenant: tenant.map { Name($0) }, user: user.map { Name($0) }), body)
     }
 
     fileprivate mutating func learn(
@@ -193,13 +192,13 @@ struct SoormaRecallTests {
 
     @Test("At the bounds nothing new is taken, and what is there can be changed")
     mutating func bounds() {
-        world.tamper(0) { $0.services.soormaMemory.searchable.maximumDocuments = 3 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.maximumDocuments = 3 }
         for name in ["a", "b", "c"] { _ = world.learn(0, name) }
         _ = world.query(0, "a")
         #expect(world.learn(0, "d").status == 507 && world.learn(0, "a", #","source":"s""#).status == 200)
         #expect(world.metric(0, "recall_refused_total") == 1)
-        world.tamper(0) { $0.services.soormaMemory.searchable.maximumDocuments = 9 }
-        world.tamper(0) { $0.services.soormaMemory.searchable.maximumVectorBytes = VectorIndex.bytes(3) * 2 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.maximumDocuments = 9 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.maximumVectorBytes = VectorIndex.bytes(3) * 2 }
         for name in ["e", "f"] { #expect(world.learn(0, name, #","embedding":[1,2,3]"#).status == 200) }
         _ = world.query(0, "a")
         #expect(world.learn(0, "g", #","embedding":[1,2,3]"#).status == 507 && world.learn(0, "g").status == 200)
@@ -215,7 +214,7 @@ struct SoormaRecallTests {
         _ = world.log(0, "hello there")
         world.deliver()
         world.tamper(1) {
-            ($0.services.soormaMemory.searchable.queryBytes, $0.services.soormaMemory.searchable.turnBytes) = (
+            ($0.services.directory[SoormaMemory.self].service.searchable.queryBytes, $0.services.directory[SoormaMemory.self].service.searchable.turnBytes) = (
                 1_024, 2_048
             )
         }
@@ -233,8 +232,8 @@ struct SoormaRecallTests {
         for n in 0..<300 { _ = world.learn(0, "entry number\(n)") }
         for _ in 0..<10 { world.tick(0, afterMs: SearchableMemory.pauseMs) }
         #expect(
-            world.nodes[0].services.soormaMemory.searchable.knowledge.behind < 256
-                && world.nodes[0].services.soormaMemory.searchable.knowledge.count >= 256)
+            world.nodes[0].core.service(SoormaMemory.self).searchable.knowledge.behind < 256
+                && world.nodes[0].core.service(SoormaMemory.self).searchable.knowledge.count >= 256)
         #expect(world.metric(0, "recall_index_bytes") ?? 0 > 10_000)
     }
 
@@ -301,7 +300,7 @@ struct SoormaRecallTests {
 
     @Test("Beyond the bound the oldest go, in the documents and in the index")
     mutating func dropped() {
-        world.tamper(0) { $0.services.soormaMemory.searchable.conversations.maximumInteractions = 5 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumInteractions = 5 }
         _ = world.log(0, "word 0")
         #expect(world.recall(0, .searchInteractions(agent: "bot", "word", limit: 10)).list.count == 1)
         for n in 1..<8 { _ = world.log(0, "word \(n)") }
@@ -310,14 +309,14 @@ struct SoormaRecallTests {
         #expect(world.metric(0, "recall_interactions_dropped_total") == 3)
         world.deliver()
         #expect(world.recent(1) == world.recent(0))
-        world.tamper(0) { $0.services.soormaMemory.searchable.conversations.maximumBytes = 100 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumBytes = 100 }
         _ = world.log(0, "long enough to push others out")
         #expect(world.recent(0).count == 1)
     }
 
     @Test("Conversations asked about least lately are closed and read again")
     mutating func closed() {
-        world.tamper(0) { $0.services.soormaMemory.searchable.conversations.maximumOpen = 10 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumOpen = 10 }
         for n in 0..<40 { _ = world.log(0, "said \(n / 4)", agent: "bot\(n % 10)") }
         for n in 0..<10 {
             #expect(world.recent(0, agent: "bot\(n)").count == 4)
@@ -334,7 +333,7 @@ struct SoormaRecallTests {
         #expect(world.recall(0, .logInteraction, #"{"agent_id":"b","role":"tool","content":"a"}"#).status == 200)
         let long = String(repeating: "/", count: 1_000)
         #expect(world.log(0, "a", agent: long, as: long).status == 422)
-        world.tamper(0) { $0.services.soormaMemory.searchable.conversations.maximumDocuments = 2 }
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumDocuments = 2 }
         #expect(world.log(0, "a", agent: "b2").status == 200 && world.log(0, "a", agent: "b3").status == 507)
         #expect(world.log(0, "a", agent: "b2").status == 200)
     }

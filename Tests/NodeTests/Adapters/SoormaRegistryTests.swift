@@ -16,15 +16,15 @@ import Testing
 struct SoormaRegistryTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func register(_ i: Int, _ body: String) -> Answer { world.ask(i, registry: .registerAgent, body) }
+    private mutating func register(_ i: Int, _ body: String) -> Answer { world.soorma(i, .registerAgent, body) }
 
     private mutating func agents(
         _ i: Int, id: String? = nil, name: String? = nil, consumed: String? = nil, produced: String? = nil,
         expired: Bool = false
     ) -> [[String: Any]] {
-        let answer = world.ask(
+        let answer = world.soorma(
             i,
-            registry: .agents(
+            .agents(
                 id: id, name: name, consumedEvent: consumed, producedEvent: produced, includeExpired: expired))
         let list = answer.object["agents"] as? [[String: Any]] ?? []
         #expect(answer.status == 200 && answer.object["count"] as? Int == list.count)
@@ -53,17 +53,17 @@ struct SoormaRegistryTests {
         #expect(made.status == 200 && !made.stamp.isEmpty)
         #expect(made.text == #"{"agentId":"w","success":true,"message":"Registered."}"#)
         world.deliver()
-        let shown = world.ask(
+        let shown = world.soorma(
             1,
-            registry: .agents(id: "w", name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: false))
+            .agents(id: "w", name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: false))
         #expect(
             shown.text
                 == #"{"agents":[{"agentId":"w","name":"W:1.2.0","description":"does","capabilities":[\#(Self.capability)],"#
                 + #""consumedEvents":["in","more"],"producedEvents":["out"],"team":["a"]}],"count":1}"#)
-        let manifest = world.ask(1, .manifest("w")).text
+        let manifest = world.ask(1, .get("/api/manifests/w")).text
         #expect(manifest.contains(#""capabilities":[\#(Self.capability)]"#))
         #expect(manifest.contains(#""public_profile":{"name":"W"}"#) && !manifest.contains("team"))
-        let registration = world.ask(1, .registration("w")).text
+        let registration = world.ask(1, .get("/api/registry/agents/w")).text
         #expect(registration.contains(#""agent_type":"soorma""#) && registration.contains(#""description":"does""#))
         #expect(world.found(1, capability: "t") == ["w"])
         let told = world.announced(1, "AgentLifecycle")
@@ -81,24 +81,24 @@ struct SoormaRegistryTests {
         #expect(shown["team"] == nil && (shown["consumedEvents"] as? [String])?.isEmpty == true)
         #expect(ids(0, consumed: "in").isEmpty && ids(0, name: "W").isEmpty && ids(0, name: "V") == ["w"])
         #expect(world.announced(0, "AgentLifecycle").count == 1)
-        #expect(world.ask(0, .manifest("w")).text.contains(#""public_profile":{"name":"V"}"#))
+        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""public_profile":{"name":"V"}"#))
     }
 
     @Test("A name in the profile that somebody else gave stays, and so does an agent's type")
     mutating func othersStay() {
-        _ = world.ask(0, .introduce("w"), #"{"public_profile":{"name":"Wanda"}}"#)
-        _ = world.ask(0, .register, #"{"name":"w","agent_type":"coder"}"#)
+        _ = world.ask(0, .put("/api/manifests/w"), #"{"public_profile":{"name":"Wanda"}}"#)
+        _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"w","agent_type":"coder"}"#)
         _ = register(0, Self.agent)
-        #expect(world.ask(0, .manifest("w")).text.contains("Wanda"))
-        #expect(world.ask(0, .registration("w")).text.contains(#""agent_type":"coder""#))
+        #expect(world.ask(0, .get("/api/manifests/w")).text.contains("Wanda"))
+        #expect(world.ask(0, .get("/api/registry/agents/w")).text.contains(#""agent_type":"coder""#))
     }
 
     @Test("Capabilities of SDK 0.7, whose events are texts, come back as they came, and are found by them")
     mutating func oldCapabilities() {
         let old = #"{"taskName":"t","description":"","consumedEvent":"in","producedEvents":["out"]}"#
         _ = register(0, #"{"agent":{"agentId":"w","name":"W","description":"","capabilities":[\#(old),\#(old)]}}"#)
-        let answer = world.ask(
-            0, registry: .agents(id: nil, name: nil, consumedEvent: "in", producedEvent: "out", includeExpired: false))
+        let answer = world.soorma(
+            0, .agents(id: nil, name: nil, consumedEvent: "in", producedEvent: "out", includeExpired: false))
         #expect(
             answer.text.contains(#""capabilities":[\#(old),\#(old)],"consumedEvents":["in"],"producedEvents":["out"]"#))
     }
@@ -113,11 +113,11 @@ struct SoormaRegistryTests {
         let placeholder =
             #"{"taskName":"x","description":"Capability: x","consumedEvent":{"eventName":"unknown","topic":"#
             + #""action-requests","description":"Placeholder event for capability: x"},"producedEvents":[]}"#
-        let text = world.ask(
-            0, registry: .agents(id: "w", name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: false)
+        let text = world.soorma(
+            0, .agents(id: "w", name: nil, consumedEvent: nil, producedEvent: nil, includeExpired: false)
         ).text
         #expect(text.contains(#""capabilities":[\#(placeholder)],"consumedEvents":["in"],"producedEvents":["out"]"#))
-        let registration = world.ask(0, .registration("w")).text
+        let registration = world.ask(0, .get("/api/registry/agents/w")).text
         #expect(registration.contains(#""agent_type":"planner","capabilities":["x"]"#))
         #expect(registration.contains(#""metadata":{"k":1}"#))
         #expect(ids(0, consumed: "unknown").isEmpty && ids(0, consumed: "in") == ["w"])
@@ -126,7 +126,7 @@ struct SoormaRegistryTests {
     @Test("Agents of other protocols have all members that SDKs demand; what others change of an SDK's agent is seen")
     mutating func otherProtocols() {
         _ = world.ask(
-            0, .introduce("m"),
+            0, .put("/api/manifests/m"),
             #"{"capabilities":["b",{"name":"a","consumedEvent":"in","v":2},{"task_name":"c","consumed_event":{"eventName":"e"}}]}"#
         )
         let shown = agents(0, name: "m").first ?? [:]
@@ -142,7 +142,7 @@ struct SoormaRegistryTests {
         #expect(ids(0, consumed: "e") == ["m"] && ids(0, name: "m", consumed: "nothing").isEmpty)
 
         _ = register(0, Self.agent)
-        _ = world.ask(0, .register, #"{"name":"w","capabilities":["z"],"description":"else"}"#)
+        _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"w","capabilities":["z"],"description":"else"}"#)
         let changed = agents(0, id: "w").first ?? [:]
         #expect((changed["capabilities"] as? [[String: Any]])?.compactMap { $0["taskName"] as? String } == ["z"])
         #expect(changed["description"] as? String == "else" && changed["name"] as? String == "W:1.2.0")
@@ -152,7 +152,7 @@ struct SoormaRegistryTests {
     mutating func finding() {
         _ = register(0, Self.agent)
         _ = register(0, #"{"agent":{"agentId":"v","name":"W:2","description":"","producedEvents":["out"]}}"#)
-        _ = world.ask(0, .introduce("W"), "{}")
+        _ = world.ask(0, .put("/api/manifests/W"), "{}")
         #expect(ids(0) == ["W", "v", "w"])
         #expect(ids(0, name: "W") == ["W", "v", "w"] && ids(0, name: "W:2") == ["v"] && ids(0, name: "w").isEmpty)
         #expect(ids(0, consumed: "more") == ["w"] && ids(0, produced: "out") == ["v", "w"])
@@ -171,23 +171,23 @@ struct SoormaRegistryTests {
         #expect(ids(0) == ["v", "w"])
         world.pass(milliseconds: 1)
         #expect(ids(0) == ["v"] && ids(1) == ["v"] && ids(1, expired: true) == ["v", "w"])
-        #expect(world.ask(1, registry: .heartbeat(agent: "w")).status == 200)
+        #expect(world.soorma(1, .heartbeat(agent: "w")).status == 200)
         world.deliver()
         #expect(ids(0) == ["v", "w"])
     }
 
     @Test("Heartbeats answer 200, are written every ten seconds at most, and 404 for nobody")
     mutating func heartbeats() {
-        #expect(world.ask(0, registry: .heartbeat(agent: "w")).status == 404)
+        #expect(world.soorma(0, .heartbeat(agent: "w")).status == 404)
         _ = register(0, Self.agent)
         for (laterMs, isWritten) in [(9_999, true), (1, false), (9_998, false), (1, true)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
             let before = world.nodes[0].engine.cluster.log.end
-            let answer = world.ask(0, registry: .heartbeat(agent: "w"))
+            let answer = world.soorma(0, .heartbeat(agent: "w"))
             #expect(answer.status == 200 && answer.text.contains(#""agentId":"w","success":true"#))
             #expect((world.nodes[0].engine.cluster.log.end > before) == isWritten)
         }
-        #expect(world.ask(0, .manifest("w")).text.contains(#""last_seen":"2025-02-19T21:20:50.122Z""#))
+        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""last_seen":"2025-02-19T21:20:50.122Z""#))
     }
 
     @Test("Removed, an agent has retired everywhere, and a second removal finds nobody")
@@ -195,10 +195,10 @@ struct SoormaRegistryTests {
         world.link(0, 1)
         _ = register(0, Self.agent)
         world.deliver()
-        #expect(world.ask(1, registry: .removeAgent("w")).status == 204)
+        #expect(world.soorma(1, .removeAgent("w")).status == 204)
         world.deliver()
-        #expect(world.ask(0, registry: .removeAgent("w")).status == 404)
-        #expect(ids(0, expired: true).isEmpty && world.ask(0, .manifest("w")).status == 404)
+        #expect(world.soorma(0, .removeAgent("w")).status == 404)
+        #expect(ids(0, expired: true).isEmpty && world.ask(0, .get("/api/manifests/w")).status == 404)
         #expect(world.announced(0, "AgentLifecycle").last?["eventType"] as? String == "AgentRetired")
     }
 
@@ -228,7 +228,7 @@ struct SoormaRegistryTests {
         world.deliver()
         world.unlink(0, 1)
         _ = register(0, Self.agent.replacingFirst("does", with: "did"))
-        _ = world.ask(1, .patch("w"), #"{"capabilities":["t",{"name":"extra"}],"status":"busy"}"#)
+        _ = world.ask(1, .patch("/api/manifests/w"), #"{"capabilities":["t",{"name":"extra"}],"status":"busy"}"#)
         world.link(0, 1)
         world.deliver()
         for i in [0, 1] {

@@ -21,13 +21,13 @@ extension NodeWorld {
         let ids = subTasks.map { "\"\($0.key)\"" }.joined(separator: ",")
         let infos = subTasks.map { #""\#($0.key)":{"sub_task_id":"\#($0.key)","status":"\#($0.value)"}"# }
             .joined(separator: ",")
-        return remember(
+        return soorma(
             i, .storeTaskContext, of: tenancy,
             #"{"taskId":"t","eventType":"e","subTasks":[\#(ids)],"state":{\#(state)"_sub_tasks":{\#(infos)}}}"#)
     }
 
     fileprivate mutating func context(_ i: Int, of tenancy: Tenancy = Tenancy()) -> Answer {
-        remember(i, .taskContext("t"), of: tenancy)
+        soorma(i, .taskContext("t"), of: tenancy)
     }
 
     /// The sub-tasks of task `t` and what has become of them, in order.
@@ -48,7 +48,7 @@ struct SoormaTaskContextTests {
 
     @Test("is answered at any node as it was said, to the byte")
     mutating func layout() {
-        let made = world.remember(
+        let made = world.soorma(
             0, .storeTaskContext, of: Tenancy(tenant: "a/b", user: "ada"),
             #"{ "taskId" : "t/é", "planId" : "p", "eventType" : "order", "responseEvent" : "done", "data" : {"a": 1.50},"#
                 + #""subTasks":["s2","s1","s0"],"state":{"z":[null],"b":null,"_sub_tasks":{"s2":{"status":"pending","x":1},"#
@@ -63,15 +63,15 @@ struct SoormaTaskContextTests {
                 + #""s1":{"status":"completed","result":{}}}},"createdAt":"\#(time)","updatedAt":"\#(time)"}"#)
         world.later()
         let tenancy = Tenancy(tenant: "a/b", user: "bob")
-        #expect(world.remember(1, .taskContext("t/é"), of: tenancy).text == made.text)
+        #expect(world.soorma(1, .taskContext("t/é"), of: tenancy).text == made.text)
         for id in ["s0", "s1", "s2"] {
-            #expect(world.remember(1, .taskContextOf(subTask: id), of: tenancy).text == made.text)
+            #expect(world.soorma(1, .taskContextOf(subTask: id), of: tenancy).text == made.text)
         }
-        let least = world.remember(
+        let least = world.soorma(
             1, .storeTaskContext, #"{"task_id":"u","event_type":"e","user_id":"eve","state":{"_sub_tasks":{}}}"#)
         #expect(least.object["userId"] as? String == "eve" && least.text.contains(#""planId":null"#))
         #expect(least.text.contains(#""data":{},"subTasks":[],"state":{"_sub_tasks":{}}"#))
-        #expect(world.remember(1, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#).text.contains(#""state":{}"#))
+        #expect(world.soorma(1, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#).text.contains(#""state":{}"#))
     }
 
     @Test("is merged where two replicas of a worker write it at once, and what is over stays over")
@@ -107,7 +107,7 @@ struct SoormaTaskContextTests {
             #expect(world.subTasks(i) == ["a completed", "b completed", "m pending", "n pending"])
             let state = world.state(i)
             #expect(state["x"] as? Int == 2 && state["y"] as? Int == 2 && state["z"] as? Int == 3)
-            #expect(world.remember(i, .taskContextOf(subTask: "n")).object["taskId"] as? String == "t")
+            #expect(world.soorma(i, .taskContextOf(subTask: "n")).object["taskId"] as? String == "t")
         }
         #expect(world.context(0).text == world.context(1).text)
     }
@@ -144,29 +144,29 @@ struct SoormaTaskContextTests {
         world.later()
         let body =
             #"{"sub_tasks":["z"],"state":{"k":null,"nothing":null,"m":{"n":null},"_sub_tasks":{"a":{"status":"completed"}}}}"#
-        let put = world.remember(1, .updateTaskContext("t"), body)
+        let put = world.soorma(1, .updateTaskContext("t"), body)
         #expect(put.status == 200)
         #expect(put.text.contains(#""state":{"l":null,"m":{"n":null},"_sub_tasks":{"a":{"status":"completed"}}}"#))
         #expect(world.subTasks(1) == ["a completed", "z -"])
         world.later()
-        let removed = world.remember(1, .updateTaskContext("t"), #"{"state":{"l":null}}"#)
+        let removed = world.soorma(1, .updateTaskContext("t"), #"{"state":{"l":null}}"#)
         #expect(removed.object["updatedAt"] as? String != put.object["updatedAt"] as? String)
-        #expect(!world.isWritten(1) { $0.remember(1, .updateTaskContext("t"), "{}") })
-        #expect(!world.isWritten(1) { $0.remember(1, .updateTaskContext("t"), #"{"state":null,"subTasks":null}"#) })
-        #expect(world.remember(1, .updateTaskContext("u"), "{}").message.contains("POST /v1/memory/task-context"))
+        #expect(!world.isWritten(1) { $0.soorma(1, .updateTaskContext("t"), "{}") })
+        #expect(!world.isWritten(1) { $0.soorma(1, .updateTaskContext("t"), #"{"state":null,"subTasks":null}"#) })
+        #expect(world.soorma(1, .updateTaskContext("u"), "{}").message.contains("POST /v1/memory/task-context"))
     }
 
     @Test("is gone once deleted, and made anew has nothing of before")
     mutating func deletion() {
         _ = world.save(0, ["a": "completed", "b": "pending"], state: #""k":1,"#)
         world.later()
-        let deleted = world.remember(1, .deleteTaskContext("t"))
+        let deleted = world.soorma(1, .deleteTaskContext("t"))
         #expect(deleted.status == 204 && deleted.text.isEmpty && !deleted.stamp.isEmpty)
-        #expect(world.remember(1, .deleteTaskContext("t")).status == 404)
+        #expect(world.soorma(1, .deleteTaskContext("t")).status == 404)
         world.later()
         for i in 0...1 {
             #expect(world.context(i).status == 404)
-            #expect(world.remember(i, .taskContextOf(subTask: "a")).message.contains("sub-task a"))
+            #expect(world.soorma(i, .taskContextOf(subTask: "a")).message.contains("sub-task a"))
         }
         _ = world.save(0, ["c": "pending"])
         world.later()
@@ -178,12 +178,12 @@ struct SoormaTaskContextTests {
         _ = world.save(0, ["a": "pending"])
         world.later()
         world.unlink(0, 1)
-        _ = world.remember(0, .deleteTaskContext("t"))
+        _ = world.soorma(0, .deleteTaskContext("t"))
         world.now = world.now.advanced(milliseconds: 5)
         #expect(world.save(1, ["a": "completed", "late": "pending"], state: #""late":1,"#).status == 200)
         world.link(0, 1)
         for i in 0...1 {
-            #expect(world.context(i).status == 404 && world.remember(i, .taskContextOf(subTask: "late")).status == 404)
+            #expect(world.context(i).status == 404 && world.soorma(i, .taskContextOf(subTask: "late")).status == 404)
         }
         _ = world.save(1, ["new": "pending"])
         world.later()
@@ -196,23 +196,23 @@ struct SoormaTaskContextTests {
         _ = world.save(0, ["a": "pending", "o": "pending"], of: other)
         world.later()
         _ = world.save(0, ["a": "pending", "é": "pending"])
-        _ = world.remember(0, .storeTaskContext, #"{"taskId":"t/2","eventType":"e","subTasks":["b"]}"#)
+        _ = world.soorma(0, .storeTaskContext, #"{"taskId":"t/2","eventType":"e","subTasks":["b"]}"#)
         world.later()
-        #expect(world.remember(1, .taskContextOf(subTask: "o")).status == 404)
-        #expect(world.remember(1, .taskContextOf(subTask: "a"), of: other).object["tenantId"] as? String == "other")
-        #expect(world.remember(1, .taskContextOf(subTask: "a")).object["tenantId"] as? String == Tenancy.defaultTenant)
+        #expect(world.soorma(1, .taskContextOf(subTask: "o")).status == 404)
+        #expect(world.soorma(1, .taskContextOf(subTask: "a"), of: other).object["tenantId"] as? String == "other")
+        #expect(world.soorma(1, .taskContextOf(subTask: "a")).object["tenantId"] as? String == Tenancy.defaultTenant.text)
         world.rebuild(1)
-        #expect(world.remember(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "t/2")
-        #expect(world.remember(1, .taskContextOf(subTask: "é")).object["taskId"] as? String == "t")
-        #expect(world.remember(1, .taskContextOf(subTask: "e\u{301}")).status == 404, "names are bytes")
-        _ = world.remember(0, .deleteTaskContext("t"), of: other)
+        #expect(world.soorma(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "t/2")
+        #expect(world.soorma(1, .taskContextOf(subTask: "é")).object["taskId"] as? String == "t")
+        #expect(world.soorma(1, .taskContextOf(subTask: "e\u{301}")).status == 404, "names are bytes")
+        _ = world.soorma(0, .deleteTaskContext("t"), of: other)
         world.later()
-        #expect(world.remember(1, .taskContextOf(subTask: "a"), of: other).status == 404)
-        #expect(world.remember(1, .taskContextOf(subTask: "a")).object["taskId"] as? String == "t")
+        #expect(world.soorma(1, .taskContextOf(subTask: "a"), of: other).status == 404)
+        #expect(world.soorma(1, .taskContextOf(subTask: "a")).object["taskId"] as? String == "t")
         // The one made last, if two name it.
-        _ = world.remember(0, .storeTaskContext, #"{"taskId":"u","eventType":"e","subTasks":["b"]}"#)
+        _ = world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e","subTasks":["b"]}"#)
         world.later()
-        #expect(world.remember(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "u")
+        #expect(world.soorma(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "u")
     }
 
     @Test(
@@ -234,7 +234,7 @@ struct SoormaTaskContextTests {
             ("[]", 422, "must be one JSON object"), ("{", 422, "invalid JSON"),
         ])
     mutating func refusals(body: String, status: Int, says: String) {
-        let answer = world.remember(0, .storeTaskContext, body)
+        let answer = world.soorma(0, .storeTaskContext, body)
         #expect(Int(answer.status) == status && answer.message.contains(says), "\(answer.message)")
         #expect(answer.object["detail"] as? String == answer.message)
         #expect(world.written(0) == 0)
@@ -252,23 +252,23 @@ struct SoormaTaskContextTests {
         world.unlink(0, 1)
         for i in 0...1 {
             let state = #"{\#(all("k\(i)-") { _ in "1" }),"_sub_tasks":{\#(all("s\(i)-") { _ in pending })}}"#
-            #expect(world.remember(i, .updateTaskContext("t"), #"{"state":\#(state)}"#).status == 200)
+            #expect(world.soorma(i, .updateTaskContext("t"), #"{"state":\#(state)}"#).status == 200)
         }
         world.link(0, 1)
         #expect(world.subTasks(0).count == 2_000 && world.state(0).count == 2_001)
         let done = #"{"state":{"k0-1":2,"_sub_tasks":{"s0-7":\#(completed)}}}"#
-        #expect(world.remember(0, .updateTaskContext("t"), done).status == 200)
+        #expect(world.soorma(0, .updateTaskContext("t"), done).status == 200)
         #expect(world.subTasks(0).contains("s0-7 completed") && world.state(0)["k0-1"] as? Int == 2)
         let more = #"{"state":{"new":1,"_sub_tasks":{"new":\#(pending)}}}"#
-        #expect(world.remember(0, .updateTaskContext("t"), more).status == 507)
+        #expect(world.soorma(0, .updateTaskContext("t"), more).status == 507)
         let nulls = (0...1).map { all("k\($0)-") { _ in "null" } }.joined(separator: ",")
         let ends = (0...1).map { all("s\($0)-") { _ in completed } }.joined(separator: ",")
         let new = all("n") { _ in "1" }
-        let much = world.remember(
+        let much = world.soorma(
             0, .updateTaskContext("t"), #"{"state":{\#(nulls),\#(new),"_sub_tasks":{\#(ends)}}}"#)
         #expect(much.status == 413 && much.message.contains("change fewer members at once"))
-        #expect(world.remember(0, .updateTaskContext("t"), #"{"state":{\#(nulls)}}"#).status == 200)
-        #expect(world.remember(0, .updateTaskContext("t"), #"{"state":{"_sub_tasks":{\#(ends)}}}"#).status == 200)
+        #expect(world.soorma(0, .updateTaskContext("t"), #"{"state":{\#(nulls)}}"#).status == 200)
+        #expect(world.soorma(0, .updateTaskContext("t"), #"{"state":{"_sub_tasks":{\#(ends)}}}"#).status == 200)
         #expect(world.state(0).count == 1 && world.subTasks(0).allSatisfy { $0.hasSuffix("completed") })
     }
 
@@ -276,25 +276,25 @@ struct SoormaTaskContextTests {
     mutating func bounds() {
         func many(_ count: Int, _ make: (Int) -> String) -> String { (0..<count).map(make).joined(separator: ",") }
         func ids(_ range: Range<Int>) -> String { range.map { "\"s\($0)\"" }.joined(separator: ",") }
-        let first = world.remember(
+        let first = world.soorma(
             0, .storeTaskContext, #"{"taskId":"t","eventType":"e","subTasks":[\#(ids(0..<1_000))]}"#)
         #expect(first.status == 200)
-        let over = world.remember(0, .updateTaskContext("t"), #"{"subTasks":["one more"]}"#)
+        let over = world.soorma(0, .updateTaskContext("t"), #"{"subTasks":["one more"]}"#)
         #expect(over.status == 507 && over.message.contains("1000 sub-tasks"))
         let keys = many(1_001) { "\"k\($0)\":1" }
-        #expect(world.remember(0, .updateTaskContext("t"), #"{"state":{\#(keys)}}"#).message.contains("1000 keys"))
+        #expect(world.soorma(0, .updateTaskContext("t"), #"{"state":{\#(keys)}}"#).message.contains("1000 keys"))
         let long = String(repeating: "x", count: 512 << 10)
-        let value = world.remember(0, .updateTaskContext("t"), #"{"state":{"long":"\#(long)"}}"#)
+        let value = world.soorma(0, .updateTaskContext("t"), #"{"state":{"long":"\#(long)"}}"#)
         #expect(value.status == 413 && value.message.contains("state/long: one value may have 524288 bytes"))
         for i in 0..<8 {
             let body = #"{"state":{"long\#(i)":"\#(long.dropLast(100))"}}"#
-            #expect(world.remember(0, .updateTaskContext("t"), body).status == (i < 1 ? 200 : 413))
+            #expect(world.soorma(0, .updateTaskContext("t"), body).status == (i < 1 ? 200 : 413))
         }
-        world.tamper(0) { $0.services.soormaMemory.index.maximumDocuments = 2 }
-        #expect(world.remember(0, .storeTaskContext, #"{"taskId":"u","eventType":"e"}"#).status == 200)
-        let full = world.remember(0, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#)
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.index.maximumDocuments = 2 }
+        #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"e"}"#).status == 200)
+        let full = world.soorma(0, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#)
         #expect(full.status == 507 && full.message.contains("delete those that nobody needs"))
-        #expect(world.remember(0, .storeTaskContext, #"{"taskId":"u","eventType":"f"}"#).status == 200)
+        #expect(world.soorma(0, .storeTaskContext, #"{"taskId":"u","eventType":"f"}"#).status == 200)
         #expect(world.metric(0, "memory_refused_total") == 3)
         #expect(world.metric(0, "memory_terms") == 1_000)
     }

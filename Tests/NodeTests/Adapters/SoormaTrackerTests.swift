@@ -36,7 +36,7 @@ struct SoormaTrackerTests {
 
     private mutating func plan(_ id: String = "p", _ more: String = "") {
         let body = #"{"planId":"\#(id)","goalEvent":"goal"\#(more)}"#
-        #expect(world.remember(0, .createPlan, body).status == 200)
+        #expect(world.soorma(0, .createPlan, body).status == 200)
     }
 
     /// Saves the context of a plan as its planner does.
@@ -44,34 +44,34 @@ struct SoormaTrackerTests {
         let body =
             #"{"planId":"p","goalEvent":"goal","state":{"status":"\#(status)"},"currentState":"\#(state)","#
             + #""correlationIds":["p","goal-1"]}"#
-        #expect(world.remember(0, .storePlanContext, body).status == 200)
+        #expect(world.soorma(0, .storePlanContext, body).status == 200)
     }
 
     /// Saves the context of a task as its worker does, with its sub-tasks.
     private mutating func save(subTasks: String) {
         let body = #"{"taskId":"t","planId":"p","eventType":"work","state":{"_sub_tasks":{\#(subTasks)}}}"#
-        #expect(world.remember(0, .storeTaskContext, body).status == 200)
+        #expect(world.soorma(0, .storeTaskContext, body).status == 200)
     }
 
     private mutating func progress(_ i: Int = 0, of tenancy: Tenancy = .init()) -> [String: Any] {
-        let answer = world.ask(i, tracker: .plan("p"), of: tenancy)
+        let answer = world.soorma(i, .plan("p"), of: tenancy)
         #expect(answer.status == 200, "\(answer.text)")
         return answer.object
     }
 
-    private mutating func actions() -> [[String: Any]] { world.ask(0, tracker: .actions(plan: "p")).list }
+    private mutating func actions() -> [[String: Any]] { world.soorma(0, .actions(plan: "p")).list }
     private mutating func states() -> [String] {
         actions().map { "\($0["task_id"] ?? "") \($0["event_type"] ?? "") \($0["state"] ?? "")" }
     }
 
     @Test("Nothing is known of what nobody said anything of")
     mutating func unknown() {
-        for request: TrackerRequest in [
+        for request: SoormaRequest in [
             .plan("p"), .actions(plan: "p"), .timeline(plan: "p"), .delegationGroup("g"),
             .metrics(agent: "a", period: "1h"),
-        ] { #expect(world.ask(0, tracker: request).status == 404) }
-        #expect(world.ask(0, tracker: .subPlans(plan: "p")).text == "[]")
-        #expect(world.ask(0, tracker: .sessionPlans("s")).text == "[]")
+        ] { #expect(world.soorma(0, request).status == 404) }
+        #expect(world.soorma(0, .subPlans(plan: "p")).text == "[]")
+        #expect(world.soorma(0, .sessionPlans("s")).text == "[]")
     }
 
     @Test(
@@ -98,7 +98,7 @@ struct SoormaTrackerTests {
         shown = progress()
         #expect(shown["status"] as? String == "completed" && shown["failed_tasks"] as? Int == 1)
         #expect(shown["completed_at"] as? String == "2025-02-19T21:20:38.123Z")
-        let timeline = world.ask(0, tracker: .timeline(plan: "p")).object
+        let timeline = world.soorma(0, .timeline(plan: "p")).object
         #expect(timeline["trace_id"] as? String == "goal-1")
         let types = (timeline["events"] as? [[String: Any]])?.compactMap { $0["event_type"] as? String }
         #expect(types == ["goal", "first.do", "first.done", "second.do", "second.done", "goal.done"])
@@ -120,15 +120,15 @@ struct SoormaTrackerTests {
         let shown = progress()
         #expect(shown["status"] as? String == "completed")
         #expect(shown["completed_at"] as? String == "2025-02-19T21:20:36.123Z")
-        #expect(world.ask(0, tracker: .timeline(plan: "p")).object["trace_id"] as? String == "tr")
+        #expect(world.soorma(0, .timeline(plan: "p")).object["trace_id"] as? String == "tr")
     }
 
     @Test("Other tenants' plans and events are not seen")
     mutating func tenants() {
         plan()
-        #expect(world.ask(0, tracker: .plan("p"), of: .init(tenant: "x")).status == 404)
+        #expect(world.soorma(0, .plan("p"), of: .init(tenant: "x")).status == 404)
         publish("action-requests", "do", more: #","tenant_id":"x""#)
-        #expect(world.ask(0, tracker: .plan("p"), of: .init(tenant: "y")).status == 404)
+        #expect(world.soorma(0, .plan("p"), of: .init(tenant: "y")).status == 404)
         #expect(actions().count == 1, "whoever names no tenant is shown all")
         #expect(progress(of: .init(tenant: "x"))["task_count"] as? Int == 1)
     }
@@ -147,12 +147,12 @@ struct SoormaTrackerTests {
         #expect(states() == ["t work delegated", "s1 part pending"])
         save(subTasks: sub("s1", "completed") + others)
         world.deliver()
-        let group = world.ask(1, tracker: .delegationGroup("g")).object
+        let group = world.soorma(1, .delegationGroup("g")).object
         #expect(group["parent_task_id"] as? String == "t" && group["plan_id"] as? String == "p")
         #expect(group["total_tasks"] as? Int == 2 && group["completed_tasks"] as? Int == 1)
         #expect(group["created_at"] as? String == "2025-02-19T21:20:31.123Z")
-        #expect(world.remember(0, .deleteTaskContext("t")).status == 204)
-        #expect(world.ask(0, tracker: .delegationGroup("g")).status == 404)
+        #expect(world.soorma(0, .deleteTaskContext("t")).status == 204)
+        #expect(world.soorma(0, .delegationGroup("g")).status == 404)
         #expect(states().first == "t work pending")
     }
 
@@ -161,21 +161,21 @@ struct SoormaTrackerTests {
         plan()
         for n in 0..<300 {
             let body = #"{"taskId":"t\#(n)","planId":"p","eventType":"work"}"#
-            #expect(world.remember(0, .storeTaskContext, body).status == 200)
+            #expect(world.soorma(0, .storeTaskContext, body).status == 200)
         }
         #expect(actions().count == SoormaTracker.maximumTasks)
         for plan in [String(repeating: "p", count: 5_000), String(repeating: "%/", count: 1_000)] {
-            #expect(world.ask(0, tracker: .plan(plan)).status == 404)
-            #expect(world.ask(0, tracker: .subPlans(plan: plan)).text == "[]")
-            let told = world.ask(0, tracker: .progress(plan: plan), #"{"task_id":"t","status":"running"}"#)
+            #expect(world.soorma(0, .plan(plan)).status == 404)
+            #expect(world.soorma(0, .subPlans(plan: plan)).text == "[]")
+            let told = world.soorma(0, .progress(plan: plan), #"{"task_id":"t","status":"running"}"#)
             #expect(told.status == 200 || told.status == 422, "\(told.text)")
         }
         let deep = String(repeating: "[", count: 127) + String(repeating: "]", count: 127)
         let body = #"{"task_id":"t","status":"running","data":\#(deep)}"#
-        #expect(world.ask(0, tracker: .progress(plan: "p"), body).status == 422)
+        #expect(world.soorma(0, .progress(plan: "p"), body).status == 422)
         let name = #""plan_id":"\#(String(repeating: "/", count: 1_024))""#
-        let long = Tenancy(tenant: String(repeating: "/", count: 1_024))
-        #expect(world.ask(0, tracker: .startPlan, of: long, "{\(name)}").status == 422)
+        let long = Tenancy(tenant: Name(String(repeating: "/", count: 1_024)))
+        #expect(world.soorma(0, .startPlan, of: long, "{\(name)}").status == 422)
     }
 
     @Test("Plans are found by their parent and their session, the oldest first, and no longer once they are gone")
@@ -186,18 +186,18 @@ struct SoormaTrackerTests {
             plan(id, #","sessionId":"s","parentPlanId":"p""#)
         }
         world.pass(milliseconds: 1_000)
-        _ = world.remember(0, .updatePlan("b"), #"{"status":"failed"}"#)
+        _ = world.soorma(0, .updatePlan("b"), #"{"status":"failed"}"#)
         func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["plan_id"] as? String } }
-        let parts = world.ask(0, tracker: .subPlans(plan: "p"))
+        let parts = world.soorma(0, .subPlans(plan: "p"))
         #expect(ids(parts) == ["b", "a"] && parts.list.first?["completed_at"] as? String == "2025-02-19T21:20:33.123Z")
         #expect(
             parts.list.first?["parent_plan_id"] as? String == "p" && parts.list.first?["status"] as? String == "failed")
-        #expect(ids(world.ask(0, tracker: .sessionPlans("s"))) == ["p", "b", "a"])
-        #expect(world.remember(0, .deletePlan("a")).status == 204)
-        #expect(ids(world.ask(0, tracker: .subPlans(plan: "p"))) == ["b"])
-        #expect(ids(world.ask(0, tracker: .sessionPlans("s"))) == ["p", "b"])
+        #expect(ids(world.soorma(0, .sessionPlans("s"))) == ["p", "b", "a"])
+        #expect(world.soorma(0, .deletePlan("a")).status == 204)
+        #expect(ids(world.soorma(0, .subPlans(plan: "p"))) == ["b"])
+        #expect(ids(world.soorma(0, .sessionPlans("s"))) == ["p", "b"])
         world.rebuild(0)
-        #expect(ids(world.ask(0, tracker: .subPlans(plan: "p"))) == ["b"])
+        #expect(ids(world.soorma(0, .subPlans(plan: "p"))) == ["b"])
         #expect(world.metric(0, "tracker_links") == 1)
     }
 
@@ -205,24 +205,24 @@ struct SoormaTrackerTests {
     mutating func oldSDK() {
         world.link(0, 1)
         let body = #"{"plan_id":"p","agent_id":"pl","goal":"g","tasks":[{"n":1},{"n":2}],"metadata":{"m":1}}"#
-        #expect(world.ask(0, tracker: .startPlan, body).text == #"{"plan_id":"p","success":true}"#)
+        #expect(world.soorma(0, .startPlan, body).text == #"{"plan_id":"p","success":true}"#)
         let before = world.nodes[0].engine.cluster.log.end
-        #expect(world.ask(0, tracker: .startPlan, body).status == 200)
+        #expect(world.soorma(0, .startPlan, body).status == 200)
         #expect(world.nodes[0].engine.cluster.log.end == before, "nothing new is no write")
         func report(_ task: String, _ status: String, _ progress: String) -> String {
             #"{"task_id":"\#(task)","status":"\#(status)","progress":\#(progress),"message":null,"data":{"k":1}}"#
         }
         world.pass(milliseconds: 1_000)
-        #expect(world.ask(0, tracker: .progress(plan: "p"), report("t1", "running", "0.5")).status == 200)
+        #expect(world.soorma(0, .progress(plan: "p"), report("t1", "running", "0.5")).status == 200)
         var shown = progress()
         #expect(shown["status"] as? String == "running" && shown["task_count"] as? Int == 2)
         #expect(actions().first?["progress"] as? Double == 0.5 && states() == ["t1 task.progress running"])
-        let event = world.ask(0, .events(.onTopic("task-events", .init(limit: 9)))).list[0]
+        let event = world.ask(0, .get("/api/events/topic/task-events?limit=9")).list[0]
         #expect(event["source"] as? String == "pl" && event["plan_id"] as? String == "p")
-        #expect(event["correlation_id"] as? String == "p" && event["tenant_id"] as? String == Tenancy.defaultTenant)
+        #expect(event["correlation_id"] as? String == "p" && event["tenant_id"] as? String == Tenancy.defaultTenant.text)
         for task in ["t1", "t2"] {
             world.pass(milliseconds: 1_000)
-            _ = world.ask(0, tracker: .progress(plan: "p"), report(task, "completed", "1.0"))
+            _ = world.soorma(0, .progress(plan: "p"), report(task, "completed", "1.0"))
         }
         world.deliver()
         shown = progress(1)
@@ -233,24 +233,24 @@ struct SoormaTrackerTests {
     @Test("What SDK 0.7 may not say is refused, and so are more plans than may be")
     mutating func refusals() {
         for body in ["{}", #"{"plan_id":""}"#, #"{"plan_id":"p","tasks":1}"#, #"{"plan_id":"p","goal":1}"#] {
-            #expect(world.ask(0, tracker: .startPlan, body).status == 422)
+            #expect(world.soorma(0, .startPlan, body).status == 422)
         }
         for body in [#"{"status":"x"}"#, #"{"task_id":"t"}"#, #"{"task_id":"t","status":"x","progress":2}"#] {
-            #expect(world.ask(0, tracker: .progress(plan: "p"), body).status == 422)
+            #expect(world.soorma(0, .progress(plan: "p"), body).status == 422)
         }
-        world.tamper(0) { $0.services.soormaMemory.index.maximumDocuments = 1 }
-        #expect(world.ask(0, tracker: .startPlan, #"{"plan_id":"p"}"#).status == 200)
-        #expect(world.ask(0, tracker: .startPlan, #"{"plan_id":"q"}"#).status == 507)
-        #expect(world.ask(0, tracker: .startPlan, #"{"plan_id":"p","goal":"g"}"#).status == 200)
+        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.index.maximumDocuments = 1 }
+        #expect(world.soorma(0, .startPlan, #"{"plan_id":"p"}"#).status == 200)
+        #expect(world.soorma(0, .startPlan, #"{"plan_id":"q"}"#).status == 507)
+        #expect(world.soorma(0, .startPlan, #"{"plan_id":"p","goal":"g"}"#).status == 200)
         #expect(world.metric(0, "memory_refused_total") == 1)
     }
 
     @Test("An agent is measured by what it answered and reported in the period, under its id or its name")
     mutating func metrics() {
-        _ = world.ask(
-            0, registry: .registerAgent, #"{"agent":{"agentId":"w-1","name":"Worker:1.0.0","description":""}}"#)
+        _ = world.soorma(
+            0, .registerAgent, #"{"agent":{"agentId":"w-1","name":"Worker:1.0.0","description":""}}"#)
         func shown(_ world: inout NodeWorld, _ agent: String = "w-1", _ period: String = "1h") -> [String: Any] {
-            world.ask(0, tracker: .metrics(agent: agent, period: period)).object
+            world.soorma(0, .metrics(agent: agent, period: period)).object
         }
         #expect(shown(&world)["total_tasks"] as? Int == 0 && shown(&world)["success_rate"] as? Double == 0)
         publish("action-requests", "do", #"{"task_id":"t1"}"#, correlation: "c1", more: #","response_event":"did""#)
@@ -267,7 +267,7 @@ struct SoormaTrackerTests {
         #expect(shown(&world, "w-1", "2s")["failed_tasks"] as? Int == 1)
         #expect(shown(&world, "w-1", "1s")["total_tasks"] as? Int == 1)
         for period in ["", "d", "1y", "-1d", "1234567d"] {
-            #expect(world.ask(0, tracker: .metrics(agent: "w-1", period: period)).status == 422)
+            #expect(world.soorma(0, .metrics(agent: "w-1", period: period)).status == 422)
         }
     }
 }

@@ -117,7 +117,7 @@ struct SubjectTests {
         for i in 1..<3 { world.subscribe(UInt64(i), "jobs.>", queue: "q", as: 2, at: i) }
         world.deliver()
         world.publish(0, "jobs.a", "{\"n\":1}", isStored: true, at: 0)
-        let found = world.ask(2, .events(.onTopic("jobs.a", .init(limit: 10)))).list
+        let found = world.ask(2, .get("/api/events/topic/jobs.a?limit=10")).list
         #expect(found.count == 1 && found[0]["source"] as? String == "c0")
         #expect((found[0]["data"] as? [String: Int]) == ["n": 1])
         #expect(world.told(0, at: 0).isEmpty, "it wants none of its own")

@@ -3,6 +3,7 @@ import Gossip
 import Testing
 
 @testable import Engine
+@testable import JSON
 @testable import NodeCore
 @testable import Spending
 
@@ -12,7 +13,7 @@ extension NodeWorld {
         for spent in stride(from: 0, to: most, by: 50) {
             forget(i, 7)
             let body = Array(#"{"model":"m","promptTokens":50}"#.utf8)
-            give(.request(RequestID(7), .spending(.reserve("ada")), by: .local), body, to: i)
+            give(.request(RequestID(7), .post("/api/budgets/ada/reserve"), by: .local), body, to: i)
             run(milliseconds: 1_600)
             if answers(i).map(\.status) != [200] { return spent }
         }
@@ -55,7 +56,7 @@ struct BudgetTests {
         world.cutOff = [2]
         world.run(milliseconds: 45_000)
         #expect(world.spend(at: 0) == 400)
-        #expect(world.ask(1, .status(.remove(member: "n2"))).status == 204)
+        #expect(world.ask(1, .delete("/api/cluster/members/n2")).status == 204)
         world.run(milliseconds: 2_000)
         #expect(world.spend(at: 0) == 100)
         #expect(world.spend(at: 1) == 0)

@@ -2,73 +2,48 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
-@testable import Agents
-@testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import Events
 @testable import JSON
+@testable import Kit
 @testable import NodeCore
-@testable import Queues
-@testable import SoormaEvents
-@testable import SoormaMemory
-@testable import SoormaRegistry
 @testable import Tasks
 
 extension NodeWorld {
-    /// Introduces an agent at a node as others read it.
-    mutating func introduce(_ agent: String, at i: Int, with capabilities: [String] = []) {
-        let fields = capabilities.map {
-            DocumentMap.Change.set(field: "capability/\($0)", value: Array("true".utf8))
-        }
-        let status = DocumentMap.Change.set(field: "status", value: Array("\"active\"".utf8))
-        put(DocumentKind.agent.name(agent), [.create, status] + fields, at: i)
-        deliver()
-    }
-
-    /// An agent is gone, and all have read it.
-    mutating func removeAgent(_ agent: String, at i: Int) {
-        put(DocumentKind.agent.name(agent), [.remove], at: i)
-        give(.tick, [], to: i)
-        deliver()
-    }
-
-    /// Hands a peer's frame about tasks to a node.
-    fileprivate mutating func receive(_ frame: CommandFrame<TaskCommand>, at i: Int, from peer: ReplicaID) {
-        var bytes: [UInt8] = []
-        frame.encode(into: &bytes)
-        receive(bytes, at: i, from: peer)
+    /// Hands a peer's frame about a forwarded request to a node.
+    fileprivate mutating func receive(_ frame: ForwardFrame, at i: Int, from peer: ReplicaID) {
+        receive(frame.bytes, at: i, from: peer)
     }
 
     fileprivate mutating func receive(_ bytes: [UInt8], at i: Int, from peer: ReplicaID) {
         act(i) { core, reaction in
-            core.services.tasks.notice(.frame(TaskCommand.frame, from: peer, bytes), &core.engine, &reaction)
+            core.services.due = nil
+            core.services.dispatcher.notice(.frame(ForwardFrame.type, from: peer, bytes), &core.engine, &reaction)
         }
     }
+}
 
-    /// Asks about tasks; nil while the answer waits.
-    mutating func task(_ i: Int, _ request: TaskRequest, _ body: String = "", as number: UInt64 = 7) -> Answer? {
-        give(.request(RequestID(number), .tasks(request), by: .local), Array(body.utf8), to: i)
+extension ForwardFrame {
+    fileprivate var bytes: [UInt8] {
+        var out: [UInt8] = []
+        encode(into: &out)
+        return out
     }
 
-    /// Asks about tasks and lets the nodes talk until there is an answer.
-    mutating func taskAnswer(_ i: Int, _ request: TaskRequest, _ body: String = "") -> Answer {
-        forget(i, 7)
-        if let answer = task(i, request, body) { return answer }
-        for _ in 0..<400 where answers(i).isEmpty { run(milliseconds: 20) }
-        return answers(i).last ?? Answer(status: 0, text: "no answer", tick: nil)
-    }
-
-    /// Posts a task at a node and lets the others read it.
-    mutating func postTask(_ i: Int, id: String = "t", _ more: String = "") -> Answer {
-        let answer = taskAnswer(
-            i, .post,
-            "{\"id\":\"\(id)\",\"created_by\":\"boss\",\"description\":\"d\"\(more.isEmpty ? "" : ",")\(more)}")
-        deliver()
-        return answer
+    /// A request as a peer forwards it.
+    fileprivate static func forwarding(
+        _ request: Request, _ body: String, as number: UInt64, by caller: Caller = .node, attachment: String = "",
+        read: VersionVector = VersionVector()
+    ) -> Self {
+        .request(
+            number,
+            Forwarded(
+                key: request.endpoint?.key ?? "", parameters: request.parameters, caller: caller, body: Array(body.utf8),
+                attachment: Array(attachment.utf8), read: read))
     }
 }
+
+private let success = Decision(Reply(status: 200), body: Array("null".utf8))
 
 private func claim(_ agent: String) -> String { "{\"agent_id\":\"\(agent)\"}" }
 private func finish(_ agent: String, _ answer: Answer) -> String {
@@ -87,7 +62,7 @@ struct ForwardTests {
     @Test("The node that was asked answers once it has read what was decided, with its place and its level")
     func answered() {
         var world = pair()
-        #expect(world.task(0, .claim("t"), claim("ada")) == nil, "n1 decides")
+        #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil, "n1 decides")
         world.deliver()
         let answer = world.answers(0).last
         #expect(answer?.status == 200 && answer?.object["assigned_to"] as? [String] == ["ada"])
@@ -99,10 +74,10 @@ struct ForwardTests {
         #expect(answer?.clock == String(decoding: place, as: UTF8.self))
         #expect(answer?.stamp.hasSuffix("\(world.nodes[1].engine.replica)") == true)
         // A level counts the decision, and a refusal has no clock.
-        #expect(world.write(0, as: 9, .tasks(.claim("t")), "mem:2", claim("ada")) == nil)
+        #expect(world.write(0, as: 9, .post("/api/tasks/t/claim"), "mem:2", claim("ada")) == nil)
         for _ in 0..<100 where world.answers(0, to: 9).isEmpty { world.run(milliseconds: 20) }
         #expect(world.answers(0, to: 9).last?.ack == "mem:2")
-        let refusal = world.taskAnswer(0, .claim("t"), claim("bob"))
+        let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
         #expect(refusal.status == 409 && refusal.message.contains("claimed by ada until") && refusal.clock.isEmpty)
         #expect(world.metric(0, "forwards_total") == 3 && world.metric(1, "forward_decided_total") == 3)
         #expect(world.metric(0, "forwards_waiting") == 0)
@@ -113,10 +88,10 @@ struct ForwardTests {
         var world = pair()
         world.silent = [1]
         for (body, status) in [("{}", 400), ("[", 400), ("{\"agent_id\":7}", 400)] as [(String, UInt16)] {
-            #expect(world.task(0, .claim("t"), body)?.status == status)
+            #expect(world.task(0, .post("/api/tasks/t/claim"), body)?.status == status)
         }
-        #expect(world.task(0, .claim("nowhere"), claim("ada"))?.status == 404)
-        #expect(world.ask(0, .tasks(.claim("t")), by: "bob", claim("ada")).status == 403)
+        #expect(world.task(0, .post("/api/tasks/nowhere/claim"), claim("ada"))?.status == 404)
+        #expect(world.ask(0, .post("/api/tasks/t/claim"), by: "bob", claim("ada")).status == 403)
     }
 
     @Test("Whoever decides must have read what the asked node has")
@@ -124,7 +99,7 @@ struct ForwardTests {
         var world = pair()
         world.silent = [0]
         world.introduce("cyd", at: 0)
-        #expect(world.task(0, .claim("t"), claim("cyd")) == nil)
+        #expect(world.task(0, .post("/api/tasks/t/claim"), claim("cyd")) == nil)
         world.silent = []
         world.deliver()
         #expect(world.answers(0).last?.status == 200, "the agent came with the question")
@@ -135,7 +110,7 @@ struct ForwardTests {
         var world = pair()
         // The answer is late, so it is asked again and again.
         world.silent = [1]
-        #expect(world.task(0, .claim("t"), claim("ada")) == nil)
+        #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil)
         for _ in 0..<20 { world.run(milliseconds: 50) }
         let written = world.written(1)
         world.silent = []
@@ -149,7 +124,7 @@ struct ForwardTests {
     func silentDecider() {
         var world = pair()
         world.silent = [1]
-        #expect(world.task(0, .claim("t"), claim("ada")) == nil)
+        #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil)
         world.run(milliseconds: 6_000)
         let answer = world.answers(0).last
         #expect(answer?.status == 503)
@@ -158,7 +133,7 @@ struct ForwardTests {
         world.silent = []
         world.run(milliseconds: 1_000)
         #expect(world.answers(0).count == 1)
-        #expect(world.taskAnswer(0, .claim("t"), claim("ada")).status == 200, "again by the same agent")
+        #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada")).status == 200, "again by the same agent")
     }
 
     @Test("When the node that decides dies while it is asked, another one follows it and decides")
@@ -171,28 +146,28 @@ struct ForwardTests {
         _ = world.postTask(2)
         world.run(milliseconds: 500)
         world.cutOff = [2]
-        let answer = world.taskAnswer(0, .claim("t"), claim("ada"))
+        let answer = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
         #expect(answer.status == 200 && answer.object["decided_by"] as? String != "n2")
         #expect(answer.object["token"] as? Int == 2 << 32 | 1, "the node of the task would have begun with term 1")
         // The side of the node that decides goes on, too; what it lets happen is revoked, visibly, when it has healed.
-        let there = world.taskAnswer(2, .claim("t"), claim("bob"))
+        let there = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("bob"))
         #expect(there.status == 200 && there.object["token"] as? Int == 1 << 32 | 1)
         world.cutOff = []
         world.run(milliseconds: 20_000)
         for i in 0..<3 {
-            let task = world.ask(i, .tasks(.task("t")))
+            let task = world.ask(i, .get("/api/tasks/t"))
             #expect(task.object["assigned_to"] as? [String] == ["ada"], "\(task.text)")
         }
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
-        let events = world.ask(1, .events(.onTopic("TaskEvents", .init(limit: 50)))).list
+        let events = world.ask(1, .get("/api/events/topic/TaskEvents?limit=50")).list
         let revoked = events.filter { $0["type"] as? String == "TaskRevoked" }
         #expect(revoked.count == 1 && (revoked.first?["data"] as? [String: Any])?["agentId"] as? String == "bob")
-        let healed = world.ask(1, .events(.onTopic("ClusterEvents", .init(limit: 50)))).text
+        let healed = world.ask(1, .get("/api/events/topic/ClusterEvents?limit=50")).text
         #expect(healed.contains("double_claim") && healed.contains("ada, bob"), "\(healed)")
-        let stale = world.taskAnswer(1, .complete("t"), finish("bob", there))
+        let stale = world.taskAnswer(1, .post("/api/tasks/t/complete"), finish("bob", there))
         #expect(
             stale.status == 409 && stale.message.contains("stale token") && stale.message.contains("claimed by ada"))
-        #expect(world.taskAnswer(2, .complete("t"), finish("ada", answer)).status == 200)
+        #expect(world.taskAnswer(2, .post("/api/tasks/t/complete"), finish("ada", answer)).status == 200)
     }
 
     @Test("A forwarded request is never forwarded again: who does not decide says so, and the asker asks whoever does")
@@ -201,21 +176,20 @@ struct ForwardTests {
         for agent in ["boss", "ada"] { world.introduce(agent, at: 0) }
         _ = world.postTask(2)
         // n0 believes that n1 decides.
-        let command = TaskCommand(.claim, "t")
         world.receive(
-            .ask(77, command, .node, body: Array(claim("ada").utf8), read: VersionVector()), at: 1,
+            .forwarding(.post("/api/tasks/t/claim"), claim("ada"), as: 77), at: 1,
             from: world.nodes[0].engine.replica)
         world.deliver()
         #expect(world.metric(1, "forward_turned_away_total") == 1 && world.metric(1, "forwards_total") == 0)
-        #expect(world.ask(2, .tasks(.task("t"))).object["status"] as? String == "open")
+        #expect(world.ask(2, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
     @Test("A node that leaves answers who waits; one whose client is gone forgets it")
     func leaving() {
         var world = pair()
         world.silent = [1]
-        _ = world.task(0, .claim("t"), claim("ada"), as: 3)
-        _ = world.task(0, .claim("t"), claim("ada"), as: 4)
+        _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"), as: 3)
+        _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"), as: 4)
         world.give(.requestAbandoned(RequestID(3)), [], to: 0)
         #expect(world.metric(0, "forwards_waiting") == 1)
         world.give(.leave, [], to: 0)
@@ -224,7 +198,7 @@ struct ForwardTests {
             answer?.status == 503
                 && answer?.message.contains("this node leaves the cluster before n1 had decided") == true)
         #expect(world.answers(0, to: 3).isEmpty)
-        #expect(world.task(0, .claim("t"), claim("ada"))?.status == 503)
+        #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada"))?.status == 503)
     }
 
     @Test("A node that takes a new id answers waiting requests, and still coordinates its tasks")
@@ -237,7 +211,7 @@ struct ForwardTests {
         _ = world.postTask(2)
         world.run(milliseconds: 500)
         world.silent = [2]
-        _ = world.task(0, .claim("t"), claim("ada"), as: 3)
+        _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"), as: 3)
         world.takeNewID(0)
         #expect(
             world.answers(0, to: 3).last?.message.contains("this node takes a new id before n2") == true)
@@ -245,101 +219,211 @@ struct ForwardTests {
         world.run(milliseconds: 10_000)
         world.takeNewID(2)
         world.run(milliseconds: 10_000)
-        let answer = world.taskAnswer(0, .claim("t"), claim("ada"))
+        let answer = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
         #expect(answer.status == 200, "\(answer.text)")
         world.run(milliseconds: 2_000)
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
     @Test("Too many that wait are refused before anything is asked")
-    func bound() {
-        var commands = ForwardedCommands<TaskCommand>()
+    func bound() throws {
+        var requests = ForwardedRequests()
         let now = Instant(milliseconds: 0)
+        let request = Request.get("/api/tasks/t")
+        let job = try Job(
+            .route(#require(request.endpoint), request.parameters), Call(client: .none, startedAt: now), body: RawSpan())
         func add(_ body: [UInt8] = []) -> UInt64 {
-            let call = Call(id: RequestID(0), caller: .node)
-            return commands.questions.add(
-                .init(call: call, command: TaskCommand(.claim, "t"), body: body, read: VersionVector()),
-                bytes: body.count, now: now, deadline: now, firstNumber: 0
-            ).number
+            let number = requests.newNumber(random: 0)
+            requests[number] = ForwardedRequests.Entry(
+                job: job, body: body, coordinator: Coordinator(ReplicaID(1), of: "task t"), read: VersionVector(),
+                deadline: now, nextAttempt: now)
+            return number
         }
-        let large = add([UInt8](repeating: 0, count: ForwardedCommands<TaskCommand>.maximumBytes - 10))
-        #expect(commands.hasRoom(for: 10) && !commands.hasRoom(for: 11))
-        commands.questions.remove(large)
-        while commands.questions.hasRoom { _ = add() }
-        #expect(commands.questions.count == 4_096 && !commands.hasRoom(for: 0))
-        commands.questions.remove(large + 1)
-        #expect(commands.hasRoom(for: 10))
+        let large = add([UInt8](repeating: 0, count: ForwardedRequests.maximumBytes - 10))
+        #expect(requests.hasRoom(for: 10) && !requests.hasRoom(for: 11))
+        requests[large] = nil
+        while requests.hasRoom(for: 0) { _ = add() }
+        #expect(requests.count == 4_096)
+        requests[large + 1] = nil
+        #expect(requests.hasRoom(for: 10))
+        requests.checkInvariants()
     }
 
     @Test("Remembered decisions are bounded, and go with time")
     func remembered() {
         var decisions = RememberedDecisions()
-        let answer = Decision(.null, stamp: nil)
         func at(_ ms: UInt64) -> Instant { Instant(milliseconds: ms) }
         for i in 0..<UInt64(RememberedDecisions.maximum + 10) {
             let head = EntryName(log: ReplicaID(7), sequence: i)
-            decisions.add(answer, head: head, for: i, of: ReplicaID(1), now: at(0), until: at(100))
+            decisions.add(success, head: head, for: i, of: ReplicaID(1), now: at(0), until: at(100))
         }
         #expect(decisions.count == RememberedDecisions.maximum)
         #expect(decisions.decision(for: 3, of: ReplicaID(1)) == nil)
         #expect(decisions.decision(for: 99, of: ReplicaID(1))?.head?.sequence == 99)
         #expect(decisions.decision(for: 99, of: ReplicaID(2)) == nil)
-        decisions.add(answer, head: nil, for: 0, of: ReplicaID(2), now: at(200), until: at(300))
+        decisions.add(success, head: nil, for: 0, of: ReplicaID(2), now: at(200), until: at(300))
         #expect(decisions.count == 1)
     }
 
-    @Test("Frames say all they mean; cut, lengthened or of a later version they do no harm")
-    func frames() {
-        check([TurnCommand.Action.setRules, .ask, .grant, .release, .revoke].map { TurnCommand($0, "c") })
-        check([TaskCommand.Action.cancel, .claim, .complete, .fail, .rate].map { TaskCommand($0, "c") })
-        let none: CommandFrame<TaskCommand>?? = try? CommandFrame([9].span.bytes)
-        #expect(none != nil && none! == nil, "a later version's")
-        for hostile: [UInt8] in [
-            [0, 1, 17, 1, 99, 2, 0, 0], [0, 1, 17, 1, 0xff, 0, 0, 0],
-            [0, 1, 17, 1, 99, 0, 0xff, 0xff, 0xff, 0xff, 0x7f],
-            [1, 1, 0, 0, 0, 0, 0], [1, 1, 200, 0, 0xff, 0xff, 0xff, 0xff, 0x7f], [1, 1, 200, 0, 0, 2, 0],
-        ] {
-            #expect(throws: DecodeError.self, "\(hostile)") { try CommandFrame<TaskCommand>(hostile.span.bytes) }
-        }
+    @Test("A withdrawn proposal is remembered as a refusal, and a final decision stays")
+    func withdrawn() {
+        var decisions = RememberedDecisions()
+        let (peer, now, until) = (ReplicaID(1), Instant(milliseconds: 0), Instant(milliseconds: 100))
+        let proposal = Decision(Reply(status: 202), body: [], isProposal: true)
+        decisions.add(success, head: nil, for: 0, of: peer, now: now, until: until)
+        decisions.add(proposal, head: nil, for: 1, of: peer, now: now, until: until)
+        #expect([0, 1, 1, 2].map { decisions.removeProposal(for: $0, of: peer) } == [false, true, false, false])
+        #expect([0, 1].map { decisions.decision(for: $0, of: peer)?.0.head.status } == [200, 503])
     }
 
-    private func check<Command: ForwardableCommand>(_ commands: [Command]) {
+    @Test("Frames say all they mean; cut, lengthened or of a later version they do no harm")
+    func frames() throws {
         var read = VersionVector()
         read.advance(ReplicaID(9), to: 4)
         let stamp = HybridTimestamp(milliseconds: 5, counter: 6, replica: ReplicaID(7))
-        var frames = commands.map { CommandFrame.ask(1, $0, .node(as: "é"), body: [1, 2], read: read) }
-        frames += [
-            .ask(1 << 40, commands[0], .node, body: [], read: VersionVector()),
-            .answer(3, Decision(status: 409, body: [7], stamp: nil), head: nil),
-            .answer(3, Decision(status: 200, body: [], stamp: stamp), head: EntryName(log: ReplicaID(7), sequence: 12)),
-            .notNow(5),
+        let tag = HybridTimestamp(milliseconds: 8, counter: 0, replica: ReplicaID(9))
+        let requests: [Request] = [
+            .post("/api/tasks/\("é/")/claim"), .get("/api/tasks/t?wait_ms=5"),
+            .make(.put, "/api/context/a/k", headers: ["If-Match": "*"]),
         ]
-        for frame in frames {
-            var bytes: [UInt8] = []
-            frame.encode(into: &bytes)
-            var again: [UInt8] = []
-            (try? CommandFrame<Command>(bytes.span.bytes))??.encode(into: &again)
-            #expect(again == bytes)
-            for end in 0..<bytes.count {
-                #expect(throws: DecodeError.self) { try CommandFrame<Command>(Array(bytes[..<end]).span.bytes) }
+        var frames = requests.map {
+            ForwardFrame.forwarding($0, "{}", as: 1, by: .node(as: "é"), attachment: "[1]", read: read)
+        }
+        for (request, frame) in zip(requests, frames) {
+            guard case .request(1, let found)? = try ForwardFrame(frame.bytes.span.bytes) else {
+                Issue.record("\(request) is not read as a request")
+                continue
             }
-            #expect(throws: DecodeError.self) { try CommandFrame<Command>((bytes + [0]).span.bytes) }
+            #expect(found.key == request.endpoint?.key && found.caller.agent == "é" && found.read == read)
+            #expect(found.body == Array("{}".utf8) && found.attachment == Array("[1]".utf8))
+            for place in RequestParameters.Place.allCases { #expect(found.parameters[place] == request.parameters[place]) }
+        }
+        frames += [
+            .forwarding(requests[0], "", as: 1 << 40),
+            .decision(3, Decision(Reply(status: 409), body: [7]), head: nil),
+            .decision(3, Decision(Reply(status: 200, tag: tag), body: []), head: nil),
+            .decision(3, Decision(Reply(status: 202, stamp: stamp), body: [7], isProposal: true), head: nil),
+            .decision(
+                3, Decision(Reply(status: 200, stamp: stamp, tag: tag), body: []),
+                head: EntryName(log: ReplicaID(7), sequence: 12)), .notNow(5), .withdrawal(6),
+        ]
+        #expect(Set(frames.map(\.bytes)).count == frames.count)
+        for bytes in frames.map(\.bytes) {
+            #expect(try ForwardFrame(bytes.span.bytes)?.bytes == bytes)
+            for end in 0..<bytes.count {
+                #expect(throws: DecodeError.self) { try ForwardFrame(Array(bytes[..<end]).span.bytes) }
+            }
+            #expect(throws: DecodeError.self) { try ForwardFrame((bytes + [0]).span.bytes) }
+        }
+        #expect(try ForwardFrame([9].span.bytes) == nil, "a later version's")
+    }
+
+    @Test("Frames with impossible values are refused")
+    func hostileFrames() throws {
+        let huge: [UInt8] = [0xff, 0xff, 0xff, 0xff, 0x7f]
+        // Each row differs from one of these two frames in one value.
+        let request: [[UInt8]] = [[0, 1], [1, 99], [0], [0], [0], [4, 0], [0], [0], [0]]
+        let decision: [[UInt8]] = [[1, 1], [200, 0], [0], [0], [0]]
+        for parts in [request, decision] { #expect(try ForwardFrame(Array(parts.joined()).span.bytes) != nil) }
+        let rows: [(frame: [[UInt8]], part: Int, value: [UInt8])] = [
+            (request, 1, [1, 0xff]), (request, 1, huge), (request, 2, [65] + [UInt8](repeating: 0, count: 130)),
+            (request, 5, [8, 0]), (request, 5, [0, 0, 0] + huge), (request, 6, huge), (request, 7, huge),
+            (request, 8, huge), (decision, 1, [0, 0]), (decision, 1, [0x58, 2]), (decision, 2, [8]), (decision, 3, huge),
+            (decision, 4, [UInt8](repeating: 0xff, count: 9) + [1] + [UInt8](repeating: 1, count: 8)),
+        ]
+        for var row in rows {
+            row.frame[row.part] = row.value
+            let bytes = Array(row.frame.joined())
+            #expect(throws: DecodeError.self, "\(bytes)") { try ForwardFrame(bytes.span.bytes) }
         }
     }
 
     @Test("A bad frame closes its link; an answer that nobody waits for, or of somebody else, is ignored")
-    func hostilePeer() {
+    func hostilePeer() throws {
         var world = pair()
         world.silent = [1]
-        _ = world.task(0, .claim("t"), claim("ada"))
-        let stranger = ReplicaID(0xbad)
-        for number in 0..<3 as Range<UInt64> {
-            world.receive(.answer(number, Decision(.null, stamp: nil), head: nil), at: 0, from: stranger)
-        }
+        _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"))
+        let waiting = world.nodes[0].core.services.dispatcher.forwarded.numbers { _ in true }
+        let (number, peer) = (try #require(waiting.first), world.nodes[1].engine.replica)
+        world.receive(.decision(number, success, head: nil), at: 0, from: ReplicaID(0xbad))
+        world.receive(.decision(number + 1, success, head: nil), at: 0, from: peer)
+        world.tick(0)
         #expect(world.answers(0).isEmpty)
-        let peer = world.nodes[1].engine.replica
         world.receive([0, 1, 2], at: 0, from: peer)
         #expect(world.metric(0, "forward_frames_bad_total") == 1)
         #expect(world.lines[0].contains { $0.contains("a bad frame about a request") })
+    }
+
+    @Test("A peer cannot run a route that is unknown or has no coordinator")
+    func uncoordinated() {
+        var world = pair()
+        let (peer, before) = (world.nodes[0].engine.replica, world.written(1))
+        let requests: [Request] = [.post("/api/nothing"), .post("/api/nodes"), .postEvent, .get("/health")]
+        for (number, request) in zip(0..., requests) {
+            world.receive(.forwarding(request, #"{"type":"t"}"#, as: UInt64(number)), at: 1, from: peer)
+        }
+        world.deliver()
+        #expect(world.written(1) == before && world.metric(1, "forward_frames_bad_total") == 0)
+    }
+}
+
+@Suite("Requests that wait for a change")
+struct ParkedRequestTests {
+    private var world = pair()
+    private let longPoll = Request.get("/api/tasks/t?wait_ms=60000")
+
+    private mutating func waiting() -> Int? { world.metric(0, #"requests_waiting{route="tasks"}"#) }
+
+    private mutating func cancelTask() {
+        #expect(world.taskAnswer(1, .delete("/api/tasks/t")).status == 200)
+        world.run(milliseconds: 10)
+    }
+
+    @Test("One group of routes has a limit, which does not shut out the others")
+    mutating func limit() {
+        let most = ParkedRequests.maximumPerLabel
+        for number in 0..<UInt64(most) { world.begin(longPoll, at: 0, id: 100 + number) }
+        #expect(waiting() == most)
+        let refusal = world.task(0, longPoll, as: 3)
+        #expect(refusal?.status == 503 && refusal?.message.contains("too many requests wait") == true)
+        #expect(world.metric(0, "waits_refused_total") == 1)
+        #expect(world.task(0, .get("/api/tasks/t"), as: 4)?.status == 200, "it need not wait")
+        #expect(world.task(0, .post("/api/bus/mailbox/ada/take?wait_ms=1000"), as: 5) == nil)
+        world.give(.requestAbandoned(RequestID(100)), [], to: 0)
+        #expect(world.task(0, longPoll, as: 6) == nil && waiting() == most)
+    }
+
+    @Test("An abandoned request is forgotten and gets no response")
+    mutating func abandoned() {
+        for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
+        world.give(.requestAbandoned(RequestID(3)), [], to: 0)
+        #expect(waiting() == 1)
+        cancelTask()
+        #expect(world.answers(0, to: 4).map { $0.object["status"] as? String } == ["cancelled"])
+        world.run(milliseconds: 61_000)
+        #expect(world.answers(0, to: 3).isEmpty && world.answers(0, to: 4).count == 1 && waiting() == 0)
+    }
+
+    @Test("A client that closes its side gets the current state at once")
+    mutating func closing() {
+        for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
+        world.give(.requestClosing(RequestID(3)), [], to: 0)
+        world.run(milliseconds: 1)
+        #expect(world.answers(0, to: 3).map { $0.object["status"] as? String } == ["open"])
+        #expect(world.answers(0, to: 4).isEmpty && waiting() == 1)
+        cancelTask()
+        #expect(world.answers(0, to: 3).count == 1 && world.answers(0, to: 4).count == 1)
+    }
+
+    @Test("A node that stops responds to each waiting request once", arguments: [true, false])
+    mutating func stopping(leaves: Bool) {
+        for id: UInt64 in [3, 4] { world.begin(longPoll, at: 0, id: id) }
+        if leaves { world.give(.leave, [], to: 0) } else { world.takeNewID(0) }
+        let reason = leaves ? "this node leaves the cluster" : "this node takes a new id"
+        for id: UInt64 in [3, 4] {
+            let answers = world.answers(0, to: id)
+            #expect(answers.map(\.status) == [503] && answers.allSatisfy { $0.message.contains(reason) }, "\(answers)")
+        }
+        #expect(waiting() == 0)
     }
 }

@@ -28,8 +28,7 @@ private let pagePath = "docs/reference/metrics.md"
 
 /// The rows of that page.
 private func documented() throws -> [Family] {
-    let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
-        .deletingLastPathComponent()
+    let root = URL(filePath: #filePath).appending(path: "../../../..").standardized
     let text = try String(contentsOf: root.appending(path: pagePath), encoding: .utf8)
     return text.split(separator: "\n").filter { $0.hasPrefix("| `hypha_") }.map { row in
         let cells = row.split(separator: "|", omittingEmptySubsequences: false).map {
@@ -77,8 +76,9 @@ struct MetricsTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         world.deliver()
-        let linked = shown(world.ask(0, .status(.metrics(everything(world.nodes[0].engine.cluster.mesh.linkIDs)))).text)
-        store.give(.request(RequestID(900), .status(.metrics(everything([]))), by: .local))
+        let measured = everything(world.nodes[0].engine.cluster.mesh.linkIDs)
+        let linked = shown(world.ask(0, .get("/metrics").attaching(measured)).text)
+        store.give(.request(RequestID(900), .get("/metrics").attaching(everything([])), by: .local))
         let durable = shown(try #require(store.replies.last?.text))
         let byPeer = Dictionary(uniqueKeysWithValues: linked.map { ($0.name, $0.labels) })
         let families = durable.map { Family(name: $0.name, kind: $0.kind, labels: byPeer[$0.name] ?? $0.labels) }
@@ -100,7 +100,7 @@ struct MetricsTests {
     @Test("A node in memory shows nothing of a disk")
     func inMemory() throws {
         var world = NodeWorld()
-        let names = Set(shown(world.ask(0, .status(.metrics(.init()))).text).map(\.name))
+        let names = Set(shown(world.ask(0, .get("/metrics")).text).map(\.name))
         #expect(names.contains("hypha_events") && !names.contains("hypha_fsync_seconds"))
         #expect(!names.contains("hypha_commit_seconds"))
     }
@@ -182,7 +182,7 @@ struct MetricsTests {
     func commits() throws {
         var store = try StoreWorld()
         store.isPrompt = false
-        store.give(.request(RequestID(1), .events(.post), by: .local), anyEvent)
+        store.give(.request(RequestID(1), .postEvent, by: .local), anyEvent)
         store.give(.turnEnded)
         let before = try #require(store.node.engine.journal?.counters)
         store.now = store.now.advanced(milliseconds: 7)
@@ -219,7 +219,7 @@ struct MetricsTests {
         world.silent = [0]
         let clock = CompactVector(world.nodes[0].engine.replica, sequence: 1)
         _ = world.post(0, anyEvent)
-        world.give(.request(RequestID(7), .events(.newest(.init(limit: 1))), by: .local, after: clock), [], to: 1)
+        world.give(.request(RequestID(7), .get("/api/events?limit=1"), by: .local, after: clock), [], to: 1)
         #expect(world.answers(1).isEmpty)
         world.now = world.now.advanced(milliseconds: 40)
         world.silent = []

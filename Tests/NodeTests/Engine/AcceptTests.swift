@@ -96,7 +96,7 @@ struct AcceptTests {
         let answer = world.post(0, body)
         #expect(answer.status == 400)
         #expect(answer.message == "Validation error: \(message)")
-        #expect(world.ask(0, .events(.newest(.init(limit: 10)))).text == "[]")
+        #expect(world.ask(0, .get("/api/events?limit=10")).text == "[]")
     }
 
     @Test(
@@ -155,8 +155,8 @@ struct AcceptTests {
             + #""replica":"00000000000000a1","seq":1,"stamp":"\#(stamp)","signals":["deploy"]}"#
         #expect(answer.status == 201)
         #expect(answer.text == expected)
-        #expect(world.ask(0, .events(.event(id: id(0xab)))).text == expected)
-        #expect(world.ask(0, .events(.newest(.init(limit: 1)))).text == "[\(expected)]")
+        #expect(world.ask(0, .get("/api/events/\(id(0xab))")).text == expected)
+        #expect(world.ask(0, .get("/api/events?limit=1")).text == "[\(expected)]")
     }
 
     @Test("keeps fields that it does not know, and replaces those that are its own")
@@ -196,7 +196,7 @@ struct AcceptTests {
         let answer = world.post(0, "test", "{}")
         #expect(answer.status == 503)
         #expect(answer.message.contains("send the request to another node"))
-        #expect(world.ask(0, .status(.health(.init()))).status == 503)
+        #expect(world.ask(0, .get("/health")).status == 503)
     }
 
     @Test("accepts arrays and objects 128 deep, and not 129", arguments: [(128, 201), (129, 400)])

@@ -19,12 +19,12 @@ struct AckTests {
     @Test("answer a write once so many nodes hold it, as it would have been answered at once")
     func memory() throws {
         var world = NodeWorld.linked(3)
-        let plain = world.ask(0, .events(.post), event(1))
+        let plain = world.ask(0, .postEvent, event(1))
         #expect(plain.status == 201 && plain.ack.isEmpty)
         world.deliver()
         let began = world.now
         #expect(world.write(0, "mem:2", event(2)) == nil)
-        #expect(world.write(0, as: 8, .graph(.postNode), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
+        #expect(world.write(0, as: 8, .post("/api/nodes"), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
         #expect(world.metric(0, "ack_waiting") == 2)
         world.silent = [2]
         world.deliver()
@@ -71,10 +71,10 @@ struct AckTests {
         var world = NodeWorld.linked(3, durable: [1])
         world.open(1, at: 0)
         let before = world.written(0)
-        let requests: [(AnyRequest, String)] = [
-            (.events(.post), anyEvent), (.graph(.postNode), #"{"type":"x"}"#), (.graph(.patchNode(id: id(1))), "{}"),
-            (.graph(.deleteNode(id: id(1))), ""), (.graph(.postEdge(node: id(1))), "{}"),
-            (.graph(.deleteEdges(node: id(1), to: id(2), type: nil)), ""),
+        let requests: [(Request, String)] = [
+            (.postEvent, anyEvent), (.post("/api/nodes"), #"{"type":"x"}"#), (.patch("/api/nodes/\(id(1))"), "{}"),
+            (.delete("/api/nodes/\(id(1))"), ""), (.post("/api/nodes/\(id(1))/edges"), "{}"),
+            (.delete("/api/nodes/\(id(1))/edges/\(id(2))"), ""),
         ]
         for (request, body) in requests {
             let answer = world.write(0, request, "2", body)
@@ -99,7 +99,7 @@ struct AckTests {
         let far = CompactVector(ReplicaID(0xa2), sequence: 1 << 40)
         #expect(world.write(0, "2", after: far)?.status == 409)
         // A read has nothing to be acknowledged.
-        #expect(world.write(0, .graph(.nodes(limit: 1)), "2", "")?.status == 200)
+        #expect(world.write(0, .get("/api/nodes?limit=1"), "2", "")?.status == 200)
     }
 
     @Test("count dead members until they are removed, but not those that left")
@@ -120,7 +120,7 @@ struct AckTests {
         #expect(world.answers(0, to: 8).map(\.status) == [504])
         world.run(milliseconds: 40_000)
         #expect(world.write(0, as: 9, "mem:2") == nil, "no timer takes it off the roster")
-        #expect(world.ask(0, .status(.remove(member: "n2"))).status == 204)
+        #expect(world.ask(0, .delete("/api/cluster/members/n2")).status == 204)
         #expect(world.write(0, as: 10, "mem:2")?.status == 409, "it is removed")
     }
 
@@ -130,8 +130,8 @@ struct AckTests {
         world.silent = [2]
         let began = world.now
         #expect(world.write(0, "3", event(1)) == nil)
-        #expect(world.write(0, as: 8, .graph(.postNode), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
-        #expect(world.write(0, as: 9, .graph(.deleteNode(id: id(9))), "3", "") == nil)
+        #expect(world.write(0, as: 8, .post("/api/nodes"), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
+        #expect(world.write(0, as: 9, .delete("/api/nodes/\(id(9))"), "3", "") == nil)
         world.deliver()
         world.tick(0, afterMs: 4_999)
         #expect(world.answers(0).isEmpty)
@@ -153,7 +153,7 @@ struct AckTests {
         #expect(removal.status == 504 && !removal.stamp.isEmpty && removal.object["written"] == nil)
         #expect(world.metric(0, "ack_timeouts_total") == 3 && world.metric(0, "ack_waiting") == 0)
         // It stays, and repeating it waits on.
-        #expect(world.ask(2, .events(.event(id: id(1)))).status == 200)
+        #expect(world.ask(2, .get("/api/events/\(id(1))")).status == 200)
         #expect(world.write(0, as: 10, "3", event(1)) == nil)
         world.silent = []
         world.deliver()
@@ -165,9 +165,9 @@ struct AckTests {
     @Test("of a repetition are about the copy that is stored, whoever wrote it")
     func repetition() throws {
         var world = NodeWorld.linked(3)
-        _ = world.ask(1, .events(.post), event(1))
+        _ = world.ask(1, .postEvent, event(1))
         world.deliver()
-        let shown = world.ask(0, .events(.event(id: id(1))))
+        let shown = world.ask(0, .get("/api/events/\(id(1))"))
         let there = try #require(shown.object["seq"] as? Int)
         // Node 2 has it, but has not said so yet: it is asked, and nothing need be written for that.
         #expect(world.write(0, "mem:3", event(1)) == nil)
@@ -181,7 +181,7 @@ struct AckTests {
 
         // One that only reaches node 2 later.
         world.unlink(1, 2)
-        _ = world.ask(1, .events(.post), event(2))
+        _ = world.ask(1, .postEvent, event(2))
         world.deliver()
         #expect(world.write(0, as: 9, "mem:3", event(2)) == nil)
         world.deliver()
@@ -194,18 +194,18 @@ struct AckTests {
     @Test("of a write that changes nothing are about all that this node has read")
     func nothingToWrite() throws {
         var world = NodeWorld.linked(3)
-        _ = world.ask(1, .graph(.postNode), #"{"type":"idea","id":"\#(id(1))"}"#)
-        _ = world.ask(1, .graph(.postNode), #"{"type":"idea","id":"\#(id(2))"}"#)
+        _ = world.ask(1, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
+        _ = world.ask(1, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#)
         world.deliver()
         world.unlink(1, 2)
         let edge = #"{"to":"\#(id(2))","type":"x"}"#
-        _ = world.ask(1, .graph(.postEdge(node: id(1))), edge)
-        _ = world.ask(1, .graph(.patchNode(id: id(1))), #"{"data":{"a":1}}"#)
-        _ = world.ask(1, .graph(.patchNode(id: id(1))), #"{"data":{"a":null}}"#)
+        _ = world.ask(1, .post("/api/nodes/\(id(1))/edges"), edge)
+        _ = world.ask(1, .patch("/api/nodes/\(id(1))"), #"{"data":{"a":1}}"#)
+        _ = world.ask(1, .patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#)
         world.deliver()
-        let again: [(AnyRequest, String, UInt16)] = [
-            (.graph(.postEdge(node: id(1))), edge, 201), (.graph(.patchNode(id: id(1))), #"{"data":{"a":null}}"#, 200),
-            (.graph(.postNode), #"{"type":"idea","id":"\#(id(2))"}"#, 200),
+        let again: [(Request, String, UInt16)] = [
+            (.post("/api/nodes/\(id(1))/edges"), edge, 201), (.patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#, 200),
+            (.post("/api/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#, 200),
         ]
         for (i, (request, body, _)) in again.enumerated() {
             #expect(world.write(0, as: UInt64(20 + i), request, "mem:3", body) == nil)
@@ -227,11 +227,11 @@ struct AckTests {
     func causes() {
         var world = NodeWorld.linked(3)
         // Who has nothing would join the first peer that it meets.
-        _ = world.ask(2, .events(.post), event(9))
+        _ = world.ask(2, .postEvent, event(9))
         world.deliver()
         world.unlink(1, 2)
         // Node 0 reads an entry of node 1 that node 2 lacks, and writes one that depends on it.
-        _ = world.ask(1, .events(.post), event(1))
+        _ = world.ask(1, .postEvent, event(1))
         world.deliver()
         #expect(world.write(0, "mem:3", event(2)) == nil)
         world.deliver()

@@ -93,7 +93,7 @@ struct AckWaitTests {
     @Test("of a write that waits for its clock first count from when it is written")
     func afterClock() throws {
         var world = NodeWorld.linked(2)
-        _ = world.ask(1, .events(.post), event(1))
+        _ = world.ask(1, .postEvent, event(1))
         let seen = CompactVector(ReplicaID(0xa2), sequence: 1)
         #expect(world.write(0, "mem:2", after: seen, event(2)) == nil)
         #expect(world.metric(0, "clock_waiting") == 1 && world.metric(0, "ack_waiting") == 0)
@@ -151,8 +151,8 @@ struct AckWaitTests {
     @Test("of many writes are met in any order, and each write is answered once")
     func anyOrder() {
         var world = NodeWorld.linked(4)
-        _ = world.ask(3, .graph(.postNode), #"{"type":"idea","id":"\#(id(1))"}"#)
-        _ = world.ask(3, .events(.post), event(2))
+        _ = world.ask(3, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
+        _ = world.ask(3, .postEvent, event(2))
         world.deliver()
         world.silent = [1, 2, 3]
         var dice = Dice(seed: 5)
@@ -162,7 +162,7 @@ struct AckWaitTests {
             let ack = "mem:\(2 + dice.below(3))"
             let answer =
                 switch dice.below(4) {
-                case 0: world.write(0, as: request, .graph(.patchNode(id: id(1))), ack, "{}")
+                case 0: world.write(0, as: request, .patch("/api/nodes/\(id(1))"), ack, "{}")
                 case 1: world.write(0, as: request, ack, event(2))
                 default: world.write(0, as: request, ack)
                 }

@@ -2,6 +2,7 @@ import CRDT
 import Gossip
 import Testing
 
+@testable import JSON
 @testable import Kit
 @testable import Engine
 @testable import Events
@@ -25,7 +26,7 @@ struct BurstTests {
             bytes += body.utf8
             return (id: RequestID(7), body: bytes.count - body.utf8.count..<bytes.count)
         }
-        world.give(.burst(.events(.post), by: .local, items), bytes, to: 0)
+        world.give(.burst(.postEvent, by: .local, items), bytes, to: 0)
     }
 
     private static func pair(logBytes: Int = 1 << 30) -> NodeWorld {
@@ -39,7 +40,7 @@ struct BurstTests {
     func likeSingles() {
         var (single, burst) = (Self.pair(), Self.pair())
         for body in Self.bodies {
-            single.give(.request(RequestID(7), .events(.post), by: .local), Array(body.utf8), to: 0)
+            single.give(.request(RequestID(7), .postEvent, by: .local), Array(body.utf8), to: 0)
         }
         Self.post(Self.bodies, in: &burst)
         single.deliver()
@@ -58,7 +59,7 @@ struct BurstTests {
         let body = Array(#"{"topic":"a","type":"t","source":"s"}"#.utf8)
         let items = Array(repeating: (id: RequestID(7), body: body.indices), count: 20)
         world.nodes[0].core.handle(
-            .burst(.events(.post), by: .local, items), body.span.bytes, now: world.now, into: &effects)
+            .burst(.postEvent, by: .local, items), body.span.bytes, now: world.now, into: &effects)
         #expect(effects.list.count { if case .write = $0 { true } else { false } } == 1)
     }
 
@@ -68,7 +69,7 @@ struct BurstTests {
         Self.post((1...100).map { Self.event($0) }, in: &world)
         Self.post(["{"], in: &world)
         #expect(world.nodes[0].engine.cluster.log.start > 0)
-        let listed = world.ask(0, .events(.inScope("s", .init(limit: 1_000)))).list
+        let listed = world.ask(0, .get("/api/events/scope/s?limit=1000")).list
         #expect(listed.count == world.nodes[0].engine.entryCount)
     }
 

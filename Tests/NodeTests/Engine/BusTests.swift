@@ -22,34 +22,9 @@ extension NodeWorld {
         post(i, #"{"topic":"\#(topic)","type":"\#(type)","source":"\#(source)","data":{"n":1}}"#).id
     }
 
-    /// The messages that a session got, as objects, from the `start`th on.
-    func messages(_ session: UInt64, at i: Int, from start: Int = 0) -> [[String: Any]] {
-        (heard[i][SessionID(session)] ?? []).dropFirst(start).map { text in
-            // An event stream's data is the same as a message's, or the event itself.
-            let line =
-                text.split(separator: "\n").last { $0.hasPrefix("data: ") }.map { $0.dropFirst(6) } ?? Substring(text)
-            return (try? JSONSerialization.jsonObject(with: Data(line.utf8))) as? [String: Any] ?? ["text": text]
-        }
-    }
-
     /// The ids of the events that a session was shown.
     func shown(_ session: UInt64, at i: Int) -> [String] {
         messages(session, at: i).compactMap { ($0["data"] as? [String: Any] ?? $0)["id"] as? String }
-    }
-
-    /// The last cursor that a session was given.
-    func cursor(_ session: UInt64, at i: Int) -> String {
-        for text in (heard[i][SessionID(session)] ?? []).reversed() {
-            if let line = text.split(separator: "\n").first(where: { $0.hasPrefix("id: ") }) {
-                return String(line.dropFirst(4))
-            }
-            if let object = (try? JSONSerialization.jsonObject(with: Data(text.utf8))) as? [String: Any],
-                let cursor = object["cursor"] as? String
-            {
-                return cursor
-            }
-        }
-        return ""
     }
 
     mutating func subscribe(_ session: UInt64, at i: Int, _ filter: String, cursor: String) {
@@ -74,14 +49,14 @@ struct BusEventTests {
                 #","topic":"tasks.build","type":"done","source":"ada","correlation_id":"c1","response_topic":"re.1","data":[1,{"x":null}],"mine":7,"timestamp":""#
             ))
         #expect(answer.object["seq"] as? Int == 1)
-        #expect(world.ask(0, .events(.event(id: answer.id))).text == answer.text)
-        #expect(world.ask(0, .events(.newest(.init(limit: 9)))).list.isEmpty, "SEMP's lists show SEMP events")
-        #expect(world.ask(0, .events(.inScope("tasks.build", .init(limit: 9)))).list.isEmpty)
-        #expect(world.ask(0, .events(.onTopic("tasks.build", .init(limit: 9)))).list.count == 1)
-        #expect(world.ask(0, .events(.onTopic("tasks.*", .init(limit: 9)))).status == 404, "a pattern is no topic")
+        #expect(world.ask(0, .get("/api/events/\(answer.id)")).text == answer.text)
+        #expect(world.ask(0, .get("/api/events?limit=9")).list.isEmpty, "SEMP's lists show SEMP events")
+        #expect(world.ask(0, .get("/api/events/scope/tasks.build?limit=9")).list.isEmpty)
+        #expect(world.ask(0, .get("/api/events/topic/tasks.build?limit=9")).list.count == 1)
+        #expect(world.ask(0, .get("/api/events/topic/\("tasks.*")?limit=9")).status == 404, "a pattern is no topic")
         world.link(0, 1)
-        #expect(world.ask(1, .events(.event(id: answer.id))).text == answer.text)
-        #expect(world.ask(1, .events(.onTopic("tasks.build", .init(limit: 9)))).text == "[\(answer.text)]")
+        #expect(world.ask(1, .get("/api/events/\(answer.id)")).text == answer.text)
+        #expect(world.ask(1, .get("/api/events/topic/tasks.build?limit=9")).text == "[\(answer.text)]")
     }
 
     @Test("come once under one id, and differ from what else is sent under it")
@@ -353,7 +328,7 @@ struct DismissalTests {
         world.hasNetwork = true
         world.link(0, 1)
         world.open(1, at: 0)
-        let streaming = world.give(.request(RequestID(9), .events(.stream(.init())), by: .local), [], to: 0)
+        let streaming = world.give(.request(RequestID(9), .get("/api/stream"), by: .local), [], to: 0)
         #expect(streaming == nil && world.streams[0] == [9])
         _ = world.post(0, "test", "{}")
         world.give(.leave, [], to: 0)
@@ -364,7 +339,7 @@ struct DismissalTests {
             #expect((message["cursor"] as? String)?.isEmpty == false)
         }
         #expect(world.closedSessions[0].map(\.code) == [1_001, 1_001])
-        #expect(world.give(.request(RequestID(10), .events(.stream(.init())), by: .local), [], to: 0) == nil)
+        #expect(world.give(.request(RequestID(10), .get("/api/stream"), by: .local), [], to: 0) == nil)
         #expect(world.heard[0][SessionID(10)]?.last?.hasPrefix("retry: 1000\nevent: unavailable\n") == true)
         #expect(world.closedSessions[0].last?.code == 1_013, "a browser tries again")
     }
@@ -374,22 +349,20 @@ struct DismissalTests {
 struct EventStreamTests {
     private var world = NodeWorld()
 
-    private mutating func stream(_ id: UInt64, _ change: (inout StreamRequest) -> Void) -> Answer? {
-        var wish = StreamRequest()
-        change(&wish)
-        return world.give(.request(RequestID(id), .events(.stream(wish)), by: .local), [], to: 0)
+    private mutating func stream(_ id: UInt64, _ query: Request.Query) -> Answer? {
+        world.give(.request(RequestID(id), .get("/api/stream", query: query), by: .local), [], to: 0)
     }
 
     @Test("shows events with their cursors as ids, and begins with one")
     mutating func events() {
-        #expect(stream(1) { $0.scope = "ui.>" } == nil)
+        #expect(stream(1, ["scope": "ui.>"]) == nil)
         #expect(world.heard[0][SessionID(1)]?.count == 1)
         #expect(world.heard[0][SessionID(1)]?[0].hasPrefix(": heartbeat\nid: ") == true)
         let event = world.post(0, "test", scope: "ui.x", "{}")
         _ = world.post(0, "test", scope: "db", "{}")
         let text = world.heard[0][SessionID(1)]!.last!
         #expect(text.hasSuffix("\nevent: message\ndata: \(event.text)\n\n"))
-        #expect(stream(2) { ($0.scope, $0.cursor) = ("ui.>", "earliest") } == nil)
+        #expect(stream(2, ["scope": "ui.>", "cursor": "earliest"]) == nil)
         #expect(
             world.heard[0][SessionID(2)]?[0]
                 == "event: resumed\ndata: {\"type\":\"resumed\",\"recovered\":true,\"gaps\":[]}\n\n")
@@ -402,10 +375,10 @@ struct EventStreamTests {
 
     @Test("is refused with what to do about it")
     mutating func refused() {
-        #expect(stream(1) { $0.cursor = "nonsense!" }?.message.contains("send it back unchanged") == true)
-        #expect(stream(1) { $0.types = ["joke"] }?.message.contains("filter.types") == true)
-        #expect(stream(1) { $0.scope = "a..b" }?.message.contains("filter.scope") == true)
-        #expect(stream(1) { ($0.scope, $0.topic) = ("a", "b") }?.status == 400)
+        #expect(stream(1, ["cursor": "nonsense!"])?.message.contains("send it back unchanged") == true)
+        #expect(stream(1, ["types": "joke"])?.message.contains("filter.types") == true)
+        #expect(stream(1, ["scope": "a..b"])?.message.contains("filter.scope") == true)
+        #expect(stream(1, ["scope": "a", "topic": "b"])?.status == 400)
         #expect(world.nodes[0].engine.sessions.count == 0 && world.streams[0].isEmpty)
     }
 }

@@ -19,12 +19,12 @@ private func clock(_ text: String) -> CompactVector? {
     return try? CompactVector(text: bytes.span.bytes)
 }
 
-private let anyEvents = AnyRequest.events(.newest(.init(limit: 100)))
+private let anyEvents = Request.get("/api/events?limit=100")
 
 extension NodeWorld {
     /// Asks with a clock; nil while the request waits.
     fileprivate mutating func ask(
-        _ i: Int, as request: UInt64 = 7, _ what: AnyRequest = anyEvents, after clock: CompactVector?,
+        _ i: Int, as request: UInt64 = 7, _ what: Request = anyEvents, after clock: CompactVector?,
         _ body: String = ""
     ) -> Answer? {
         give(.request(RequestID(request), what, by: .local, after: clock), Array(body.utf8), to: i)
@@ -42,7 +42,7 @@ struct ClockTests {
         let first = world.post(0, id: id(1), "test", "{}")
         #expect(clock(first.clock) == CompactVector(ReplicaID(0xa1), sequence: 1))
         #expect(
-            clock(world.ask(0, .graph(.postNode), #"{"type":"idea"}"#).clock)
+            clock(world.ask(0, .post("/api/nodes"), #"{"type":"idea"}"#).clock)
                 == CompactVector(ReplicaID(0xa1), sequence: 2))
         _ = world.post(1, "test", "{}")
         world.link(0, 1)
@@ -50,16 +50,16 @@ struct ClockTests {
         #expect(both == CompactVector(world.nodes[0].engine.cluster.log.vector))
         #expect(both?.entries.map(\.sequence) == [2, 1])
         #expect(
-            clock(world.ask(0, .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil))).clock)
+            clock(world.ask(0, .get("/api/signals")).clock)
                 == both)
 
         // Posted again, at another node: where it stands.
         let again = world.post(1, id: id(1), "test", "{}")
         #expect(again.status == 200 && clock(again.clock) == CompactVector(ReplicaID(0xa1), sequence: 1))
         // That something is not there was seen too; a refusal has seen nothing.
-        #expect(clock(world.ask(0, .events(.event(id: id(99)))).clock) == both)
+        #expect(clock(world.ask(0, .get("/api/events/\(id(99))")).clock) == both)
         #expect(world.post(0, "nonsense", "{}").clock.isEmpty)
-        #expect(world.ask(0, .status(.cluster)).clock.isEmpty)
+        #expect(world.ask(0, .get("/api/cluster")).clock.isEmpty)
     }
 
     @Test("that is covered is answered at once")
@@ -68,7 +68,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
         world.deliver()
-        let given = world.ask(1, .events(.event(id: id(1))), after: written)
+        let given = world.ask(1, .get("/api/events/\(id(1))"), after: written)
         let answer = try #require(given)
         #expect(answer.status == 200 && answer.behind.isEmpty && answer.lost.isEmpty)
         #expect(world.metric(1, "clock_waits_total") == 0)
@@ -79,8 +79,8 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
-        #expect(world.ask(1, .events(.event(id: id(1))), after: written) == nil)
-        #expect(world.ask(1, as: 8, .events(.post), after: written, event) == nil)
+        #expect(world.ask(1, .get("/api/events/\(id(1))"), after: written) == nil)
+        #expect(world.ask(1, as: 8, .postEvent, after: written, event) == nil)
         #expect(world.metric(1, "clock_waiting") == 2)
         world.deliver()
         let answer = try #require(world.answers(1).first)
@@ -101,8 +101,8 @@ struct ClockTests {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
-        #expect(world.ask(1, as: 7, .events(.event(id: id(1))), after: written) == nil)
-        #expect(world.ask(1, as: 8, .events(.post), after: written, event) == nil)
+        #expect(world.ask(1, as: 7, .get("/api/events/\(id(1))"), after: written) == nil)
+        #expect(world.ask(1, as: 8, .postEvent, after: written, event) == nil)
         world.takeNewID(1)
         #expect(world.metric(1, "clock_waiting") == 2)
         world.link(0, 1)
@@ -137,7 +137,7 @@ struct ClockTests {
         let written = clock(world.post(0, "test", "{}").clock)
         let began = world.now
         #expect(world.ask(1, after: written) == nil)
-        #expect(world.ask(1, as: 8, .events(.post), after: written, event) == nil)
+        #expect(world.ask(1, as: 8, .postEvent, after: written, event) == nil)
         let due = try #require(world.wakes[1])
         #expect(due <= began.advanced(milliseconds: 2_000))
 
@@ -162,7 +162,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         #expect(world.ask(1, after: written)?.status == 503)
-        #expect(world.ask(1, .events(.post), after: written, event)?.status == 201)
+        #expect(world.ask(1, .postEvent, after: written, event)?.status == 201)
     }
 
     @Test("drops what only a dead log held, and names it")
@@ -190,7 +190,7 @@ struct ClockTests {
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa3))?.isPresent == false)
         #expect(world.nodes[0].engine.cluster.membership.member(ReplicaID(0xa2))?.isPresent == true)
         #expect(world.ask(0, as: 8, after: all) == nil, "it is waited for before it is given up")
-        #expect(world.ask(0, as: 9, .events(.post), after: all, event) == nil)
+        #expect(world.ask(0, as: 9, .postEvent, after: all, event) == nil)
         world.deliver()
         world.tick(0, afterMs: 2_000)
         let answer = try #require(world.answers(0, to: 8).first)
@@ -251,9 +251,9 @@ struct ClockTests {
         let written = clock(world.post(0, "test", "{}").clock)
         for request in 0..<UInt64(TokenWaits.maximumRequests) {
             #expect(
-                world.ask(1, as: 100 + request, .status(.cluster), after: written) != nil,
+                world.ask(1, as: 100 + request, .get("/api/cluster"), after: written) != nil,
                 "what shows no state never waits")
-            #expect(world.ask(1, as: 100 + request, .events(.event(id: "x")), after: written) == nil)
+            #expect(world.ask(1, as: 100 + request, .get("/api/events/x"), after: written) == nil)
         }
         let answer = world.ask(1, after: written)
         let refused = try #require(answer)
@@ -267,14 +267,14 @@ struct ClockTests {
         let more = clock(world.post(0, "test", "{}").clock)
         let body = String(repeating: " ", count: 1 << 20)
         var waiting: UInt64 = 0
-        while waiting < 40, world.ask(1, as: 10_000 + waiting, .events(.post), after: more, body) == nil {
+        while waiting < 40, world.ask(1, as: 10_000 + waiting, .postEvent, after: more, body) == nil {
             waiting += 1
         }
         #expect(waiting == 31)
         world.deliver()
         // Nothing is left of them: as many may wait again.
         let last = clock(world.post(0, "test", "{}").clock)
-        #expect(world.ask(1, as: 20_000, .events(.post), after: last, body) == nil)
+        #expect(world.ask(1, as: 20_000, .postEvent, after: last, body) == nil)
     }
 
     @Test("is forgotten with a client that is gone")
@@ -283,7 +283,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         #expect(world.ask(1, as: 8, after: written) == nil)
-        #expect(world.ask(1, as: 9, .events(.post), after: written, event) == nil)
+        #expect(world.ask(1, as: 9, .postEvent, after: written, event) == nil)
         world.give(.requestAbandoned(RequestID(9)), [], to: 1)
         world.give(.requestAbandoned(RequestID(55)), [], to: 1)
         #expect(world.metric(1, "clock_waiting") == 1)
@@ -300,7 +300,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         #expect(world.ask(1, as: 8, after: written) == nil)
-        #expect(world.ask(1, as: 9, .events(.post), after: written, event) == nil)
+        #expect(world.ask(1, as: 9, .postEvent, after: written, event) == nil)
         world.give(.leave, [], to: 1)
         #expect(world.answers(1, to: 8).map(\.status) == [503])
         #expect(world.answers(1, to: 9).map(\.status) == [503])

@@ -91,7 +91,7 @@ struct EventViewTests {
     }
 
     private static let members = [
-        #""id":"\#(NodeCoreTests.id(1))""#, #""type":"test""#, #""scope":"s""#, #""trace_id":"t""#, #""agent_id":"a""#,
+        #""id":"\#(NodeTests.id(1))""#, #""type":"test""#, #""scope":"s""#, #""trace_id":"t""#, #""agent_id":"a""#,
         #""payload":{}"#,
         #""timestamp":"x""#, #""signals":[]"#,
     ]
@@ -212,7 +212,7 @@ struct PeerEntryTests {
             "each is kept and handed on")
         #expect(world.nodes[0].engine.counters.malformedEvents == 4)
         #expect(world.nodes[0].engine.counters.malformedPuts == 3)
-        #expect(world.ask(0, .events(.newest(.init(limit: 9)))).list.count == 1)
+        #expect(world.ask(0, .get("/api/events?limit=9")).list.count == 1)
         #expect(world.delivered(1, at: 0) == [id(2)])
         #expect(world.strengths(0) == ["s/p": 0.3])
     }
@@ -247,7 +247,7 @@ struct PeerEntryTests {
         }
         #expect(world.nodes[0].engine.cluster.log.head(of: ReplicaID(0xbb)) == 5_000)
         #expect(world.nodes[0].engine.counters.malformedEvents > 100)
-        #expect(world.ask(0, .events(.newest(.init(limit: 10_000)))).status == 200)
-        #expect(world.ask(0, .graph(.nodes(limit: 10_000))).status == 200)
+        #expect(world.ask(0, .get("/api/events?limit=10000")).status == 200)
+        #expect(world.ask(0, .get("/api/nodes?limit=10000")).status == 200)
     }
 }

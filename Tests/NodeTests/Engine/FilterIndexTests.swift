@@ -6,7 +6,6 @@ import Testing
 @testable import Kit
 @testable import Chats
 @testable import Engine
-@testable import JSON
 @testable import SoormaMemory
 
 @Suite("An index of filters")

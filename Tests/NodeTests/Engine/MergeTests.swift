@@ -16,11 +16,11 @@ import Testing
 
 extension NodeWorld {
     fileprivate mutating func events(_ i: Int) -> [String] {
-        ask(i, .events(.inScope("ui", .init(limit: 1_000)))).list.compactMap { $0["id"] as? String }
+        ask(i, .get("/api/events/scope/ui?limit=1000")).list.compactMap { $0["id"] as? String }
     }
 
     fileprivate mutating func makeNode(_ i: Int, _ number: Int) -> Answer {
-        ask(i, .graph(.postNode), #"{"id":"\#(id(number))","type":"idea","data":{"n":\#(number)}}"#)
+        ask(i, .post("/api/nodes"), #"{"id":"\#(id(number))","type":"idea","data":{"n":\#(number)}}"#)
     }
 }
 
@@ -51,7 +51,7 @@ struct MergeTests {
             _ = world.post(2, id: id(number), "reward", #"{"pattern":"own \#(number)","value":0.4}"#)
         }
         _ = world.makeNode(2, 20)
-        for (i, number) in [(0, 3), (2, 4)] { #expect(world.ask(i, .graph(.deleteNode(id: id(number)))).status == 204) }
+        for (i, number) in [(0, 3), (2, 4)] { #expect(world.ask(i, .delete("/api/nodes/\(id(number))")).status == 204) }
         world.run(milliseconds: 60_000)
         world.cutOff = []
         return world
@@ -60,15 +60,15 @@ struct MergeTests {
     @Test("keeps the writes and deletions of both sides, under their original stamps")
     func bothSides() {
         var world = Self.comeBack()
-        let (old, written) = (world.nodes[2].engine.replica, world.ask(2, .events(.event(id: id(20)))).text)
+        let (old, written) = (world.nodes[2].engine.replica, world.ask(2, .get("/api/events/\(id(20))")).text)
         #expect(world.metric(0, "tombstones") == 1, "a tombstone waits for every member of the roster")
         world.run(milliseconds: 20_000)
         #expect(world.nodes[2].engine.replica == old)
         for i in 0..<3 {
             #expect(world.events(i) == ([1, 2, 10, 11] + Array(20..<24)).map(id).reversed())
-            for number in [2, 11, 20] { #expect(world.ask(i, .graph(.node(id: id(number)))).status == 200) }
-            for number in [3, 4] { #expect(world.ask(i, .graph(.node(id: id(number)))).status == 404) }
-            #expect(world.ask(i, .events(.event(id: id(20)))).text == written)
+            for number in [2, 11, 20] { #expect(world.ask(i, .get("/api/nodes/\(id(number))")).status == 200) }
+            for number in [3, 4] { #expect(world.ask(i, .get("/api/nodes/\(id(number))")).status == 404) }
+            #expect(world.ask(i, .get("/api/events/\(id(20))")).text == written)
             #expect(world.nodes[i].engine.documents.hash == world.nodes[0].engine.documents.hash)
         }
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(1) == world.strengths(0))
@@ -87,7 +87,7 @@ struct MergeTests {
         _ = world.makeNode(1, 1)
         world.run(milliseconds: 2_000)
         world.cutOff = [1]
-        #expect(world.ask(0, .graph(.deleteNode(id: id(1)))).status == 204)
+        #expect(world.ask(0, .delete("/api/nodes/\(id(1))")).status == 204)
         for number in 100..<200 { _ = world.makeNode(0, number) }
         world.run(milliseconds: 5_000)
         world.open(1, at: 1)
@@ -95,16 +95,16 @@ struct MergeTests {
             world.cutOff = []
             for _ in 0..<4_000 where world.nodes[1].engine.incoming == nil { world.run(milliseconds: 5) }
             #expect(world.lines[1].count { $0.contains("merging state") } == number - 1)
-            #expect(world.ask(1, .status(.health(.init()))).status == 200)
+            #expect(world.ask(1, .get("/health")).status == 200)
             #expect(world.makeNode(1, number).status == 201)
             if number == 2 { world.cutOff = [1] }
-            #expect(world.ask(1, .graph(.node(id: id(1)))).status == 200)
+            #expect(world.ask(1, .get("/api/nodes/\(id(1))")).status == 200)
         }
         world.run(milliseconds: 10_000)
         #expect(world.closedSessions[1].isEmpty)
         for i in 0..<2 {
-            #expect(world.ask(i, .graph(.node(id: id(1)))).status == 404)
-            #expect(world.ask(i, .graph(.nodes(limit: 1_000))).list.count == 102)
+            #expect(world.ask(i, .get("/api/nodes/\(id(1))")).status == 404)
+            #expect(world.ask(i, .get("/api/nodes?limit=1000")).list.count == 102)
         }
     }
 
@@ -116,14 +116,14 @@ struct MergeTests {
         world.cutOff = [2]
         world.run(milliseconds: 500)
         // Both sides draw edges; node 2 does so first.
-        _ = world.ask(2, .graph(.postEdge(node: id(1))), #"{"to":"\#(id(2))","type":"early"}"#)
+        _ = world.ask(2, .post("/api/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"early"}"#)
         world.run(milliseconds: 1_000)
-        _ = world.ask(0, .graph(.postEdge(node: id(1))), #"{"to":"\#(id(2))","type":"late"}"#)
+        _ = world.ask(0, .post("/api/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"late"}"#)
         _ = world.post(0, id: id(10), "reward", #"{"pattern":"p","value":0.5}"#)
         world.run(milliseconds: 60_000)
         world.cutOff = []
         world.run(milliseconds: 20_000)
-        let texts = (0..<3).map { world.ask($0, .graph(.node(id: id(1)))).text }
+        let texts = (0..<3).map { world.ask($0, .get("/api/nodes/\(id(1))")).text }
         #expect(texts[0].contains("early") && texts[0].contains("late"))
         #expect(texts[1] == texts[0] && texts[2] == texts[0])
         #expect(world.nodes[0].engine.documents.hash == world.nodes[2].engine.documents.hash)
@@ -165,15 +165,15 @@ struct ReadableTests {
         let oldest = world.nodes[0].engine.signals.oldestReadableMs
         #expect(oldest > startMs + 60_000 && oldest < startMs + 145_000)
         for request in [
-            AnyRequest.events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: oldest)),
-            .events(.signal(scope: "ui", pattern: "p", at: oldest)),
+            Request.get("/api/signals", query: ["at": oldest]),
+            .get("/api/signals/ui/p", query: ["at": oldest]),
         ] {
             #expect(world.ask(0, request).status == 200)
         }
         for request in [
-            AnyRequest.events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: oldest - 1)),
-            .events(.signal(scope: "ui", pattern: "p", at: startMs)),
-            .events(.signal(scope: "ui", pattern: "p", at: 0)),
+            Request.get("/api/signals", query: ["at": oldest - 1]),
+            .get("/api/signals/ui/p", query: ["at": startMs]),
+            .get("/api/signals/ui/p?at=0"),
         ] {
             let answer = world.ask(0, request)
             #expect(answer.status == 410 && answer.message.contains("\(oldest)"), "\(answer.text)")

@@ -8,7 +8,6 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
-@testable import Soorma
 
 @Suite("Presence")
 struct PresenceTests {
@@ -21,7 +20,7 @@ struct PresenceTests {
     private func node(_ replica: ReplicaID, _ agents: [String]) -> Presence {
         var presence = Presence(me: replica, profile: .lan)
         for (i, agent) in agents.enumerated() {
-            presence.open(SessionID(UInt64(i) + 1), agent: agent, isStream: i % 2 == 1, nowMs: 1_000)
+            presence.open(SessionID(UInt64(i) + 1), agent: Name(agent), isStream: i % 2 == 1, nowMs: 1_000)
         }
         return presence
     }
@@ -31,9 +30,9 @@ struct PresenceTests {
     }
 
     private func agents(_ presence: Presence, _ now: Instant) -> [String] {
-        let found = presence.sessions(now: now).compactMap(\.session.agent)
+        let found = presence.sessions(now: now).compactMap(\.session.agent?.text)
         for agent in ["x", "y"] {
-            #expect(presence.isOnline(agent, now: now) == found.contains(agent), "\(agent) by another way")
+            #expect(presence.isOnline(Name(agent), now: now) == found.contains(agent), "\(agent) by another way")
         }
         return found
     }
@@ -147,21 +146,21 @@ struct PresenceTests {
         it.run(50)
         for node in 0..<3 {
             let sessions =
-                it.world.ask(node, .status(.presenceOf(agent: "ada"))).object["sessions"] as? [[String: Any]] ?? []
+                it.world.ask(node, .get("/api/presence/ada")).object["sessions"] as? [[String: Any]] ?? []
             #expect(sessions.compactMap { $0["node"] as? String } == ["n0", "n1"])
             #expect(sessions.allSatisfy { $0["form"] as? String == "websocket" && $0["node_gone"] as? Bool == false })
-            #expect((it.world.ask(node, .status(.presence)).object["agents"] as? [Any])?.count == 1)
+            #expect((it.world.ask(node, .get("/api/presence")).object["agents"] as? [Any])?.count == 1)
         }
-        #expect(it.world.ask(2, .status(.presenceOf(agent: "bob"))).status == 404)
+        #expect(it.world.ask(2, .get("/api/presence/bob")).status == 404)
         it.world.close(2, at: 1)
         it.run(50)
         it.world.cutOff = [0]
         it.run(100)
-        #expect(it.world.ask(2, .status(.presenceOf(agent: "ada"))).status == 200)
+        #expect(it.world.ask(2, .get("/api/presence/ada")).status == 200)
         it.run(10_000)
-        #expect(it.world.ask(2, .status(.presenceOf(agent: "ada"))).status == 404)
+        #expect(it.world.ask(2, .get("/api/presence/ada")).status == 404)
         it.world.cutOff = []
         it.run(10_000)
-        #expect(it.world.ask(2, .status(.presenceOf(agent: "ada"))).status == 200)
+        #expect(it.world.ask(2, .get("/api/presence/ada")).status == 200)
     }
 }

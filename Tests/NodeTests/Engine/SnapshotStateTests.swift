@@ -40,7 +40,7 @@ extension NodeWorld {
             case 0: _ = post(node, id: id(number), "reward", #"{"pattern":"p\#(number % 7)","value":0.2}"#)
             case 1: _ = post(node, id: id(number), "proposal", #"{"action":"p\#(number % 7)"}"#)
             default:
-                _ = ask(node, .graph(.postNode), #"{"id":"\#(id(5_000 + number))","type":"idea","data":{"n":"x"}}"#)
+                _ = ask(node, .post("/api/nodes"), #"{"id":"\#(id(5_000 + number))","type":"idea","data":{"n":"x"}}"#)
             }
             run(milliseconds: everyMs)
         }
@@ -67,10 +67,10 @@ struct SnapshotStateTests {
         var (refused, answered) = (0, 0)
         for number in 300..<450 {
             world.work(number..<number + 1, at: [0, 1])
-            let status = world.ask(2, .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: nil))).status
+            let status = world.ask(2, .get("/api/signals")).status
             if world.nodes[2].engine.isCatchingUp {
                 #expect(status == 503)
-                #expect(world.ask(2, .status(.health(.init()))).object["status"] as? String == "catching up")
+                #expect(world.ask(2, .get("/health")).object["status"] as? String == "catching up")
                 refused += 1
             } else {
                 #expect(status == 200)
@@ -81,7 +81,7 @@ struct SnapshotStateTests {
         world.run(milliseconds: 2_000)
         #expect(world.state(2) == world.state(0) && world.state(1) == world.state(0))
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(0).count == 7)
-        #expect(world.ask(2, .graph(.nodes(limit: 100))).text == world.ask(0, .graph(.nodes(limit: 100))).text)
+        #expect(world.ask(2, .get("/api/nodes?limit=100")).text == world.ask(0, .get("/api/nodes?limit=100")).text)
         #expect(world.metric(2, "snapshots_read_total") == 1)
         for i in 0..<3 {
             #expect(world.metric(i, "state_mismatches_total") == 0)
@@ -113,10 +113,10 @@ struct SnapshotStateTests {
         world.add(replication: .short(), profile: .fast)
         world.run(milliseconds: 2_000)
         #expect(world.metric(1, "snapshots_read_total") == 1 && world.state(1) == world.state(0))
-        #expect(world.ask(1, .graph(.patchNode(id: id(5_002))), #"{"data":{"n":"later"}}"#).status == 200)
+        #expect(world.ask(1, .patch("/api/nodes/\(id(5_002))"), #"{"data":{"n":"later"}}"#).status == 200)
         #expect(world.nodes[1].engine.cluster.nowMs(world.now) < NodeWorld.startMs + 60_000)
         world.run(milliseconds: 1_000)
-        for i in 0..<2 { #expect(world.ask(i, .graph(.node(id: id(5_002)))).text.contains("later")) }
+        for i in 0..<2 { #expect(world.ask(i, .get("/api/nodes/\(id(5_002))")).text.contains("later")) }
     }
 
     @Test("brings the ids of dropped events: posted again they are known, at the sender and at the newcomer")
@@ -134,7 +134,7 @@ struct SnapshotStateTests {
                 #expect(answer.object["replica"] as? String == world.nodes[number % 2].engine.replica.description)
             }
         }
-        #expect(world.ask(0, .events(.event(id: id(0)))).status == 404, "what it said is gone")
+        #expect(world.ask(0, .get("/api/events/\(id(0))")).status == 404, "what it said is gone")
         #expect(world.strengths(0) == strengths, "and it acts once")
         // After ten minutes the id is free again.
         world.run(milliseconds: 700_000)
@@ -216,7 +216,7 @@ struct StateComparisonTests {
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
         #expect(world.nodes[1 - broken].engine.signals.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
-        let shown = world.ask(1 - broken, .graph(.node(id: id(5_020)))).object["data"] as? [String: Any]
+        let shown = world.ask(1 - broken, .get("/api/nodes/\(id(5_020))")).object["data"] as? [String: Any]
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.metric(0, "state_mismatches_total")! + world.metric(1, "state_mismatches_total")! > 0)

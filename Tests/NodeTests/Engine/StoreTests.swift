@@ -41,15 +41,15 @@ import Testing
         world.isPrompt = false
         let before = world.replies.count
         for i in 1...3 {
-            world.give(.request(RequestID(UInt64(900 + i)), .events(.post), by: .local), StoreWorld.event(i))
+            world.give(.request(RequestID(UInt64(900 + i)), .postEvent, by: .local), StoreWorld.event(i))
         }
         world.give(.turnEnded)
         #expect(world.replies.count == before)
         #expect(world.jobs.count == 1)
         // While the disk is busy, more piles up for the next commit; a read waits for what it has seen.
-        world.give(.request(RequestID(910), .events(.post), by: .local), StoreWorld.event(4))
-        world.give(.request(RequestID(911), .events(.newest(.init(limit: 10))), by: .local))
-        world.give(.request(RequestID(912), .status(.health(.init())), by: .local))
+        world.give(.request(RequestID(910), .postEvent, by: .local), StoreWorld.event(4))
+        world.give(.request(RequestID(911), .get("/api/events?limit=10"), by: .local))
+        world.give(.request(RequestID(912), .get("/health"), by: .local))
         world.give(.turnEnded)
         #expect(world.jobs.count == 1)
         #expect(world.replies.map(\.request).last == 912)
@@ -66,7 +66,7 @@ import Testing
         var world = try StoreWorld()
         world.isPrompt = false
         func post(_ connection: UInt64, _ body: String) {
-            world.give(.request(RequestID(connection), .events(.post), by: .local), body)
+            world.give(.request(RequestID(connection), .postEvent, by: .local), body)
         }
         func statuses(_ connection: UInt64) -> [UInt16] {
             world.replies.filter { $0.request == connection }.map(\.status)
@@ -93,7 +93,7 @@ import Testing
     func lateAnswer() throws {
         var world = try StoreWorld()
         world.isPrompt = false
-        let request = AnyRequest.replies(.request(timeoutMs: 100))
+        let request = Request.post("/api/request?timeout_ms=100")
         #expect(world.ask(request, "{\"topic\":\"jobs\",\"type\":\"do\",\"source\":\"ada\"}") == nil)
         let before = world.replies.count
         world.pass(milliseconds: 200, step: 20)
@@ -118,9 +118,9 @@ import Testing
     func restart() throws {
         var world = try StoreWorld()
         for i in 0..<50 { #expect(world.post(i, ["proposal", "reward", "penalty"][i % 3]) == 201) }
-        let node = world.ask(.graph(.postNode), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
+        let node = world.ask(.post("/api/nodes"), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
         let id = String(node.dropFirst(7).prefix(36))
-        #expect(world.ask(.graph(.patchNode(id: id)), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
+        #expect(world.ask(.patch("/api/nodes/\(id)"), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
         let replica = world.node.engine.replica
         let before = world.everything()
         try world.restart()
@@ -215,7 +215,7 @@ import Testing
         // The first one has been taken in before the disk said no: it is answered when there is room.
         #expect(world.post(2) == nil)
         #expect(world.post(3) == 507)
-        #expect(world.ask(.status(.health(.init())))?.text.contains("read-only") == true)
+        #expect(world.ask(.get("/health"))?.text.contains("read-only") == true)
         world.pass(milliseconds: 1_500, step: 100)
         #expect(world.post(3) == 507)
         world.isFull = false

@@ -7,7 +7,6 @@ import Testing
 @testable import Kit
 @testable import Chats
 @testable import Engine
-@testable import JSON
 @testable import Mailboxes
 @testable import Queues
 @testable import SoormaRegistry
@@ -174,7 +173,7 @@ struct SubscriptionTests {
                 answers(1, to: #"{"ref" : { "n" : [ 1, "x y" ] },"event":\#(event),"type":"publish"}"#) == [published])
         }
         #expect(world.delivered(1, at: 0) == [id(9)], "published twice, delivered once")
-        #expect(world.ask(0, .events(.event(id: id(9)))).status == 200)
+        #expect(world.ask(0, .get("/api/events/\(id(9))")).status == 200)
         let refused = answers(1, to: #"{"type":"publish","ref":"r","event":{"type":"joke"}}"#)
         #expect(refused.count == 1)
         #expect(refused[0].hasPrefix(#"{"type":"error","ref":"r","message":"Validation error: type: expected one of"#))

@@ -2,12 +2,9 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
-@testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import JSON
-@testable import SoormaMemory
+@testable import Kit
 
 private let ada = ReplicaID(0xa)
 private let bob = ReplicaID(0xb)
@@ -22,7 +19,7 @@ private struct Held: FencedDecision {
     var seen = SeenTokens()
     var untilMs: UInt64 = 100
     var isProposal = false
-    var agent = "x"
+    var agent: Name = "x"
     var revision = 0
     var ending: Ending?
     var confirmed: GrantVersion?
@@ -46,8 +43,8 @@ struct FencingTests {
         #expect(
             FencingToken.next(after: (last, ada), by: bob) == last, "a number that JSON readers keep, whatever comes")
         for wrong in [0, -1, 1 << 53] { #expect(FencingToken(rawValue: wrong) == nil) }
-        for wrong: JSONValue? in [nil, .null, .string("1"), .number("1.5"), .number("1e300"), .number("0")] {
-            #expect(FencingToken(wrong) == nil)
+        for wrong: JSONValue in [.null, .string("1"), .number("1.5"), .number("1e300"), .number("0")] {
+            #expect(throws: NodeError.self) { try FencingToken(json: wrong) }
         }
     }
 
@@ -73,33 +70,33 @@ struct FencingTests {
     }
 
     @Test("Whoever decides next takes account of everything but what is superseded and not yet revoked")
-    func seen() {
+    func seen() throws {
         let all = [Held(node: ada, token: token(1, 5)), Held(node: bob, token: token(2, 1))]
         let seen = all.seen(by: cyd, at: 50)
         #expect(seen[bob] == token(2, 1) && seen[ada] == nil && seen[cyd] == nil)
         let next = Held(node: cyd, token: token(3, 1), seen: seen)
         #expect((all + [next]).superseded(at: 50).map(\.node) == [ada], "still to be revoked")
         #expect(all.seen(by: cyd, at: 100)[ada] == token(1, 5))
-        #expect(SeenTokens(seen.json) == seen)
+        #expect(try SeenTokens(json: seen.json) == seen)
     }
 
     @Test("Timers are due in order, at the moment first seen, and the last word of a document counts")
     func timers() {
         func at(_ ms: UInt64) -> Instant { Instant(milliseconds: ms) }
         var timers = LeaseTimers()
-        timers.set([1], dueMs: 5_100, nowMs: 5_000, now: at(0))
-        timers.set([2], dueMs: 5_050, nowMs: 5_000, now: at(0))
-        timers.set([3], dueMs: 4_000, nowMs: 5_000, now: at(0))
+        timers.set("1", dueMs: 5_100, nowMs: 5_000, now: at(0))
+        timers.set("2", dueMs: 5_050, nowMs: 5_000, now: at(0))
+        timers.set("3", dueMs: 4_000, nowMs: 5_000, now: at(0))
         #expect(timers.wake == at(0), "what is over is due at once")
-        #expect(timers.pop(at(0))?.key == [3] && timers.pop(at(0)) == nil)
+        #expect(timers.pop(at(0))?.key == "3" && timers.pop(at(0)) == nil)
         // A clock that is set does not move what was seen already.
-        timers.set([1], dueMs: 5_100, nowMs: 9_000, now: at(10))
+        timers.set("1", dueMs: 5_100, nowMs: 9_000, now: at(10))
         #expect(timers.wake == at(50))
-        timers.set([2], dueMs: 5_500, nowMs: 5_000, now: at(10))
-        timers.set([1], dueMs: nil, nowMs: 0, now: at(10))
+        timers.set("2", dueMs: 5_500, nowMs: 5_000, now: at(10))
+        timers.set("1", dueMs: nil, nowMs: 0, now: at(10))
         #expect(timers.wake == at(510) && timers.count == 1)
         let due = timers.pop(at(600))
-        #expect(due?.key == [2] && due?.dueMs == 5_500 && timers.wake == nil && timers.count == 0)
+        #expect(due?.key == "2" && due?.dueMs == 5_500 && timers.wake == nil && timers.count == 0)
     }
 
     @Test("A proposal is void once another node has decided in its term, and a new one begins the next term")
@@ -113,7 +110,7 @@ struct FencingTests {
     }
 
     @Test("What was decided before another node's confirmation neither replaces that grant nor voids its renewal")
-    func confirmations() {
+    func confirmations() throws {
         let first = Held(node: ada, token: token(1, 1))
         let seen = [first].seen(by: cyd, at: 0)
         let proposal = Held(node: cyd, token: token(2, 1), seen: seen, isProposal: true)
@@ -131,11 +128,11 @@ struct FencingTests {
         }
         let informed = Held(node: cyd, token: token(2, 1), seen: [renewed].seen(by: cyd, at: 0), isProposal: true)
         #expect([renewed, informed].highest?.node == cyd)
-        #expect(GrantVersion(.object(renewal.members)) == renewal)
+        #expect(try GrantVersion(json: renewal.json) == renewal)
     }
 
     @Test("An ending outranks only the revision that it has read, and voids no proposal without a majority")
-    func endings() {
+    func endings() throws {
         let grant = Held(node: ada, token: token(1, 1))
         let ended = Held(node: cyd, token: token(2, 1), untilMs: 0, ending: Ending(after: grant, lacksMajority: true))
         #expect([grant, ended].highest?.node == cyd)
@@ -147,7 +144,7 @@ struct FencingTests {
             #expect([one, ended].highest?.node == ada && [one, ended].superseded(at: 0).isEmpty)
             #expect([one, ended].lastToken?.token == token(2, 1))
         }
-        #expect(Ending(ended.ending?.json) == ended.ending)
+        #expect(try Ending(json: ended.ending?.json ?? .null) == ended.ending)
     }
 
     @Test("Of a thousand timers that move all the time each is due once")
@@ -157,7 +154,7 @@ struct FencingTests {
         var last: [Int: UInt64] = [:]
         for _ in 0..<10_000 {
             let (key, due) = (Int(dice.next() % 1_000), 1 + dice.next() % 5_000)
-            timers.set([UInt8(key >> 8), UInt8(key & 255)], dueMs: due, nowMs: 0, now: Instant(milliseconds: 0))
+            timers.set("\(key)", dueMs: due, nowMs: 0, now: Instant(milliseconds: 0))
             last[key] = due
         }
         #expect(timers.count == last.count)
@@ -166,7 +163,7 @@ struct FencingTests {
         while let (key, due) = timers.pop(Instant(milliseconds: 10_000)) {
             #expect(due >= before)
             before = due
-            #expect(popped.updateValue(due, forKey: Int(key[0]) << 8 | Int(key[1])) == nil)
+            #expect(popped.updateValue(due, forKey: Int(key.text) ?? -1) == nil)
         }
         #expect(popped == last)
     }

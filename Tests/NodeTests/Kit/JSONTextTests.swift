@@ -29,7 +29,7 @@ struct JSONTextTests {
         let (value, bytes) = try value(text)
         #expect(String(decoding: JSONText.canonical(value, bytes.span.bytes), as: UTF8.self) == expected)
         // What is canonical stays so, and a text from outside JSON has the same spelling.
-        let (again, same) = try NodeCoreTests.value("\"\(expected)\"")
+        let (again, same) = try NodeTests.value("\"\(expected)\"")
         #expect(JSONText.canonical(again, same.span.bytes) == Array(expected.utf8))
         #expect(JSONText.canonical(JSONText.text(value, bytes.span.bytes)) == Array(expected.utf8))
     }

@@ -1,7 +1,8 @@
+import Client
+import Commands
 import Engine
 import Gossip
 import Testing
-import Commands
 
 @testable import Server
 

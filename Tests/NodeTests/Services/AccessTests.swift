@@ -8,7 +8,6 @@ import Testing
 @testable import Context
 @testable import Engine
 @testable import Events
-@testable import JSON
 @testable import NodeCore
 
 @Suite("Grants")
@@ -88,11 +87,11 @@ struct AccessTests {
 
     private func create(_ world: inout NodeWorld, at i: Int, _ body: String, id: String = "t1") -> Answer {
         let new = NewToken(id: id, text: "hyt_\(id)_secret", digest: Self.digest)
-        return world.ask(i, .access(.createToken(new)), body)
+        return world.ask(i, .post("/api/access/tokens").attaching(new), body)
     }
 
     private func ask(
-        _ world: inout NodeWorld, _ i: Int, _ request: AnyRequest, as agent: String? = nil, _ body: String = ""
+        _ world: inout NodeWorld, _ i: Int, _ request: Request, as agent: Name? = nil, _ body: String = ""
     )
         -> Answer
     {
@@ -110,16 +109,16 @@ struct AccessTests {
         world.link(0, 1)
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"]}"#).status == 201)
         world.deliver()
-        #expect(ask(&world, 1, .events(.post), event("a", by: "ada")).status == 201)
-        #expect(ask(&world, 1, .events(.post), event("a", by: "bob")).status == 403)
-        #expect(world.ask(1, .access(.revokeToken("t1"))).status == 204)
-        #expect(ask(&world, 1, .events(.newest(.init(limit: 1, before: nil)))).status == 401)
+        #expect(ask(&world, 1, .postEvent, event("a", by: "ada")).status == 201)
+        #expect(ask(&world, 1, .postEvent, event("a", by: "bob")).status == 403)
+        #expect(world.ask(1, .delete("/api/access/tokens/t1")).status == 204)
+        #expect(ask(&world, 1, .get("/api/events?limit=1")).status == 401)
         world.deliver()
-        #expect(ask(&world, 0, .events(.newest(.init(limit: 1, before: nil)))).status == 401)
+        #expect(ask(&world, 0, .get("/api/events?limit=1")).status == 401)
         world.add()
         world.link(0, 2)
         world.deliver()
-        #expect(ask(&world, 2, .events(.newest(.init(limit: 1, before: nil)))).status == 401)
+        #expect(ask(&world, 2, .get("/api/events?limit=1")).status == 401)
     }
 
     @Test("A false secret, an unknown token and one that has expired are refused, each for its reason")
@@ -128,7 +127,7 @@ struct AccessTests {
         let until = NodeWorld.startMs + 10_000
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"],"expires_at":\#(until)}"#).status == 201)
         func reason(_ credential: Credential) -> String {
-            world.give(.request(RequestID(1), .access(.me), by: Claim(nil, credential)), [], to: 0)!.message
+            world.give(.request(RequestID(1), .get("/api/access/me"), by: Claim(nil, credential)), [], to: 0)!.message
         }
         #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is false"))
         #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown here"))
@@ -145,16 +144,16 @@ struct AccessTests {
         )
         world.give(.sessionOpened(SessionID(5), by: Claim(nil, token)), [], to: 0)
         world.say(5, #"{"type":"subscribe","filter":{"topic":">"}}"#, to: 0)
-        for topic in ["a", "x.b"] { _ = world.ask(0, .events(.post), event(topic, by: "bob")) }
+        for topic in ["a", "x.b"] { _ = world.ask(0, .postEvent, event(topic, by: "bob")) }
         for namespace in ["pay", "open"] {
-            _ = world.ask(0, .context(.set(namespace: namespace, key: "k")), #"{"value":"v\#(namespace)"}"#)
+            _ = world.ask(0, .put("/api/context/\(namespace)/k"), #"{"value":"v\#(namespace)"}"#)
         }
         let text = world.heard[0][SessionID(5), default: []].joined()
         #expect(text.contains("\"topic\":\"a\"") && text.contains("vopen"))
         #expect(!text.contains("x.b") && !text.contains("vpay"))
-        let listed = ask(&world, 0, .events(.newest(.init(limit: 9, before: nil)))).text
+        let listed = ask(&world, 0, .get("/api/events?limit=9")).text
         #expect(!listed.contains("x.b"))
-        _ = world.ask(0, .access(.revokeToken("t1")))
+        _ = world.ask(0, .delete("/api/access/tokens/t1"))
         #expect(world.closedSessions[0].map(\.code) == [1_008])
     }
 
@@ -162,26 +161,26 @@ struct AccessTests {
     func roles() {
         var world = NodeWorld()
         #expect(
-            world.ask(0, .access(.setRole("clerk")), #"{"grants":["write topic a","act agent {me}"]}"#).status == 201)
+            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic a","act agent {me}"]}"#).status == 201)
         _ = create(&world, at: 0, #"{"subject":"ada","roles":["clerk"]}"#)
-        #expect(ask(&world, 0, .events(.post), event("a", by: "ada")).status == 201)
+        #expect(ask(&world, 0, .postEvent, event("a", by: "ada")).status == 201)
         #expect(
-            world.ask(0, .access(.setRole("clerk")), #"{"grants":["write topic b","act agent {me}"]}"#).status == 200)
-        #expect(ask(&world, 0, .events(.post), event("a", by: "ada")).status == 403)
-        #expect(ask(&world, 0, .events(.post), event("b", by: "ada")).status == 201)
-        #expect(world.ask(0, .access(.removeRole("clerk"))).status == 204)
-        #expect(ask(&world, 0, .events(.post), event("b", by: "ada")).status == 403)
-        #expect(world.ask(0, .access(.setRole("agent")), #"{"grants":[]}"#).status == 409)
+            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic b","act agent {me}"]}"#).status == 200)
+        #expect(ask(&world, 0, .postEvent, event("a", by: "ada")).status == 403)
+        #expect(ask(&world, 0, .postEvent, event("b", by: "ada")).status == 201)
+        #expect(world.ask(0, .delete("/api/access/roles/clerk")).status == 204)
+        #expect(ask(&world, 0, .postEvent, event("b", by: "ada")).status == 403)
+        #expect(world.ask(0, .put("/api/access/roles/agent"), #"{"grants":[]}"#).status == 409)
     }
 
     @Test("A caller gets as much as its role may ask for in a while, and is told when to come back")
     func limits() {
         var world = NodeWorld()
         _ = world.ask(
-            0, .access(.setRole("slow")), #"{"grants":["read task >"],"limits":{"requests":2,"within_ms":60000}}"#)
+            0, .put("/api/access/roles/slow"), #"{"grants":["read task >"],"limits":{"requests":2,"within_ms":60000}}"#)
         _ = create(&world, at: 0, #"{"subject":"ada","roles":["slow"]}"#)
-        #expect((0..<4).map { _ in ask(&world, 0, .access(.me)).status } == [200, 200, 429, 429])
+        #expect((0..<4).map { _ in ask(&world, 0, .get("/api/access/me")).status } == [200, 200, 429, 429])
         world.now = world.now.advanced(milliseconds: 60_000)
-        #expect(ask(&world, 0, .access(.me)).status == 200)
+        #expect(ask(&world, 0, .get("/api/access/me")).status == 200)
     }
 }

@@ -24,7 +24,7 @@ struct AgentTests {
         """
 
     private mutating func introduce(_ i: Int, _ agent: String, _ body: String = "{}") -> Answer {
-        world.ask(i, .introduce(agent), body)
+        world.ask(i, .put("/api/manifests/\(agent)"), body)
     }
 
     @Test("A manifest shows its fields as the seed names them, to the byte, at every node")
@@ -40,14 +40,14 @@ struct AgentTests {
                 + #""current_focus":null,"reputation":0,"team":{"lead":"bob"},"last_updated":"2025-02-19T21:20:30.123Z"}"#
         )
         world.deliver()
-        #expect(world.ask(1, .manifest("agent/é")).text == made.text)
+        #expect(world.ask(1, .get("/api/manifests/\("agent/é")")).text == made.text)
         // The same text in another Unicode form is another agent.
-        #expect(world.ask(1, .manifest("agent/e\u{301}")).status == 404)
+        #expect(world.ask(1, .get("/api/manifests/\("agent/e\u{301}")")).status == 404)
     }
 
     @Test("PUT lets the manifest be what it says, writes only what differs, and leaves the registry's part")
     mutating func replacing() throws {
-        _ = world.ask(0, .register, #"{"name":"a","capabilities":["x"],"metadata":{"m":1}}"#)
+        _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"a","capabilities":["x"],"metadata":{"m":1}}"#)
         _ = introduce(0, "a", Self.alpha)
         let before = world.nodes[0].engine.cluster.log.end
         let again = introduce(0, "a", Self.alpha)
@@ -60,7 +60,7 @@ struct AgentTests {
         #expect(
             whole.text.contains(#""available_resources":["translation"],"capabilities":["x"],"public_profile":{},"#))
         #expect(whole.text.contains(#""online_status":"offline""#) && !whole.text.contains("team"))
-        #expect(world.ask(0, .registration("a")).text.contains(#""metadata":{"m":1}"#))
+        #expect(world.ask(0, .get("/api/registry/agents/a")).text.contains(#""metadata":{"m":1}"#))
         // What a client was shown can be sent back.
         let entries = world.nodes[0].engine.cluster.log.end
         #expect(introduce(0, "a", whole.text).text == whole.text)
@@ -72,7 +72,7 @@ struct AgentTests {
         _ = introduce(0, "a", Self.alpha)
         func patch(_ world: inout NodeWorld, _ body: String) -> Answer {
             world.pass(milliseconds: 1)
-            return world.ask(0, .patch("a"), body)
+            return world.ask(0, .patch("/api/manifests/a"), body)
         }
         let merged = patch(
             &world,
@@ -97,18 +97,18 @@ struct AgentTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        _ = world.ask(0, .introduce("a"), #"{"available_resources":["x"],"public_profile":{"k":0}}"#)
+        _ = world.ask(0, .put("/api/manifests/a"), #"{"available_resources":["x"],"public_profile":{"k":0}}"#)
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
-        _ = world.ask(0, .patch("a"), #"{"status":"busy","available_resources":["x","left"],"public_profile":{"l":1}}"#)
+        _ = world.ask(0, .patch("/api/manifests/a"), #"{"status":"busy","available_resources":["x","left"],"public_profile":{"l":1}}"#)
         world.run(milliseconds: 5)
-        _ = world.ask(2, .patch("a"), #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"team":"t"}"#)
-        _ = world.ask(2, .patch("a"), #"{"status":"idle"}"#)
+        _ = world.ask(2, .patch("/api/manifests/a"), #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"team":"t"}"#)
+        _ = world.ask(2, .patch("/api/manifests/a"), #"{"status":"idle"}"#)
         #expect(world.found(2, resource: "left").isEmpty && world.found(0, resource: "right").isEmpty)
         world.cutOff = []
         world.run(milliseconds: 5_000)
-        let answers = (0..<3).map { world.ask($0, .manifest("a")).text }
+        let answers = (0..<3).map { world.ask($0, .get("/api/manifests/a")).text }
         #expect(Set(answers).count == 1)
         #expect(answers[0].contains(#""status":"idle""#), "the later of two writes of one field")
         #expect(answers[0].contains(#""available_resources":["left","right"]"#))
@@ -124,13 +124,13 @@ struct AgentTests {
         world.link(0, 1)
         _ = introduce(0, "a", Self.alpha)
         world.deliver()
-        _ = world.ask(0, .retire("a"))
+        _ = world.ask(0, .delete("/api/manifests/a"))
         world.pass(milliseconds: 5)
-        #expect(world.ask(1, .patch("a"), #"{"status":"idle"}"#).status == 200)
+        #expect(world.ask(1, .patch("/api/manifests/a"), #"{"status":"idle"}"#).status == 200)
         #expect(introduce(1, "a", #"{"available_resources":["new"]}"#).status == 200)
         world.deliver()
         for i in 0...1 {
-            #expect(world.ask(i, .manifest("a")).status == 404)
+            #expect(world.ask(i, .get("/api/manifests/a")).status == 404)
             #expect(world.found(i).isEmpty && world.found(i, capability: "new").isEmpty)
         }
         // Introduced anew it has nothing of what it was.
@@ -142,11 +142,11 @@ struct AgentTests {
     @Test("What happens to agents is told on the seed's topics with the seed's fields")
     mutating func lifecycle() throws {
         world.link(0, 1)
-        _ = world.ask(0, .introduce("a"), as: "a", #"{"status":"idle"}"#)
-        _ = world.ask(0, .introduce("a"), #"{"status":"idle","team":1}"#)
-        _ = world.ask(0, .patch("a"), as: "a", #"{"status":"busy"}"#)
+        _ = world.ask(0, .put("/api/manifests/a"), by: "a", #"{"status":"idle"}"#)
+        _ = world.ask(0, .put("/api/manifests/a"), #"{"status":"idle","team":1}"#)
+        _ = world.ask(0, .patch("/api/manifests/a"), by: "a", #"{"status":"busy"}"#)
         world.deliver()
-        _ = world.ask(1, .retire("a"))
+        _ = world.ask(1, .delete("/api/manifests/a"))
         world.deliver()
         let told = world.announced(0, "AgentLifecycle")
         #expect(told.map { $0["eventType"] as? String } == ["AgentIntroduced", "AgentRetired"])
@@ -155,7 +155,7 @@ struct AgentTests {
         let statuses = world.announced(1, "AgentStatusUpdates")
         #expect(statuses.count == 1)
         #expect(statuses.first?["oldStatus"] as? String == "idle" && statuses.first?["newStatus"] as? String == "busy")
-        let text = world.ask(0, .events(.onTopic("AgentStatusUpdates", .init(limit: 9)))).text
+        let text = world.ask(0, .get("/api/events/topic/AgentStatusUpdates?limit=9")).text
         #expect(text.contains(#""source":"a","data":{"eventType":"AgentStatusUpdated","agentId":"a","#))
     }
 
@@ -176,7 +176,7 @@ struct AgentTests {
             world.give(.sessionOpened(SessionID(6), by: Claim("b", .loopback)), [], to: i)
         }
         world.deliver()
-        #expect(world.ask(1, .retire("a")).status == 204)
+        #expect(world.ask(1, .delete("/api/manifests/a")).status == 204)
         world.deliver()
         for i in 0...1 {
             #expect(world.closedSessions[i].map(\.session) == [SessionID(5)])
@@ -186,7 +186,7 @@ struct AgentTests {
         _ = introduce(0, "a")
         world.deliver()
         world.give(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
-        #expect(world.ask(0, .patch("a"), #"{"status":"idle"}"#).status == 200)
+        #expect(world.ask(0, .patch("/api/manifests/a"), #"{"status":"idle"}"#).status == 200)
         world.deliver()
         #expect(world.closedSessions[1].count == 1)
     }
@@ -196,7 +196,7 @@ struct AgentTests {
         world.link(0, 1)
         _ = introduce(0, "a")
         func status(_ world: inout NodeWorld, _ i: Int) -> [String?] {
-            let manifest = world.ask(i, .manifest("a")).object
+            let manifest = world.ask(i, .get("/api/manifests/a")).object
             return [manifest["online_status"] as? String, manifest["last_seen"] as? String]
         }
         #expect(status(&world, 0) == ["offline", nil])
@@ -233,13 +233,13 @@ struct AgentTests {
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
-        _ = world.ask(0, .introduce("a"), "{}")
+        _ = world.ask(0, .put("/api/manifests/a"), "{}")
         world.give(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 2)
         world.run(milliseconds: 500)
-        #expect(world.ask(0, .manifest("a")).text.contains(#""online_status":"online""#))
+        #expect(world.ask(0, .get("/api/manifests/a")).text.contains(#""online_status":"online""#))
         world.cutOff = [2]
         world.run(milliseconds: 20_000)
-        let shown = (0...1).map { world.ask($0, .manifest("a")) }
+        let shown = (0...1).map { world.ask($0, .get("/api/manifests/a")) }
         #expect(shown[0].text == shown[1].text)
         #expect(shown[0].text.contains(#""online_status":"offline","last_seen":"2025"#))
         let fields = world.nodes[0].engine.documents.fields(of: "agent/a")
@@ -261,7 +261,7 @@ struct AgentTests {
         #expect(world.found(0, capability: "x", limit: 2) == ["a", "b"])
         #expect(world.found(0, capability: "x", after: "b") == ["c"])
         #expect(world.found(0, after: "bb", limit: 1) == ["c"] && world.found(0, after: "é").isEmpty)
-        _ = world.ask(0, .patch("c"), #"{"available_resources":["y"],"status":"idle"}"#)
+        _ = world.ask(0, .patch("/api/manifests/c"), #"{"available_resources":["y"],"status":"idle"}"#)
         #expect(world.found(0, capability: "x") == ["a", "b"] && world.found(0, status: "busy") == ["é"])
         #expect(world.found(0, resource: "y") == ["c", "é"] && world.found(0, status: "idle") == ["c"])
     }
@@ -287,7 +287,7 @@ struct AgentTests {
             let agent = "agent-\(dice.next() % 700)"
             world.pass(milliseconds: 1)
             if dice.next() % 4 == 0, model[agent] != nil {
-                #expect(world.ask(0, .retire(agent)).status == 204)
+                #expect(world.ask(0, .delete("/api/manifests/\(agent)")).status == 204)
                 model[agent] = nil
             } else {
                 let status = "s\(dice.next() % 3)"
@@ -312,30 +312,30 @@ struct AgentTests {
             {"status":"\(nasty)","available_resources":["<r>"],"secret":"never",
             "public_profile":{"name":"\(nasty)","home":"https://example.org/?a=\\"&b","n":[1,"<"],"js":"javascript:x"}}
             """)
-        let page = world.ask(0, .profile("a<b", asPage: true)).text
+        let page = world.ask(0, .make(.get, "/agents/a%3Cb", headers: ["Accept": "text/html"])).text
         #expect(page.hasPrefix("<!doctype html>") && page.contains("default-src 'none'"))
         #expect(page.contains("<h1>&lt;script&gt;alert(&#39;x&#39;)&lt;/script&gt;&quot;&amp;</h1>"))
         #expect(page.contains("<li>&lt;r&gt;</li>") && page.contains("a&lt;b · ") && page.contains("offline"))
         #expect(page.contains(#"href="https://example.org/?a=&quot;&amp;b""#) && !page.contains(#"href="java"#))
         #expect(!page.contains("<script") && !page.contains("never") && page.contains("[1,&quot;&lt;&quot;]"))
-        let json = world.ask(0, .profile("a<b", asPage: false))
+        let json = world.ask(0, .get("/agents/a%3Cb"))
         #expect(
             Set(json.object.keys) == [
                 "agent_id", "status", "online_status", "available_resources", "public_profile", "reputation",
             ])
-        #expect(world.ask(0, .profile("nobody", asPage: true)).status == 404)
+        #expect(world.ask(0, .make(.get, "/agents/nobody", headers: ["Accept": "text/html"])).status == 404)
     }
 
     @Test("An agent changes its own manifest alone; whoever names no agent may change all")
     mutating func permission() {
         _ = introduce(0, "a")
-        for request in [AgentRequest.introduce("a"), .patch("a"), .retire("a"), .heartbeat("a"), .setStatus("a")] {
-            let answer = world.ask(0, request, as: "b", #"{"status":"idle"}"#)
+        for request in [Request.put("/api/manifests/a"), .patch("/api/manifests/a"), .delete("/api/manifests/a"), .post("/api/registry/agents/a/heartbeat"), .post("/api/registry/agents/a/status")] {
+            let answer = world.ask(0, request, by: "b", #"{"status":"idle"}"#)
             #expect(answer.status == 403 && answer.message.hasPrefix("b asks about what belongs to a; only that agent"))
         }
-        #expect(world.ask(0, .introduce("new"), as: "b", "{}").status == 403)
-        #expect(world.ask(0, .patch("a"), as: "a", #"{"status":"idle"}"#).status == 200)
-        #expect(world.ask(0, .manifest("a"), as: "b").status == 200)
+        #expect(world.ask(0, .put("/api/manifests/new"), by: "b", "{}").status == 403)
+        #expect(world.ask(0, .patch("/api/manifests/a"), by: "a", #"{"status":"idle"}"#).status == 200)
+        #expect(world.ask(0, .get("/api/manifests/a"), by: "b").status == 200)
     }
 
     @Test(
@@ -353,7 +353,7 @@ struct AgentTests {
             (#"{"public_profile":{"":1}}"#, 400, "public_profile: names of members have 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {
-        for (request, isPatch) in [(AgentRequest.introduce("a"), false), (.patch("a"), true)] {
+        for (request, isPatch) in [(Request.put("/api/manifests/a"), false), (.patch("/api/manifests/a"), true)] {
             if isPatch { _ = introduce(0, "a") }
             let answer = world.ask(0, request, body)
             #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
@@ -371,17 +371,17 @@ struct AgentTests {
         #expect(introduce(0, "a", "{\(members(257))}").message.contains("the manifest: may have at most 256 members"))
         let full = #"{"available_resources":[\#(texts("r", 1_000))],"public_profile":{\#(members(256))}}"#
         #expect(introduce(0, "a", full).status == 201)
-        #expect(world.ask(0, .patch("a"), #"{"public_profile":{"n":1}}"#).status == 400)
-        #expect(world.ask(0, .patch("a"), #"{"public_profile":{"n":1,"m1":null}}"#).status == 200)
+        #expect(world.ask(0, .patch("/api/manifests/a"), #"{"public_profile":{"n":1}}"#).status == 400)
+        #expect(world.ask(0, .patch("/api/manifests/a"), #"{"public_profile":{"n":1,"m1":null}}"#).status == 200)
         let sets = ["current_activities", "room_participation", "available_resources", "capabilities"]
         let all = sets.map { "\"\($0)\":[\(texts("n", 1_000))]" }.joined(separator: ",")
         let answer = introduce(0, "a", "{\(all)}")
         #expect(answer.status == 413 && answer.message.contains("fields would change, and one request may change 4000"))
-        #expect(world.ask(0, .manifest("a")).text.contains(#""r999""#), "all or nothing")
+        #expect(world.ask(0, .get("/api/manifests/a")).text.contains(#""r999""#), "all or nothing")
         let long = String(repeating: "x", count: 1_025)
         #expect(introduce(0, long).status == 400)
         for request in [
-            AgentRequest.manifest("no"), .patch("no"), .retire("no"), .registration("no"), .heartbeat("no"),
+            Request.get("/api/manifests/no"), .patch("/api/manifests/no"), .delete("/api/manifests/no"), .get("/api/registry/agents/no"), .post("/api/registry/agents/no/heartbeat"),
         ] {
             let answer = world.ask(0, request, "{}")
             #expect(answer.status == 404 && answer.message.hasPrefix("unknown agent no: introduce it with PUT"))

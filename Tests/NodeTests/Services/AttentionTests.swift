@@ -17,30 +17,30 @@ struct AttentionTests {
 
     init() {
         world.link(0, 1)
-        _ = world.ask(0, .introduce("a"), "{}")
+        _ = world.ask(0, .put("/api/manifests/a"), "{}")
         world.deliver()
     }
 
     private mutating func set(_ i: Int, _ dialogue: String, _ body: String = "{}") -> Answer {
-        let answer = world.ask(i, .set(agent: "a", dialogue: dialogue), body)
+        let answer = world.ask(i, .put("/api/agents/a/attention/\(dialogue)"), body)
         world.deliver()
         return answer
     }
 
     private mutating func next(_ i: Int, _ body: String = "") -> Answer {
-        let answer = world.ask(i, .next(agent: "a"), body)
+        let answer = world.ask(i, .post("/api/agents/a/attention/next"), body)
         world.deliver()
         return answer
     }
 
     private mutating func order(_ i: Int) -> [String] {
-        (world.ask(i, .queue(agent: "a")).object["attention_queue"] as? [[String: Any]] ?? []).compactMap {
+        (world.ask(i, .get("/api/agents/a/attention")).object["attention_queue"] as? [[String: Any]] ?? []).compactMap {
             $0["dialogue_id"] as? String
         }
     }
 
     private mutating func focus(_ i: Int) -> String? {
-        world.ask(i, .manifest("a")).object["current_focus"] as? String
+        world.ask(i, .get("/api/manifests/a")).object["current_focus"] as? String
     }
 
     @Test(
@@ -82,7 +82,7 @@ struct AttentionTests {
                 == #"{"agent_id":"a","current_focus":null,"attention_queue":[{"dialogue_id":"d/1","priority":4.0,"#
                 + #""last_interaction":"\#(time)","importance":7.5,"deadline":"2025-02-20T21:20:30.123Z","relation":0.5,"#
                 + #""state":{"at":[1]}}],"last_updated":"\#(time)"}"#)
-        #expect(world.ask(1, .queue(agent: "a")).text == made.text)
+        #expect(world.ask(1, .get("/api/agents/a/attention")).text == made.text)
         let before = world.nodes[0].engine.cluster.log.end
         #expect(set(0, "d/1", #"{"importance":7.5}"#).text == made.text, "what is not named stays")
         #expect(world.nodes[0].engine.cluster.log.end == before)
@@ -125,31 +125,31 @@ struct AttentionTests {
     mutating func dropping() {
         _ = (set(0, "x"), set(0, "y", #"{"importance":9}"#))
         _ = next(0)
-        #expect(world.ask(0, .drop(agent: "a", dialogue: "y")).status == 204)
+        #expect(world.ask(0, .delete("/api/agents/a/attention/y")).status == 204)
         world.deliver()
         for i in 0...1 { #expect(focus(i) == nil && order(i) == ["x"]) }
         #expect(world.announced(1, "AgentStatusUpdates").last?["currentFocus"] as? String == nil)
-        let gone = world.ask(1, .drop(agent: "a", dialogue: "y"))
+        let gone = world.ask(1, .delete("/api/agents/a/attention/y"))
         #expect(gone.status == 404 && gone.message.hasPrefix("a has no dialogue y here"))
         // Both sides at once.
-        #expect(world.ask(0, .next(agent: "a")).object["current_focus"] as? String == "x")
+        #expect(world.ask(0, .post("/api/agents/a/attention/next")).object["current_focus"] as? String == "x")
         world.pass(milliseconds: 1)
-        #expect(world.ask(1, .drop(agent: "a", dialogue: "x")).status == 204)
+        #expect(world.ask(1, .delete("/api/agents/a/attention/x")).status == 204)
         world.deliver()
         for i in 0...1 {
             #expect(focus(i) == nil && order(i).isEmpty)
-            #expect(world.ask(i, .queue(agent: "a")).text.contains(#""current_focus":null"#))
+            #expect(world.ask(i, .get("/api/agents/a/attention")).text.contains(#""current_focus":null"#))
         }
     }
 
     @Test("Dialogues that two sides add or weigh at once all stay")
     mutating func concurrent() {
         _ = (set(0, "x"), set(0, "y"))
-        _ = world.ask(0, .set(agent: "a", dialogue: "x"), #"{"importance":6}"#)
-        _ = world.ask(0, .set(agent: "a", dialogue: "l"), #"{"importance":1}"#)
+        _ = world.ask(0, .put("/api/agents/a/attention/x"), #"{"importance":6}"#)
+        _ = world.ask(0, .put("/api/agents/a/attention/l"), #"{"importance":1}"#)
         world.pass(milliseconds: 1)
-        _ = world.ask(1, .set(agent: "a", dialogue: "y"), #"{"importance":7}"#)
-        _ = world.ask(1, .set(agent: "a", dialogue: "r"), #"{"importance":2}"#)
+        _ = world.ask(1, .put("/api/agents/a/attention/y"), #"{"importance":7}"#)
+        _ = world.ask(1, .put("/api/agents/a/attention/r"), #"{"importance":2}"#)
         world.deliver()
         for i in 0...1 { #expect(order(i) == ["y", "x", "r", "l"]) }
     }
@@ -158,10 +158,10 @@ struct AttentionTests {
     mutating func retiring() {
         _ = set(0, "x")
         _ = next(0)
-        _ = world.ask(1, .retire("a"))
+        _ = world.ask(1, .delete("/api/manifests/a"))
         world.deliver()
-        for i in 0...1 { #expect(world.ask(i, .queue(agent: "a")).status == 404) }
-        _ = world.ask(0, .introduce("a"), "{}")
+        for i in 0...1 { #expect(world.ask(i, .get("/api/agents/a/attention")).status == 404) }
+        _ = world.ask(0, .put("/api/manifests/a"), "{}")
         #expect(order(0).isEmpty && focus(0) == nil)
     }
 
@@ -176,11 +176,11 @@ struct AttentionTests {
     mutating func refusals(body: String, message: String) {
         let answer = set(0, "x", body)
         #expect(answer.status == 400 && answer.message.contains(message), "\(answer)")
-        for request in [AttentionRequest.queue(agent: "a"), .set(agent: "a", dialogue: "x"), .next(agent: "a")] {
-            #expect(world.ask(0, request, as: "b", "{}").status == 403)
-            #expect(world.ask(0, request, as: "a", "{}").status < 300)
+        for request in [Request.get("/api/agents/a/attention"), .put("/api/agents/a/attention/x"), .post("/api/agents/a/attention/next")] {
+            #expect(world.ask(0, request, by: "b", "{}").status == 403)
+            #expect(world.ask(0, request, by: "a", "{}").status < 300)
         }
-        #expect(world.ask(0, .queue(agent: "nobody")).status == 404)
+        #expect(world.ask(0, .get("/api/agents/nobody/attention")).status == 404)
     }
 
     @Test("An agent has a thousand dialogues at most")
@@ -189,11 +189,11 @@ struct AttentionTests {
         world.put(
             DocumentKind.attention.name("a"), [.create] + (0..<999).map { AttentionQueue.Dialogue("d\($0)").change },
             at: 0)
-        #expect(world.ask(0, .set(agent: "a", dialogue: "last"), "{}").status == 201)
-        let more = world.ask(0, .set(agent: "a", dialogue: "more"), "{}")
+        #expect(world.ask(0, .put("/api/agents/a/attention/last"), "{}").status == 201)
+        let more = world.ask(0, .put("/api/agents/a/attention/more"), "{}")
         #expect(more.status == 409 && more.message.hasPrefix("a has 1000 dialogues already; drop one"))
-        #expect(world.ask(0, .set(agent: "a", dialogue: "d7"), #"{"importance":9}"#).status == 200)
-        #expect(world.ask(0, .drop(agent: "a", dialogue: "d8")).status == 204)
-        #expect(world.ask(0, .set(agent: "a", dialogue: "more"), "{}").status == 201)
+        #expect(world.ask(0, .put("/api/agents/a/attention/d7"), #"{"importance":9}"#).status == 200)
+        #expect(world.ask(0, .delete("/api/agents/a/attention/d8")).status == 204)
+        #expect(world.ask(0, .put("/api/agents/a/attention/more"), "{}").status == 201)
     }
 }

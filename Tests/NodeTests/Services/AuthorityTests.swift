@@ -23,14 +23,14 @@ struct AuthorityTests {
         }
         world.say(5, #"{"type":"publish","event":\#(Self.event)}"#, to: 0)
         world.say(5, #"{"type":"subscribe","group":"g","filter":{"topic":">"}}"#, to: 0)
-        #expect(world.ask(0, .events(.onTopic("pay", .init(limit: 9)))).text == "[]")
+        #expect(world.ask(0, .get("/api/events/topic/pay?limit=9")).text == "[]")
         #expect(world.sent[0].isEmpty && world.nodes[0].engine.documents.count == 0)
     }
 
     @Test("A request without a credential is refused before it waits for its clock")
     func refusedBeforeWaiting() {
         var world = NodeWorld(clocksAheadMs: [0])
-        let (request, clock) = (AnyRequest.events(.newest(.init(limit: 1))), CompactVector(ReplicaID(99), sequence: 7))
+        let (request, clock) = (Request.get("/api/events?limit=1"), CompactVector(ReplicaID(99), sequence: 7))
         #expect(world.give(.request(RequestID(1), request, by: .local, after: clock), [], to: 0) == nil)
         #expect(
             world.give(.request(RequestID(2), request, by: Claim(nil, .network), after: clock), [], to: 0)?.status
@@ -53,7 +53,7 @@ struct AuthorityTests {
     func signers() {
         var world = NodeWorld(clocksAheadMs: [0])
         let claim = Claim(nil, .statement(.init(subject: "ada", roles: ["agent"], untilMs: 1 << 50, signers: ["k"])))
-        func status() -> UInt16? { world.give(.request(RequestID(1), .access(.me), by: claim), [], to: 0)?.status }
+        func status() -> UInt16? { world.give(.request(RequestID(1), .get("/api/access/me"), by: claim), [], to: 0)?.status }
         #expect(status() == 401)
         world.give(.signers(.webTokens, ["k"]), [], to: 0)
         world.give(.sessionOpened(SessionID(5), by: claim), [], to: 0)
@@ -104,7 +104,7 @@ struct RateLimiterTests {
         for ms in UInt64(0)...60_000 {
             if ms < 5_000 { audit.note(failedFrom: "host\(ms % 1_000)", "false", Instant(milliseconds: ms)) }
             for (_, fields) in audit.takeDue(Instant(milliseconds: ms)) {
-                counts.append(Int(JSONValue.object(fields)["count"]?.whole ?? 0))
+                counts.append(Int(fields["count"]?.whole ?? 0))
             }
         }
         #expect(counts.count == 202 && counts.reduce(0, +) == 5_000 && audit.wake == nil)

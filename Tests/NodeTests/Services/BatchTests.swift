@@ -2,14 +2,14 @@ import CRDT
 import Foundation
 import Gossip
 import Testing
-@testable import Events
 
-@testable import Kit
 @testable import Batch
 @testable import Context
 @testable import Engine
+@testable import Events
 @testable import Graph
 @testable import JSON
+@testable import Kit
 @testable import NodeCore
 
 /// The body of a batch.
@@ -28,14 +28,14 @@ private func reward(_ members: String) -> String {
 }
 
 extension NodeWorld {
-    fileprivate mutating func batch(_ i: Int, _ writes: String..., by agent: String? = nil) -> Answer {
-        ask(i, .batch(.write), by: agent, NodeCoreTests.batch(writes))
+    fileprivate mutating func batch(_ i: Int, _ writes: String..., by agent: Name? = nil) -> Answer {
+        ask(i, .post("/api/batch"), by: agent, NodeTests.batch(writes))
     }
 
     /// What a refused batch must not change.
     fileprivate mutating func traces(_ i: Int) -> [String] {
         // The audit records a denied request.
-        let audited = ask(i, .events(.onTopic("Audit", .init(limit: 9)))).list.count
+        let audited = ask(i, .get("/api/events/topic/Audit?limit=9")).list.count
         let (end, documents) = (Int(nodes[i].engine.cluster.log.end) - audited, nodes[i].engine.documents)
         return ["\(end)", "\(documents.hash)", "\(documents.byteCount)"]
             + ["context_namespaces", "events_accepted_total"].map { "\(metric(i, $0) ?? -1)" }
@@ -48,9 +48,9 @@ struct BatchTests {
 
     @Test("writes events, context and the graph, and answers for each")
     mutating func everyKind() {
-        _ = world.ask(0, .context(.set(namespace: "a", key: "old")), #"{"value":{"x":1}}"#)
-        _ = world.ask(0, .graph(.postNode), #"{"id":"\#(id(8))","type":"t"}"#)
-        _ = world.ask(0, .graph(.postNode), #"{"id":"\#(id(9))","type":"t","data":{"n":1}}"#)
+        _ = world.ask(0, .put("/api/context/a/old"), #"{"value":{"x":1}}"#)
+        _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
+        _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(9))","type":"t","data":{"n":1}}"#)
         let answer = world.batch(
             0, busEvent(1), set("new", #"{"deep":[1.50]}"#),
             #"{"method":"PATCH","context":{"namespace":"a","key":"old","value":{"y":2}}}"#,
@@ -65,14 +65,14 @@ struct BatchTests {
         #expect(stamps.count == 6 && stamps == stamps.sorted())
         world.deliver()
         for i in 0...1 {
-            #expect(world.ask(i, .events(.event(id: id(1)))).status == 200)
-            let new = world.ask(i, .context(.value(namespace: "a", key: "new")))
+            #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 200)
+            let new = world.ask(i, .get("/api/context/a/new"))
             #expect(new.text.contains(#""value":{"deep":[1.50]},"agent_name":"ada""#))
-            #expect(world.ask(i, .context(.value(namespace: "a", key: "old"))).text.contains(#"{"x":1,"y":2}"#))
-            #expect(world.ask(i, .context(.history(namespace: "a", key: nil, .init(limit: 9)))).list.count == 3)
-            let node = world.ask(i, .graph(.node(id: id(9)))).text
+            #expect(world.ask(i, .get("/api/context/a/old")).text.contains(#"{"x":1,"y":2}"#))
+            #expect(world.ask(i, .get("/api/context/a/history?limit=9")).list.count == 3)
+            let node = world.ask(i, .get("/api/nodes/\(id(9))")).text
             #expect(node.contains(#""data":{"n":2},"edges":[{"to":"\#(id(2))","type":"needs"}]"#))
-            #expect(world.ask(i, .graph(.node(id: id(8)))).status == 404)
+            #expect(world.ask(i, .get("/api/nodes/\(id(8))")).status == 404)
         }
     }
 
@@ -88,19 +88,19 @@ struct BatchTests {
         #expect(answer.list.map { $0["status"] as? Int } == [201, 201, 204, 200, 201, 200, 204, 201], "\(answer.text)")
         world.deliver()
         for i in 0...1 {
-            let text = world.ask(i, .graph(.node(id: node))).text
+            let text = world.ask(i, .get("/api/nodes/\(node)")).text
             #expect(text == #"{"id":"\#(node)","type":"t","data":{"n":1},"edges":[]}"#)
-            #expect(world.ask(i, .context(.value(namespace: "a", key: "k"))).object["value"] as? Int == 3)
+            #expect(world.ask(i, .get("/api/context/a/k")).object["value"] as? Int == 3)
         }
     }
 
     @Test("may be sent again, to any node")
     mutating func again() {
         let writes = [busEvent(1), #"{"node":{"id":"\#(id(2))","type":"t"}}"#]
-        let first = world.ask(0, .batch(.write), batch(writes))
+        let first = world.ask(0, .post("/api/batch"), batch(writes))
         world.deliver()
         let logs = (0...1).map { world.written($0) }
-        let second = world.ask(1, .batch(.write), batch(writes))
+        let second = world.ask(1, .post("/api/batch"), batch(writes))
         #expect(second.list.map { $0["status"] as? Int } == [200, 200] && !second.clock.isEmpty)
         #expect(second.list.last?["stamp"] as? String == first.list.last?["stamp"] as? String)
         #expect((0...1).map { world.written($0) } == logs)
@@ -166,7 +166,7 @@ struct BatchTests {
         ])
     mutating func refusals(write: String, status: Int, message: String) {
         _ = world.post(0, #"{"id":"\#(id(7))","topic":"jobs","type":"t","source":"s"}"#)
-        _ = world.ask(0, .graph(.postNode), #"{"id":"\#(id(8))","type":"t"}"#)
+        _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
         let before = world.traces(0)
         let answer = world.batch(0, busEvent(1), set("k", "1", in: "b"), write, busEvent(2), by: "ada")
         #expect(answer.status == status && answer.message.hasPrefix(message), "\(answer.message)")
@@ -184,7 +184,7 @@ struct BatchTests {
             (#"{"writes":{}}"#, "writes: required"),
             (#"{"writes":[],"mode":1}"#, "mode: is not known here; expected writes"),
         ] {
-            let answer = world.ask(0, .batch(.write), body)
+            let answer = world.ask(0, .post("/api/batch"), body)
             #expect(
                 answer.status == 400 && answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
         }
@@ -195,10 +195,10 @@ struct BatchTests {
     mutating func count() {
         let writes = (0..<1_001).map { $0 % 2 == 0 ? busEvent($0) : set("\($0)") }
         let before = world.traces(0)
-        let long = world.ask(0, .batch(.write), batch(writes))
+        let long = world.ask(0, .post("/api/batch"), batch(writes))
         #expect(long.status == 413 && long.message.contains("this one has 1001"))
         #expect(world.traces(0) == before)
-        #expect(world.ask(0, .batch(.write), batch(writes.dropLast())).list.count == 1_000)
+        #expect(world.ask(0, .post("/api/batch"), batch(writes.dropLast())).list.count == 1_000)
         world.deliver()
         #expect(world.nodes[1].engine.cluster.log.digest == world.nodes[0].engine.cluster.log.digest)
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
@@ -206,7 +206,10 @@ struct BatchTests {
 
     @Test("counts what it adds against the bounds of shared context")
     mutating func bounds() {
-        world.tamper(0) { ($0.services.context.maximumKeys, $0.services.context.maximumNamespaces) = (2, 2) }
+        world.tamper(0) {
+            let contexts = $0.services.directory[Contexts.self]
+            (contexts.service.maximumKeys, contexts.service.maximumNamespaces) = (2, 2)
+        }
         let before = world.traces(0)
         let keys = world.batch(0, set("1"), set("2"), set("3"))
         #expect(keys.status == 507 && keys.message.hasPrefix("writes[2].context: namespace a has 2 keys"))
@@ -221,14 +224,14 @@ struct BatchTests {
         // The event about a change holds the old value and the new one.
         let long = "\"\(String(repeating: "x", count: 500 << 10))\""
         let before = world.traces(0)
-        let values = world.ask(0, .batch(.write), batch((0..<11).map { set("\($0)", long) }))
+        let values = world.ask(0, .post("/api/batch"), batch((0..<11).map { set("\($0)", long) }))
         #expect(values.status == 413 && values.message.hasPrefix("writes[10].context: up to here"), "\(values.message)")
         // A reward that names no signal may touch as many as an ancestor that is still to come.
         let parent = #","parent_ids":["0190b5e2-7c1a-4d3e-9f00-1234567890ab"]"#
-        let rewards = world.ask(0, .batch(.write), batch((0..<100).map { _ in reward(parent) }))
+        let rewards = world.ask(0, .post("/api/batch"), batch((0..<100).map { _ in reward(parent) }))
         #expect(rewards.status == 413 && rewards.message.contains("send this write and those behind it"))
         #expect(world.traces(0) == before)
-        #expect(world.ask(0, .batch(.write), batch((0..<8).map { set("\($0)", long) })).status == 200)
+        #expect(world.ask(0, .post("/api/batch"), batch((0..<8).map { set("\($0)", long) })).status == 200)
         world.deliver()
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }
@@ -267,9 +270,9 @@ struct BatchTests {
         }
         /// How much of a batch a node shows.
         func shown(_ number: Int, at i: Int) -> Int {
-            let reads: [AnyRequest] = [
-                .events(.event(id: id(number * 2))), .graph(.node(id: id(number * 2 + 1))),
-                .context(.value(namespace: "a", key: "\(number)")), .context(.value(namespace: "n\(number)", key: "k")),
+            let reads: [Request] = [
+                .get("/api/events/\(id(number * 2))"), .get("/api/nodes/\(id(number * 2 + 1))"),
+                .get("/api/context/a/\(number)"), .get("/api/context/n\(number)/k"),
             ]
             return reads.count { world.nodes[i].core.look($0, now: world.now).status == 200 }
         }
@@ -282,7 +285,7 @@ struct BatchTests {
                     set("k", in: "n\(count)"),
                 ]
                 handle(
-                    Int(dice.below(3)), .request(RequestID(1), .batch(.write), by: .local), Array(batch(writes).utf8))
+                    Int(dice.below(3)), .request(RequestID(1), .post("/api/batch"), by: .local), Array(batch(writes).utf8))
             } else {
                 let (link, to) = (Int(dice.below(3)), Int(dice.below(3)))
                 guard !queues[link][to].isEmpty else { continue }
@@ -296,17 +299,17 @@ struct BatchTests {
     @Test("is on the disk as a whole: a torn end leaves nothing of it")
     func torn() throws {
         var world = try StoreWorld()
-        _ = world.ask(.context(.set(namespace: "a", key: "before")), #"{"value":1}"#)
-        let reads: [AnyRequest] = [
-            .events(.newest(.init(limit: 100))), .graph(.nodes(limit: 100)),
-            .context(.namespaces(after: nil, limit: 9)),
-            .context(.entries(namespace: "a", after: nil, limit: 9, withValues: true)),
+        _ = world.ask(.put("/api/context/a/before"), #"{"value":1}"#)
+        let reads: [Request] = [
+            .get("/api/events?limit=100"), .get("/api/nodes?limit=100"),
+            .get("/api/context?limit=9"),
+            .get("/api/context/a?limit=9&values=true"),
         ]
         let before = reads.map { world.ask($0)?.text }
         let file = try #require(world.directory.contents.keys.max())
         world.isPrompt = false
         let writes = [busEvent(1), set("k"), #"{"node":{"id":"\#(id(2))","type":"t"}}"#, set("k", in: "b")]
-        #expect(world.ask(.batch(.write), batch(writes)) == nil, "the answer waits for the disk")
+        #expect(world.ask(.post("/api/batch"), batch(writes)) == nil, "the answer waits for the disk")
         guard case .commit(let bytes)? = world.jobs.first, world.jobs.count == 1 else {
             Issue.record("one commit holds the batch")
             return
@@ -319,6 +322,6 @@ struct BatchTests {
         }
         world.directory.contents[file]! += bytes
         try world.restart()
-        #expect(world.ask(.context(.namespaces(after: nil, limit: 9)))?.text.contains(#""b""#) == true)
+        #expect(world.ask(.get("/api/context?limit=9"))?.text.contains(#""b""#) == true)
     }
 }

@@ -57,7 +57,7 @@ struct ChatFaultTests {
             for i in 0..<3 {
                 #expect(world.rights(i) == ["o": "owner", "b": "member"])
                 #expect(world.speak(i, "a").status == 403)
-                #expect(world.chats(i, .chats(agent: "a", before: nil, limit: 9)).list.isEmpty)
+                #expect(world.chats(i, .get("/api/chats?agent=a&limit=9")).list.isEmpty)
             }
             // Brought back it is what it is brought back as.
             #expect(world.setRole(1, "a", nil, by: "o").object["role"] as? String == "member")
@@ -115,8 +115,8 @@ struct ChatFaultTests {
             world.speak(n % 2 == 0 ? 0 : 2, n % 2 == 0 ? "a" : "b", n)
             world.run(milliseconds: 50)
         }
-        _ = world.chats(0, .markRead(chat: "c", message: id(8)), by: "o")
-        _ = world.chats(2, .markRead(chat: "c", message: id(13)), by: "o")
+        _ = world.chats(0, .post("/api/chats/c/messages/\(id(8))/read"), by: "o")
+        _ = world.chats(2, .post("/api/chats/c/messages/\(id(13))/read"), by: "o")
         world.cutOff = []
         world.run(milliseconds: 20_000)
         for i in 0..<3 {
@@ -132,7 +132,7 @@ struct ChatFaultTests {
         Self.inChat(&world)
         for n in 0..<6 { world.speak(n % 3, "a", n) }
         world.deliver()
-        #expect(world.chats(1, .markRead(chat: "c", message: id(2)), by: "b").status == 200)
+        #expect(world.chats(1, .post("/api/chats/c/messages/\(id(2))/read"), by: "b").status == 200)
         world.run(milliseconds: 2_000)
         let before = world.said(0, as: "b")
         world.cutOff = [2]
@@ -163,7 +163,7 @@ struct ChatFaultTests {
             world.speak(n % 2, n % 2 == 0 ? "a" : "b", n, #","pad":"\#(padding)""#)
             if n % 50 == 0 { world.run(milliseconds: 50) }
         }
-        _ = world.chats(0, .markRead(chat: "c", message: id(900)), by: "o")
+        _ = world.chats(0, .post("/api/chats/c/messages/\(id(900))/read"), by: "o")
         world.run(milliseconds: 2_000)
         world.add(replication: small, profile: .fast)
         world.run(milliseconds: 10_000)
@@ -173,7 +173,7 @@ struct ChatFaultTests {
             #expect(held.count < 1_000 && held.last == id(999), "the log has dropped the oldest")
             #expect(world.unread(i, "o") == 99)
             #expect(
-                world.nodes[i].services.chats.index.messageCount <= 2 * world.nodes[i].engine.cluster.log.heldEntries
+                world.nodes[i].core.service(Chats.self).index.messageCount <= 2 * world.nodes[i].engine.cluster.log.heldEntries
                     + 4_097)
         }
         #expect(Set((0..<3).map { world.chats($0, .chat("c")).text }).count == 1)
@@ -183,10 +183,10 @@ struct ChatFaultTests {
     func restarted() throws {
         for withSnapshot in [false, true] {
             var world = try StoreWorld(segmentBytes: withSnapshot ? 4_096 : nil)
-            func ask(_ request: ChatRequest, _ agent: String? = nil, _ body: String = "") -> String {
+            func ask(_ request: Request, _ agent: Name? = nil, _ body: String = "") -> String {
                 world.give(
                     .request(
-                        RequestID(UInt64(world.replies.count) + 100), .chats(request), by: Claim(agent, .loopback)),
+                        RequestID(UInt64(world.replies.count) + 100), request, by: Claim(agent, .loopback)),
                     body)
                 world.give(.turnEnded)
                 return world.replies.last?.text ?? ""
@@ -194,22 +194,22 @@ struct ChatFaultTests {
             for agent in ["a", "b"] {
                 world.put(DocumentKind.agent.name(agent), [.create])
             }
-            _ = ask(.create, "a", #"{"id":"c","chat_type":"group","participants":["b"],"topic":"t"}"#)
+            _ = ask(.post("/api/chats"), "a", #"{"id":"c","chat_type":"group","participants":["b"],"topic":"t"}"#)
             for n in 0..<60 {
                 _ = ask(
-                    .post(chat: "c"), "a", #"{"id":"\#(id(n))","content":"\#(String(repeating: "x", count: 200))"}"#)
+                    .post("/api/chats/c/messages"), "a", #"{"id":"\#(id(n))","content":"\#(String(repeating: "x", count: 200))"}"#)
             }
-            _ = ask(.markRead(chat: "c", message: id(49)), "b")
+            _ = ask(.post("/api/chats/c/messages/\(id(49))/read"), "b")
             let pages = [
-                ask(.messages(chat: "c", after: nil, before: nil, limit: 100), "b"), ask(.chat("c")),
-                ask(.unread(agent: "b"), "b"),
+                ask(.get("/api/chats/c/messages?limit=100"), "b"), ask(.get("/api/chats/c")),
+                ask(.get("/api/agents/b/unread"), "b"),
             ]
             #expect(pages[2].contains(#""unread":10"#), "\(pages[2])")
             try world.restart()
             #expect(
                 pages == [
-                    ask(.messages(chat: "c", after: nil, before: nil, limit: 100), "b"), ask(.chat("c")),
-                    ask(.unread(agent: "b"), "b"),
+                    ask(.get("/api/chats/c/messages?limit=100"), "b"), ask(.get("/api/chats/c")),
+                    ask(.get("/api/agents/b/unread"), "b"),
                 ])
         }
     }

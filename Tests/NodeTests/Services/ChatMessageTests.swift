@@ -24,7 +24,7 @@ struct ChatMessageTests {
     func stored() {
         var world = Self.world(2)
         let posted = world.chats(
-            0, .post(chat: "c"), by: "a",
+            0, .post("/api/chats/c/messages"), by: "a",
             #"{"to":"b","message_type":"text","content":"hé","langchain_context":{"k":1},"mine":true,"status":"read"}"#)
         #expect(posted.status == 201 && !posted.clock.isEmpty)
         let message = posted.object
@@ -56,10 +56,10 @@ struct ChatMessageTests {
             ("a", #"{"content":1,"id":"x"}"#, 400, "id: expected a UUID"),
             ("a", #"{"content":1,"message_type":""}"#, 400, "message_type: must not be empty"),
         ] as [(String?, String, UInt16, String)] {
-            let answer = world.chats(0, .post(chat: "c"), by: agent, body)
+            let answer = world.chats(0, .post("/api/chats/c/messages"), by: agent, body)
             #expect(answer.status == status && answer.message.contains(part), "\(body): \(answer.text)")
         }
-        #expect(world.chats(0, .post(chat: "c"), #"{"content":1,"from":"a","chat_id":"c"}"#).status == 201)
+        #expect(world.chats(0, .post("/api/chats/c/messages"), #"{"content":1,"from":"a","chat_id":"c"}"#).status == 201)
         #expect(world.page(as: "eve").status == 403 && world.page(as: "nobody").status == 404)
         #expect(world.page(as: "a", after: "x").status == 400 && world.page(as: "a", before: id(9)).status == 400)
     }
@@ -139,7 +139,7 @@ struct ChatMessageTests {
                 #expect(world.unread(i, agent) == visible.count { $0.from != agent })
                 for mark in [700, 2_048, 2_999] {
                     guard let last = visible.last(where: { $0.time <= mark }) else { continue }
-                    #expect(world.chats(i, .markRead(chat: "c", message: last.id), by: agent).status == 200)
+                    #expect(world.chats(i, .post("/api/chats/c/messages/\(last.id)/read"), by: agent).status == 200)
                     #expect(world.unread(i, agent) == visible.count { $0.from != agent && $0.time > last.time })
                 }
             }
@@ -167,20 +167,20 @@ struct ChatMessageTests {
         world.run(milliseconds: 2_000)
         #expect(status() == ["delivered", "delivered"])
         #expect(world.metric(1, "chat_marks_total") == 1 && world.metric(2, "chat_marks_total") == 1)
-        let read = world.chats(0, .markRead(chat: "c", message: id(2)), by: "b")
+        let read = world.chats(0, .post("/api/chats/c/messages/\(id(2))/read"), by: "b")
         #expect(read.status == 200 && read.object["unread"] as? Int == 0 && !read.stamp.isEmpty)
         world.deliver()
         #expect(status() == ["delivered", "read"] && world.unread(2, "b") == 0 && world.unread(2, "c") == 2)
         // An older mark changes nothing, and writes nothing.
-        #expect(world.chats(2, .markRead(chat: "c", message: id(1)), by: "b").stamp.isEmpty)
+        #expect(world.chats(2, .post("/api/chats/c/messages/\(id(1))/read"), by: "b").stamp.isEmpty)
         #expect(
-            world.chats(1, .markRead(chat: "c", message: id(1)), #"{"agent_id":"c"}"#).object["unread"] as? Int == 1)
+            world.chats(1, .post("/api/chats/c/messages/\(id(1))/read"), #"{"agent_id":"c"}"#).object["unread"] as? Int == 1)
         world.deliver()
         #expect(status() == ["read", "read"])
-        #expect(world.chats(0, .markRead(chat: "c", message: id(1)), by: "eve").status == 403)
-        #expect(world.chats(0, .markRead(chat: "c", message: id(7)), by: "b").status == 404)
-        #expect(world.chats(0, .markRead(chat: "c", message: id(1))).status == 400)
-        #expect(world.chats(0, .unread(agent: "b"), by: "c").status == 403)
+        #expect(world.chats(0, .post("/api/chats/c/messages/\(id(1))/read"), by: "eve").status == 403)
+        #expect(world.chats(0, .post("/api/chats/c/messages/\(id(7))/read"), by: "b").status == 404)
+        #expect(world.chats(0, .post("/api/chats/c/messages/\(id(1))/read")).status == 400)
+        #expect(world.chats(0, .get("/api/agents/b/unread"), by: "c").status == 403)
         // Who comes later need not have read what was said before.
         _ = world.setRole(0, "eve", nil, by: "eve")
         world.deliver()

@@ -25,7 +25,7 @@ struct ChatStreamTests {
     }
 
     private static func listen(
-        _ world: inout NodeWorld, _ session: UInt64, at i: Int, as agent: String?, _ filter: String = wish,
+        _ world: inout NodeWorld, _ session: UInt64, at i: Int, as agent: Name?, _ filter: String = wish,
         cursor: String? = nil
     ) {
         world.give(.sessionOpened(SessionID(session), by: Claim(agent, .loopback)), [], to: i)
@@ -38,7 +38,7 @@ struct ChatStreamTests {
         var world = Self.world()
         Self.listen(&world, 1, at: 0, as: "b")
         Self.listen(&world, 2, at: 1, as: "c", cursor: "")
-        world.give(.request(RequestID(9), .events(.stream(wishFor("a"))), by: .local), [], to: 1)
+        world.give(.request(RequestID(9), stream(for: "a"), by: .local), [], to: 1)
         let posted = world.speak(0, "a", 1, #","to":"b","langchain_context":{"k":1}"#).object
         world.deliver()
         for (session, node) in [(UInt64(1), 0), (2, 1), (9, 1)] {
@@ -63,10 +63,8 @@ struct ChatStreamTests {
         #expect(world.page(0, as: nil).list[0]["status"] as? String == "delivered")
     }
 
-    private func wishFor(_ agent: String?) -> StreamRequest {
-        var wish = StreamRequest()
-        (wish.topic, wish.agent) = ("Messages", agent)
-        return wish
+    private func stream(for agent: String?, cursor: String? = nil) -> Request {
+        .get("/api/stream?topic=Messages", query: ["agent": agent, "cursor": cursor])
     }
 
     @Test("reach nobody else: no list, no wildcard, no group, no agent outside, no third one if private")
@@ -88,12 +86,12 @@ struct ChatStreamTests {
             #expect(zip(after, before[i]).map { $0 - $1 } == [0, 0, 0, 0, 1, 0], "b alone hears it")
             #expect(world.said(i, as: "a") == [id(1)] && world.said(i, as: "b") == [id(1)])
             #expect(world.said(i, as: "c").isEmpty && world.said(i, as: nil).isEmpty && world.unread(i, "c") == 0)
-            #expect(world.ask(i, .events(.event(id: id(1)))).status == 404)
-            #expect(world.ask(i, .events(.newest(.init(limit: 10)))).list.isEmpty)
-            #expect(world.ask(i, .events(.inScope("x", .init(limit: 10)))).list.isEmpty)
-            #expect(world.ask(i, .events(.onTopic("Messages", .init(limit: 10)))).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 404)
+            #expect(world.ask(i, .get("/api/events?limit=10")).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/scope/x?limit=10")).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/topic/Messages?limit=10")).list.isEmpty)
             #expect(world.history(i).isEmpty)
-            #expect(world.chats(i, .markRead(chat: "c", message: id(1)), by: "c").status == 404)
+            #expect(world.chats(i, .post("/api/chats/c/messages/\(id(1))/read"), by: "c").status == 404)
         }
         // Two agents with one wish share no channel.
         #expect(world.tuned[0][SessionID(4)] != world.tuned[0][SessionID(5)])
@@ -104,7 +102,7 @@ struct ChatStreamTests {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: nil)
         #expect(world.messages(1, at: 0).last?["message"].map { "\($0)".contains("say who you are") } ?? false)
-        world.give(.request(RequestID(9), .events(.stream(wishFor(nil))), by: .local), [], to: 0)
+        world.give(.request(RequestID(9), stream(for: nil), by: .local), [], to: 0)
         #expect(world.answers(0, to: 9).last?.status == 403)
         world.say(1, #"{"type":"identify","agent":"a"}"#, to: 0)
         for (wish, part) in [
@@ -139,7 +137,7 @@ struct ChatStreamTests {
         world.say(1, #"{"type":"identify","agent":"b"}"#, to: 0)
         world.speak(0, "a", 4)
         #expect(world.shownMessages(1, at: 0) == [id(2), id(4)])
-        _ = world.chats(0, .delete("c"), by: "a")
+        _ = world.chats(0, .delete("/api/chats/c"), by: "a")
         #expect(world.speak(0, "a", 5).status == 404)
     }
 
@@ -177,9 +175,7 @@ struct ChatStreamTests {
         world.deliver()
         #expect(world.shownMessages(2, at: 2).last == id(8) && world.shownMessages(3, at: 2).last == id(6))
         // All that is kept, on an event stream.
-        var wish = wishFor("b")
-        wish.cursor = "earliest"
-        world.give(.request(RequestID(9), .events(.stream(wish)), by: .local), [], to: 1)
+        world.give(.request(RequestID(9), stream(for: "b", cursor: "earliest"), by: .local), [], to: 1)
         world.deliver()
         let all = world.messages(9, at: 1).compactMap { $0["topic"] == nil ? nil : $0["id"] as? String }
         #expect(all.count == 6 && Set(all) == Set([1, 2, 3, 5, 6, 8].map(id)))

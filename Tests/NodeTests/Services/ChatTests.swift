@@ -33,7 +33,7 @@ struct ChatTests {
         let body =
             #"{"id":"a/b","chat_type":"group","created_by":"ada","participants":["bob","ada"],"topic":"plans","#
             + #""access_rights":{"bob":"admin"}}"#
-        let made = world.chats(0, .create, body)
+        let made = world.chats(0, .post("/api/chats"), body)
         #expect(made.status == 201 && !made.stamp.isEmpty && !made.clock.isEmpty, "\(made.text)")
         let chat = made.object
         #expect(chat["id"] as? String == "a/b" && chat["chat_type"] as? String == "group")
@@ -42,9 +42,9 @@ struct ChatTests {
         #expect(chat["access_rights"] as? [String: String] == ["ada": "owner", "bob": "admin"])
         #expect(chat["created_at"] as? String == chat["last_activity"] as? String)
         world.deliver()
-        #expect(world.chats(1, .chat("a/b")).text == made.text)
-        #expect(world.chats(1, .create, body).status == 200, "again it is the same")
-        #expect(world.chats(1, .create, body.replacing("\"ada\",\"part", with: "\"bob\",\"part")).status == 409)
+        #expect(world.chats(1, .get("/api/chats/\("a/b")")).text == made.text)
+        #expect(world.chats(1, .post("/api/chats"), body).status == 200, "again it is the same")
+        #expect(world.chats(1, .post("/api/chats"), body.replacing("\"ada\",\"part", with: "\"bob\",\"part")).status == 409)
         let told = world.told(1)
         #expect(told.count == 1 && told[0]["eventType"] as? String == "ChatCreated")
         #expect(told[0]["chatId"] as? String == "a/b" && told[0]["creatorId"] as? String == "ada")
@@ -71,12 +71,12 @@ struct ChatTests {
             (#"{"chat_type":"private","id":"c","created_by":"x","participants":["owner"]}"#, 400, "id: "),
             (#"{"chat_type":"group","id":"c","created_by":"x"}"#, 409, "made by owner"),
         ] {
-            let answer = world.chats(0, .create, body)
+            let answer = world.chats(0, .post("/api/chats"), body)
             #expect(answer.status == status && answer.message.contains(part), "\(body): \(answer.text)")
         }
-        #expect(world.chats(0, .create, by: "owner", #"{"chat_type":"group","created_by":"x"}"#).status == 403)
-        #expect(world.chats(0, .chat("nowhere")).status == 404)
-        #expect(world.chats(0, .post(chat: "nowhere"), by: "x", #"{"content":1}"#).status == 404)
+        #expect(world.chats(0, .post("/api/chats"), by: "owner", #"{"chat_type":"group","created_by":"x"}"#).status == 403)
+        #expect(world.chats(0, .get("/api/chats/nowhere")).status == 404)
+        #expect(world.chats(0, .post("/api/chats/nowhere/messages"), by: "x", #"{"content":1}"#).status == 404)
         #expect(world.told().count == 1)
     }
 
@@ -105,9 +105,9 @@ struct ChatTests {
                     case 4: world.remove(0, "other", by: who)
                     case 5: world.setRole(0, "other", "admin", by: who)
                     case 6: world.setRole(0, "admin", "guest", by: who)
-                    case 7: world.chats(0, .patch("c"), by: who, #"{"topic":"new"}"#)
+                    case 7: world.chats(0, .patch("/api/chats/c"), by: who, #"{"topic":"new"}"#)
                     case 8: world.setRole(0, "member", "owner", by: who)
-                    default: world.chats(0, .delete("c"), by: who)
+                    default: world.chats(0, .delete("/api/chats/c"), by: who)
                     }
                 #expect(
                     isAllowed ? answer.status < 300 : answer.status == 403,
@@ -123,7 +123,7 @@ struct ChatTests {
             world.rights() == [
                 "other": "owner", "owner": "admin", "admin": "admin", "member": "member", "guest": "guest",
             ])
-        #expect(world.chats(0, .delete("c")).status == 204)
+        #expect(world.chats(0, .delete("/api/chats/c")).status == 204)
     }
 
     @Test("Joining, leaving and coming back; nobody removes the owner, and who was removed needs somebody")
@@ -161,9 +161,9 @@ struct ChatTests {
             world.now = world.now.advanced(milliseconds: 10)
             _ = world.setRole(0, agent, agent == "c" ? "guest" : nil, by: agent)
         }
-        #expect(world.chats(0, .chat("c")).object["acting_admin"] == nil)
+        #expect(world.chats(0, .get("/api/chats/c")).object["acting_admin"] == nil)
         #expect(world.remove(0, "o", by: "o").status == 204)
-        let chat = world.chats(0, .chat("c")).object
+        let chat = world.chats(0, .get("/api/chats/c")).object
         #expect(chat["acting_admin"] as? String == "b", "the guest has been here longer")
         #expect(world.rights() == ["a": "member", "b": "admin", "c": "guest"])
         #expect(
@@ -180,27 +180,27 @@ struct ChatTests {
         var world = NodeWorld.linked(2)
         world.introduce(["a", "b", "eve"])
         world.unlink(0, 1)
-        let first = world.chats(0, .create, by: "a", #"{"chat_type":"private","participants":["b"]}"#)
-        let second = world.chats(1, .create, by: "b", #"{"chat_type":"private","participants":["b","a"]}"#)
+        let first = world.chats(0, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#)
+        let second = world.chats(1, .post("/api/chats"), by: "b", #"{"chat_type":"private","participants":["b","a"]}"#)
         #expect(first.status == 201 && second.status == 201 && first.id == second.id)
         let id = first.id
         world.speak(0, "a", 1, in: id)
         world.speak(1, "b", 2, in: id)
         world.link(0, 1)
         for i in 0..<2 {
-            #expect(Set(world.said(i, as: "a", in: id)) == [NodeCoreTests.id(1), NodeCoreTests.id(2)])
-            #expect(world.chats(i, .create, by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200)
-            #expect(world.chats(i, .chat(id), by: "eve").status == 403)
-            #expect(world.chats(i, .chats(agent: nil, before: nil, limit: 9), by: "eve").list.isEmpty)
+            #expect(Set(world.said(i, as: "a", in: id)) == [NodeTests.id(1), NodeTests.id(2)])
+            #expect(world.chats(i, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200)
+            #expect(world.chats(i, .get("/api/chats/\(id)"), by: "eve").status == 403)
+            #expect(world.chats(i, .get("/api/chats?limit=9"), by: "eve").list.isEmpty)
             #expect(world.page(i, as: "eve", in: id).status == 403)
-            #expect(world.chats(i, .setMember(chat: id, agent: "eve"), by: "a").status == 403)
-            #expect(world.chats(i, .setMember(chat: id, agent: "eve"), by: "eve").status == 403)
-            #expect(world.chats(i, .removeMember(chat: id, agent: "b"), by: "a").status == 403)
-            #expect(world.chats(i, .setMember(chat: id, agent: "b"), by: "a", #"{"role":"guest"}"#).status == 403)
+            #expect(world.chats(i, .put("/api/chats/\(id)/members/eve"), by: "a").status == 403)
+            #expect(world.chats(i, .put("/api/chats/\(id)/members/eve"), by: "eve").status == 403)
+            #expect(world.chats(i, .delete("/api/chats/\(id)/members/b"), by: "a").status == 403)
+            #expect(world.chats(i, .put("/api/chats/\(id)/members/b"), by: "a", #"{"role":"guest"}"#).status == 403)
         }
-        #expect(world.chats(0, .removeMember(chat: id, agent: "b"), by: "b").status == 204)
+        #expect(world.chats(0, .delete("/api/chats/\(id)/members/b"), by: "b").status == 204)
         #expect(world.speak(0, "b", in: id).status == 403)
-        #expect(world.chats(0, .create, by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200)
+        #expect(world.chats(0, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200)
         #expect(world.speak(0, "b", in: id).status == 201, "who had left was brought back")
     }
 
@@ -213,35 +213,35 @@ struct ChatTests {
             world.group(0, "g\(n)", [n % 2 == 0 ? "a" : "b"], join: n == 1 ? "invite" : "open")
         }
         func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["id"] as? String } }
-        #expect(ids(world.chats(0, .chats(agent: nil, before: nil, limit: 10))) == ["g4", "g3", "g2", "g1", "g0"])
-        #expect(ids(world.chats(0, .chats(agent: nil, before: "g3", limit: 2))) == ["g2", "g1"])
-        #expect(ids(world.chats(0, .chats(agent: "a", before: nil, limit: 10))) == ["g4", "g2", "g0"])
-        #expect(ids(world.chats(0, .chats(agent: "a", before: "g4", limit: 1))) == ["g2"])
-        #expect(ids(world.chats(0, .chats(agent: nil, before: nil, limit: 10), by: "a")) == ["g4", "g3", "g2", "g0"])
-        #expect(world.chats(0, .chats(agent: nil, before: "x", limit: 10)).status == 404)
-        #expect(world.chats(0, .chats(agent: "x", before: nil, limit: 10)).status == 404)
-        #expect(world.chats(0, .delete("g2"), by: "a").status == 204)
-        #expect(ids(world.chats(0, .chats(agent: "a", before: nil, limit: 10))) == ["g4", "g0"])
+        #expect(ids(world.chats(0, .get("/api/chats?limit=10"))) == ["g4", "g3", "g2", "g1", "g0"])
+        #expect(ids(world.chats(0, .get("/api/chats?before=g3&limit=2"))) == ["g2", "g1"])
+        #expect(ids(world.chats(0, .get("/api/chats?agent=a&limit=10"))) == ["g4", "g2", "g0"])
+        #expect(ids(world.chats(0, .get("/api/chats?agent=a&before=g4&limit=1"))) == ["g2"])
+        #expect(ids(world.chats(0, .get("/api/chats?limit=10"), by: "a")) == ["g4", "g3", "g2", "g0"])
+        #expect(world.chats(0, .get("/api/chats?before=x&limit=10")).status == 404)
+        #expect(world.chats(0, .get("/api/chats?agent=x&limit=10")).status == 404)
+        #expect(world.chats(0, .delete("/api/chats/g2"), by: "a").status == 204)
+        #expect(ids(world.chats(0, .get("/api/chats?agent=a&limit=10"))) == ["g4", "g0"])
         #expect(world.told().last?["eventType"] as? String == "ChatDeleted")
         world.speak(0, "a", 1, in: "g4")
         world.group(0, "g2", ["a"])
         #expect(world.said(as: "a", in: "g2").isEmpty, "made anew, it has none of what was said before")
-        #expect(world.nodes[0].services.chats.index.count == 5 && world.metric(0, "chats") == 5)
+        #expect(world.nodes[0].core.service(Chats.self).index.count == 5 && world.metric(0, "chats") == 5)
     }
 
     @Test("What a chat says of itself is changed by a patch")
     func patched() {
         var world = Self.world()
-        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"new"}"#)
-        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":"secret","join":"invite"}"#)
-        var chat = world.chats(0, .chat("c")).object
+        _ = world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"topic":"new"}"#)
+        _ = world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"topic":"secret","join":"invite"}"#)
+        var chat = world.chats(0, .get("/api/chats/c")).object
         #expect(chat["topic"] as? String == "secret")
         #expect(chat["join"] as? String == "invite")
-        _ = world.chats(0, .patch("c"), by: "owner", #"{"topic":null}"#)
-        chat = world.chats(0, .chat("c")).object
+        _ = world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"topic":null}"#)
+        chat = world.chats(0, .get("/api/chats/c")).object
         #expect(chat["topic"] is NSNull)
-        #expect(world.chats(0, .patch("c"), by: "owner", #"{"join":"x"}"#).status == 400)
-        #expect(world.chats(0, .patch("c"), by: "owner", "{}").status == 200)
+        #expect(world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"join":"x"}"#).status == 400)
+        #expect(world.chats(0, .patch("/api/chats/c"), by: "owner", "{}").status == 200)
         let told = world.told().filter { $0["eventType"] as? String == "ChatUpdated" }
         #expect(told.map { $0["change"] as? String } == ["topic_changed", "topic_changed", "topic_changed"])
         #expect(told[0]["topic"] as? String == "new" && told[0]["by"] as? String == "owner")

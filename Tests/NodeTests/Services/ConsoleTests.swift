@@ -52,7 +52,7 @@ struct TraceTests {
             try event("a", at: 1_000, below: ["c"]), try event("b", at: 1_500, below: ["gone", "a"]),
             try event("c", at: 3_000, below: ["b"]),
         ]
-        let root = try #require(TraceTree("t", events).json()["rootNode"])
+        let root = try #require(TraceTree("t", events).json["rootNode"])
         #expect(root["id"] == .string("a") && root["duration"] == .number(2_000))
         let child = try #require(root["children"]?.elements?.first)
         #expect(child["id"] == .string("b") && child["children"]?.elements?.first?["id"] == .string("c"))
@@ -60,10 +60,10 @@ struct TraceTests {
 
     @Test("Several events without a parent have the trace above them, and a long chain stays readable")
     func roots() throws {
-        let two = TraceTree("t", [try event("a", at: 1), try event("b", at: 2)]).json()
+        let two = TraceTree("t", [try event("a", at: 1), try event("b", at: 2)]).json
         #expect(two["rootNode"]?["type"] == .string("trace") && two["rootNode"]?["children"]?.elements?.count == 2)
         let chain = try (0..<1_000).map { try event("\($0)", at: UInt64($0), below: ["\(max($0, 1) - 1)"]) }
-        #expect((try? JSONValue(TraceTree("t", chain).json().encoded())) != nil)
+        #expect((try? JSONValue(TraceTree("t", chain).encoded())) != nil)
     }
 
     @Test("For OpenTelemetry, ids are hexadecimal digits and parents are named")
@@ -71,7 +71,7 @@ struct TraceTests {
         let trace = "0190b5e2-7c1a-4d3e-9f00-000000000008"
         let tree = TraceTree(trace, [try event("a", at: 1), try event("b", at: 2, below: ["a"])])
         let spans = try #require(
-            tree.otlp["resourceSpans"]?.elements?.first?["scopeSpans"]?.elements?.first?["spans"]?.elements)
+            tree.resourceSpans.first?["scopeSpans"]?.elements?.first?["spans"]?.elements)
         #expect(spans.map { $0["traceId"] } == Array(repeating: .string("0190b5e27c1a4d3e9f00000000000008"), count: 2))
         #expect(spans[1]["parentSpanId"] == spans[0]["spanId"] && spans[0]["parentSpanId"] == .string(""))
         #expect(spans[1]["startTimeUnixNano"] == .string("2000000"))

@@ -1,23 +1,23 @@
-import Kit
 import CRDT
-import Foundation
+import Kit
 import Testing
 
 @testable import Context
 @testable import Engine
+@testable import JSON
 @testable import NodeCore
 
 extension NodeWorld {
     /// Asks a node, and waits for the node that decides.
-    fileprivate mutating func decided(_ i: Int, _ request: ContextRequest, _ body: String = "") -> Answer {
+    fileprivate mutating func decided(_ i: Int, _ request: Request, _ body: String = "") -> Answer {
         forget(i, 7)
-        give(.request(RequestID(7), .context(request), by: .local), Array(body.utf8), to: i)
+        give(.request(RequestID(7), request, by: .local), Array(body.utf8), to: i)
         for _ in 0..<400 where answers(i).isEmpty { run(milliseconds: 20) }
         return answers(i).last ?? Answer(status: 0, text: "no answer", tick: nil)
     }
 
     fileprivate mutating func read(_ i: Int, _ key: String) -> Answer {
-        ask(i, .context(.value(namespace: "a", key: key)))
+        ask(i, .get("/api/context/a/\(key)"))
     }
 }
 
@@ -25,8 +25,9 @@ extension NodeWorld {
 struct ContextConditionTests {
     private var world = NodeWorld.linked(3)
 
-    private func condition(match: String? = nil, noneMatch: String? = nil) -> ContextCondition? {
-        ContextCondition(match: match, noneMatch: noneMatch)
+    private func conditional(_ method: Method, _ key: String, match: String? = nil, noneMatch: String? = nil) -> Request {
+        let headers = ["If-Match": match, "If-None-Match": noneMatch].compactMapValues { $0 }
+        return .make(method, "/api/context/a/\(key)", headers: headers)
     }
 
     @Test("Of several nodes that want to make a key, one does")
@@ -34,7 +35,7 @@ struct ContextConditionTests {
         for key in ["x", "y", "z"] {
             let made = (0..<3).map { i in
                 world.decided(
-                    i, .set(namespace: "a", key: key, condition(noneMatch: "*")), #"{"value":\#(i)}"#
+                    i, conditional(.put, key, noneMatch: "*"), #"{"value":\#(i)}"#
                 ).status
             }
             #expect(made == [201, 412, 412], "whichever node decides")
@@ -44,9 +45,9 @@ struct ContextConditionTests {
 
     @Test("A counter that all nodes raise loses no step")
     mutating func count() {
-        var tag = world.decided(0, .set(namespace: "a", key: "n", condition(noneMatch: "*")), #"{"value":0}"#).tag
+        var tag = world.decided(0, conditional(.put, "n", noneMatch: "*"), #"{"value":0}"#).tag
         for step in 1...9 {
-            let request = ContextRequest.set(namespace: "a", key: "n", condition(match: "\"\(tag)\""))
+            let request = conditional(.put, "n", match: "\"\(tag)\"")
             let written = world.decided(step % 3, request, #"{"value":\#(step)}"#)
             #expect(written.status == 200 && written.tag != tag)
             let late = world.decided((step + 1) % 3, request, #"{"value":-1}"#)
@@ -54,24 +55,24 @@ struct ContextConditionTests {
             tag = written.tag
         }
         #expect(world.read(1, "n").object["value"] as? Int == 9)
-        #expect(world.decided(2, .value(namespace: "a", key: "n", condition(noneMatch: "W/\"\(tag)\""))).status == 304)
-        #expect(world.decided(2, .delete(namespace: "a", key: "n", condition(match: "\"x\""))).status == 412)
-        #expect(world.decided(2, .delete(namespace: "a", key: "n", condition(match: "*"))).status == 204)
+        #expect(world.decided(2, conditional(.get, "n", noneMatch: "W/\"\(tag)\"")).status == 304)
+        #expect(world.decided(2, conditional(.delete, "n", match: "\"x\"")).status == 412)
+        #expect(world.decided(2, conditional(.delete, "n", match: "*")).status == 204)
         #expect(
-            world.decided(1, .patch(namespace: "a", key: "n", condition(match: "*")), #"{"value":1}"#).status == 412)
-        #expect(world.decided(1, .set(namespace: "a", key: "n", condition(match: "n")), #"{"value":1}"#).status == 400)
+            world.decided(1, conditional(.patch, "n", match: "*"), #"{"value":1}"#).status == 412)
+        #expect(world.decided(1, conditional(.put, "n", match: "n"), #"{"value":1}"#).status == 400)
     }
 
     @Test("A key that expires is gone everywhere at once, and its removal is in the history")
     mutating func expiry() {
         let body = #"{"value":1,"ttl_ms":5000}"#
-        let made = world.ask(0, .context(.set(namespace: "a", key: "k")), body)
+        let made = world.ask(0, .put("/api/context/a/k"), body)
         #expect(made.object["expires_at"] is String)
-        _ = world.ask(1, .context(.set(namespace: "a", key: "kept")), body)
-        _ = world.ask(1, .context(.set(namespace: "a", key: "longer")), body)
+        _ = world.ask(1, .put("/api/context/a/kept"), body)
+        _ = world.ask(1, .put("/api/context/a/longer"), body)
         world.deliver()
-        _ = world.ask(2, .context(.set(namespace: "a", key: "kept")), #"{"value":2}"#)
-        _ = world.ask(2, .context(.patch(namespace: "a", key: "longer")), #"{"value":2,"ttl_ms":60000}"#)
+        _ = world.ask(2, .put("/api/context/a/kept"), #"{"value":2}"#)
+        _ = world.ask(2, .patch("/api/context/a/longer"), #"{"value":2,"ttl_ms":60000}"#)
         world.run(milliseconds: 4_000)
         #expect(world.read(1, "k").status == 200)
         world.run(milliseconds: 1_100)
@@ -81,7 +82,7 @@ struct ContextConditionTests {
             #expect(world.read(i, "longer").status == 200)
         }
         world.run(milliseconds: 2_000)
-        let told = world.ask(0, .context(.history(namespace: "a", key: "k", .init(limit: 9)))).list
+        let told = world.ask(0, .get("/api/context/a/history?key=k&limit=9")).list
         #expect(told.compactMap { $0["action"] as? String } == ["expire", "set"], "one node removes it")
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context/a") == 2)
         #expect(world.nodes[1].engine.documents.fieldCount(of: "context-expiry/a") == 1)

@@ -1,39 +1,29 @@
 import Foundation
 import Gossip
 import Testing
-@testable import Events
 
-@testable import Kit
-@testable import Chats
 @testable import Context
 @testable import Engine
+@testable import Events
 @testable import JSON
+@testable import Kit
 @testable import NodeCore
-@testable import SoormaEvents
-@testable import SoormaMemory
-@testable import SoormaRegistry
 
 extension NodeWorld {
-    fileprivate mutating func context(_ i: Int, _ request: ContextRequest, by agent: String? = nil, _ body: String = "")
-        -> Answer
-    {
-        ask(i, .context(request), by: agent, body)
-    }
-
     fileprivate mutating func set(
-        _ i: Int, _ key: String, _ value: String, in namespace: String = "global", by agent: String? = "ada"
+        _ i: Int, _ key: String, _ value: String, in namespace: String = "global", by agent: Name? = "ada"
     ) -> Answer {
-        context(i, .set(namespace: namespace, key: key), by: agent, #"{"value":\#(value)}"#)
+        ask(i, .put("/api/context/\(namespace)/\(key)"), by: agent, #"{"value":\#(value)}"#)
     }
 
     fileprivate mutating func get(_ i: Int, _ key: String, in namespace: String = "global") -> Answer {
-        context(i, .value(namespace: namespace, key: key))
+        ask(i, .get("/api/context/\(namespace)/\(key)"))
     }
 
     fileprivate mutating func keys(
         _ i: Int, in namespace: String = "global", after: String? = nil, limit: Int = 100
     ) -> [String] {
-        context(i, .entries(namespace: namespace, after: after, limit: limit, withValues: false)).list.compactMap {
+        ask(i, .get("/api/context/\(namespace)?values=false", query: ["after": after, "limit": limit])).list.compactMap {
             $0["key"] as? String
         }
     }
@@ -41,7 +31,7 @@ extension NodeWorld {
     fileprivate mutating func changes(
         _ i: Int, of key: String? = nil, in namespace: String = "global", limit: Int = 100, before: String? = nil
     ) -> [[String: Any]] {
-        context(i, .history(namespace: namespace, key: key, .init(limit: limit, before: before))).list
+        ask(i, .get("/api/context/\(namespace)/history", query: ["key": key, "limit": limit, "before": before])).list
     }
 }
 
@@ -62,9 +52,8 @@ struct ContextTests {
         _ = world.set(0, "sea", "{\"looks\":[\"Blue\",\"deep blue\"]}")
         _ = world.set(0, "grass", "\"green\"")
         func find(_ i: Int, _ words: String) -> [String?] {
-            let request = ContextRequest.entries(
-                namespace: "global", words: words, after: nil, limit: 10, withValues: true)
-            return world.context(i, request).list.map { $0["key"] as? String }
+            let request = Request.get("/api/context/global?limit=10&values=true", query: ["q": words])
+            return world.ask(i, request).list.map { $0["key"] as? String }
         }
         world.deliver()
         for i in 0..<2 {
@@ -73,7 +62,7 @@ struct ContextTests {
             #expect(find(i, "red").isEmpty)
         }
         _ = world.set(1, "grass", "\"red\"")
-        _ = world.context(1, .delete(namespace: "global", key: "sea"), by: "ada")
+        _ = world.ask(1, .delete("/api/context/global/sea"), by: "ada")
         world.deliver()
         for i in 0..<2 { #expect(find(i, "red") == ["grass"] && find(i, "deep").isEmpty && find(i, "green").isEmpty) }
     }
@@ -88,23 +77,23 @@ struct ContextTests {
                 == #"{"key":"plan é/1","value":{"a":1.50,"b":[null]},"agent_name":"ada","timestamp":"\#(time)"}"#)
         later()
         #expect(world.get(1, "plan é/1").text == made.text)
-        let patch = ContextRequest.patch(namespace: "global", key: "plan é/1")
-        let patched = world.context(1, patch, by: "bob", #"{"value":{"a":null,"c":{"d":2}}}"#)
+        let patch = Request.patch("/api/context/global/\("plan é/1")")
+        let patched = world.ask(1, patch, by: "bob", #"{"value":{"a":null,"c":{"d":2}}}"#)
         #expect(patched.status == 200 && patched.object["agent_name"] as? String == "bob")
         #expect(patched.text.contains(#""value":{"b":[null],"c":{"d":2}}"#))
         later()
         #expect(world.set(0, "plan é/1", "null").status == 200, "null is a value")
         #expect(world.get(0, "plan é/1").text.contains(#""value":null"#))
         later()
-        let delete = ContextRequest.delete(namespace: "global", key: "plan é/1")
-        let deleted = world.context(1, delete, by: "bob")
+        let delete = Request.delete("/api/context/global/\("plan é/1")")
+        let deleted = world.ask(1, delete, by: "bob")
         #expect(deleted.status == 204 && !deleted.stamp.isEmpty)
         later()
         for i in 0...1 {
             #expect(world.get(i, "plan é/1").message == "no key plan é/1 in namespace global; PUT sets one")
-            #expect(world.context(i, delete).status == 404 && world.context(i, patch, #"{"value":1}"#).status == 404)
+            #expect(world.ask(i, delete).status == 404 && world.ask(i, patch, #"{"value":1}"#).status == 404)
             #expect(
-                world.context(i, .namespaces(after: nil, limit: 9)).text == #"[{"namespace":"global","keys":0}]"#)
+                world.ask(i, .get("/api/context?limit=9")).text == #"[{"namespace":"global","keys":0}]"#)
         }
     }
 
@@ -132,25 +121,23 @@ struct ContextTests {
         let sorted = names.sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) }
         #expect(world.keys(1).map { Array($0.utf8) } == sorted.map { Array($0.utf8) })
         #expect(world.keys(1, limit: 2) == ["Z", "a.b"] && world.keys(1, after: "a.b", limit: 2).first == "a/b")
-        let withValues = world.context(1, .entries(namespace: "b", after: nil, limit: 9, withValues: true)).list
+        let withValues = world.ask(1, .get("/api/context/b?limit=9&values=true")).list
         #expect(withValues.first?["value"] as? String == "v")
         #expect(world.keys(1, in: "nothing.here") == [])
-        let listed = world.context(1, .namespaces(after: "b", limit: 1)).list
+        let listed = world.ask(1, .get("/api/context?after=b&limit=1")).list
         #expect(listed.compactMap { $0["namespace"] as? String } == ["global"])
     }
 
     @Test("tells each change on the namespace's topic, in whichever way one listens")
     mutating func watching() {
-        var wish = StreamRequest()
-        wish.topic = Contexts.topic(of: "team.alpha")
-        world.give(.request(RequestID(50), .events(.stream(wish)), by: .local), [], to: 1)
+        world.begin(.get("/api/stream", query: ["topic": Contexts.topic(of: "team.alpha")]), at: 1, id: 50)
         #expect(world.streams[1] == [50])
         world.open(7, at: 1)
         world.say(7, #"{"type":"subscribe","filter":{"topic":"ContextEvents.>"}}"#, to: 1)
         _ = world.set(0, "k", #"{"n":1}"#, in: "team.alpha")
         _ = world.set(0, "k", "2", in: "other", by: nil)
         later()
-        _ = world.context(0, .delete(namespace: "team.alpha", key: "k"), by: "bob")
+        _ = world.ask(0, .delete("/api/context/team.alpha/k"), by: "bob")
         world.deliver()
         func events(_ session: UInt64) -> [[String: Any]] {
             world.heard[1][SessionID(session), default: []].flatMap { text -> [[String: Any]] in
@@ -179,7 +166,7 @@ struct ContextTests {
             _ = (world.set(n % 2, "k", "\(n)"), world.set(n % 2, "other", "\(n)"), world.set(0, "k", "0", in: "else"))
             later()
         }
-        _ = world.context(0, .patch(namespace: "global", key: "k"), #"{"value":{"a":1}}"#)
+        _ = world.ask(0, .patch("/api/context/global/k"), #"{"value":{"a":1}}"#)
         later()
         for i in 0...1 {
             #expect(world.changes(i).count == 11)
@@ -196,21 +183,21 @@ struct ContextTests {
             }
             #expect(world.changes(i, of: "nothing").isEmpty && world.changes(i, in: "nothing").isEmpty)
         }
-        let wrong = world.context(0, .history(namespace: "global", key: nil, .init(limit: 1, before: "x")))
+        let wrong = world.ask(0, .get("/api/context/global/history?limit=1&before=x"))
         #expect(wrong.status == 400 && wrong.message.contains("before"))
     }
 
     @Test("says who writes, once")
     mutating func writers() {
-        let request = ContextRequest.set(namespace: "global", key: "k")
-        let both = world.context(0, request, by: "ada", #"{"value":1,"agent_name":"ada"}"#)
+        let request = Request.put("/api/context/global/k")
+        let both = world.ask(0, request, by: "ada", #"{"value":1,"agent_name":"ada"}"#)
         #expect(both.object["agent_name"] as? String == "ada")
-        #expect(world.context(0, request, #"{"value":1,"agent_name":"eve"}"#).object["agent_name"] as? String == "eve")
-        let other = world.context(0, request, by: "ada", #"{"value":2,"agent_name":"eve"}"#)
+        #expect(world.ask(0, request, #"{"value":1,"agent_name":"eve"}"#).object["agent_name"] as? String == "eve")
+        let other = world.ask(0, request, by: "ada", #"{"value":2,"agent_name":"eve"}"#)
         #expect(other.status == 403 && other.message.hasPrefix("agent_name is eve, but the request comes from ada"))
-        #expect(world.context(0, request, by: "", #"{"value":2}"#).status == 400)
+        #expect(world.ask(0, request, by: "", #"{"value":2}"#).status == 400)
         #expect(
-            world.context(0, .delete(namespace: "global", key: "k"), by: String(repeating: "x", count: 1_025)).status
+            world.ask(0, .delete("/api/context/global/k"), by: Name(String(repeating: "x", count: 1_025))).status
                 == 400)
         #expect(world.get(0, "k").object["value"] as? Int == 1 && world.changes(0).count == 2)
     }
@@ -230,7 +217,7 @@ struct ContextTests {
         ])
     mutating func mistakes(namespace: String, key: String, body: String, message: String) {
         let before = world.nodes[0].engine.cluster.log.end
-        let answer = world.context(0, .set(namespace: namespace, key: key), by: "ada", body)
+        let answer = world.ask(0, .put("/api/context/\(namespace)/\(key)"), by: "ada", body)
         #expect(answer.status == 400 && answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
         #expect(world.nodes[0].engine.cluster.log.end == before)
     }
@@ -251,7 +238,10 @@ struct ContextTests {
         #expect(world.set(0, String(repeating: "k", count: 1_025), "1").status == 400)
         #expect(world.set(0, "k", "1", in: String(repeating: "n", count: 1_025)).status == 400)
         #expect(world.nodes[0].engine.cluster.log.end == before)
-        world.tamper(0) { ($0.services.context.maximumKeys, $0.services.context.maximumNamespaces) = (20, 2) }
+        world.tamper(0) {
+            let contexts = $0.services.directory[Contexts.self]
+            (contexts.service.maximumKeys, contexts.service.maximumNamespaces) = (20, 2)
+        }
         for n in 1..<20 { _ = world.set(0, "k\(n)", "1") }
         let full = world.set(0, "one more", "1")
         #expect(full.status == 507 && full.message.hasPrefix("namespace global has 20 keys"))
@@ -259,7 +249,7 @@ struct ContextTests {
         let crowded = world.set(0, "k", "2", in: "a third")
         #expect(crowded.status == 507 && crowded.message.hasPrefix("there are 2 namespaces"))
         #expect(world.metric(0, "context_refused_total") == 2 && world.metric(0, "context_namespaces") == 2)
-        _ = world.context(0, .delete(namespace: "global", key: "k7"))
+        _ = world.ask(0, .delete("/api/context/global/k7"))
         #expect(world.set(0, "one more", "1").status == 201)
     }
 
@@ -277,7 +267,7 @@ struct ContextTests {
         _ = world.set(0, "m", "4")
         world.healByMerging()
         for i in 0..<3 {
-            let listed = world.context(i, .namespaces(after: nil, limit: 9)).list
+            let listed = world.ask(i, .get("/api/context?limit=9")).list
             #expect(listed.compactMap { $0["namespace"] as? String } == ["alone", "global", "team"])
             #expect(world.get(i, "k").object["value"] as? Int == 1 && world.changes(i, of: "k").count == 1)
             #expect(world.get(i, "k", in: "alone").object["value"] as? Int == 3)

@@ -17,7 +17,7 @@ struct GroupStoreTests {
 
     private func post(_ world: inout StoreWorld, _ number: Int) {
         #expect(
-            world.ask(.events(.post), #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s"}"#)?.status == 201)
+            world.ask(.postEvent, #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s"}"#)?.status == 201)
     }
 
     /// Ids and attempts that a session got.
@@ -60,7 +60,7 @@ struct GroupStoreTests {
         consume(&world, 1)
         world.isPrompt = false
         world.give(
-            .request(RequestID(77), .events(.post), by: .local),
+            .request(RequestID(77), .postEvent, by: .local),
             #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s"}"#)
         world.give(.turnEnded)
         #expect(got(world, 1).isEmpty)

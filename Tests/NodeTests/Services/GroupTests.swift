@@ -4,13 +4,11 @@ import Testing
 
 @testable import Kit
 @testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
-@testable import SoormaMemory
 
 @Suite("A queue group")
 struct GroupTests {
@@ -37,7 +35,7 @@ struct GroupTests {
     }
 
     @Test("removes the receipts for an ended log after retention has dropped it, and keeps those for an unknown log")
-    func expiredReceipts() {
+    func expiredReceipts() throws {
         var it = GroupWorld(nodes: 2, replication: .init(retention: .init(entries: 40)))
         let (ended, unknown) = (it.world.nodes[1].engine.replica, ReplicaID(0xff))
         func hasReceipts(_ log: ReplicaID, at node: Int) -> Bool {
@@ -63,7 +61,9 @@ struct GroupTests {
         it.post(101, at: 0)
         it.run(1_000)
         for node in 0..<2 {
-            #expect(!hasReceipts(ended, at: node) && it.world.nodes[node].engine.isExpired(ended, 1))
+            var isExpired = false
+            try it.world.act(node) { isExpired = try $0.withTransaction(&$1) { Receipts.isExpired(ended, 1, $0) } }
+            #expect(!hasReceipts(ended, at: node) && isExpired)
             #expect(hasReceipts(unknown, at: node))
         }
         #expect(it.got.map(\.id) == it.posted)
@@ -247,7 +247,7 @@ struct GroupTests {
         }
         #expect(it.got.map(\.attempt) == [1, 2, 3])
         it.run(200)
-        let letters = it.world.ask(1, .events(.onTopic("dead-letter.g", .init(limit: 10)))).list
+        let letters = it.world.ask(1, .get("/api/events/topic/dead-letter.g?limit=10")).list
         #expect(letters.count == 1)
         #expect(letters.first?["correlation_id"] as? String == id(1))
         let data = letters.first?["data"] as? [String: Any]
@@ -266,18 +266,18 @@ struct GroupTests {
         it.post(1, at: 0)
         it.post(2, at: 0)
         it.run(20)
-        let answer = it.world.ask(2, .queues(.ack("g")), #"{"ids":["\#(id(1))","\#(id(7))"]}"#)
+        let answer = it.world.ask(2, .post("/api/groups/g/ack"), #"{"ids":["\#(id(1))","\#(id(7))"]}"#)
         #expect(answer.status == 200)
         #expect(answer.text == #"{"acked":1,"unknown":["\#(id(7))"]}"#)
-        #expect(it.world.ask(2, .queues(.nack("g")), #"{"id":"\#(id(2))","delay_ms":0}"#).status == 200)
+        #expect(it.world.ask(2, .post("/api/groups/g/nack"), #"{"id":"\#(id(2))","delay_ms":0}"#).status == 200)
         it.run(300)
         #expect(it.got.map(\.id) == [id(1), id(2), id(2)])
         #expect(it.open(2) == 1)
         // The place at the consumer is free again.
         #expect(it.world.metric(1, "group_held") == 1)
-        #expect(it.world.ask(0, .queues(.ack("x")), #"{"id":"\#(id(1))"}"#).status == 404)
-        #expect(it.world.ask(0, .queues(.ack("g")), "{}").status == 400)
-        #expect(it.world.ask(0, .queues(.ack("g")), #"{"id":7}"#).status == 400)
+        #expect(it.world.ask(0, .post("/api/groups/x/ack"), #"{"id":"\#(id(1))"}"#).status == 404)
+        #expect(it.world.ask(0, .post("/api/groups/g/ack"), "{}").status == 400)
+        #expect(it.world.ask(0, .post("/api/groups/g/ack"), #"{"id":7}"#).status == 400)
     }
 
     @Test("may be made at two sides of a partition, and is one when it heals")
@@ -319,7 +319,7 @@ struct GroupTests {
         it.consume(1, at: 0)
         it.post(6, at: 1)
         it.run(500)
-        #expect(it.got.map(\.id) == [NodeCoreTests.id(6)])
+        #expect(it.got.map(\.id) == [NodeTests.id(6)])
     }
 
     @Test("is deleted everywhere, and can be made anew with other options")
@@ -327,9 +327,9 @@ struct GroupTests {
         var it = GroupWorld(nodes: 2)
         it.consume(1, at: 0)
         it.run(50)
-        #expect(it.world.ask(1, .queues(.delete("g"))).status == 204)
+        #expect(it.world.ask(1, .delete("/api/groups/g")).status == 204)
         it.run(50)
-        #expect(it.world.ask(0, .queues(.group("g"))).status == 404)
+        #expect(it.world.ask(0, .get("/api/groups/g")).status == 404)
         #expect(it.said.contains { $0.contains(#""type":"left","group":"g""#) })
         it.post(1, at: 0)
         it.run(50)
@@ -340,7 +340,7 @@ struct GroupTests {
         it.run(50)
         #expect(it.got.map(\.id) == [id(2)])
         #expect(it.group(0)["max_attempts"] as? Int == 2)
-        #expect(it.world.ask(1, .queues(.delete("nobody"))).status == 404)
+        #expect(it.world.ask(1, .delete("/api/groups/nobody")).status == 404)
     }
 
     @Test("refuses who wants something else of it")
@@ -369,7 +369,7 @@ struct GroupTests {
         refused(
             #"{"type":"subscribe","group":"ä","filter":{"topic":"a"}}"#,
             because: "1 to 128 printable ASCII characters")
-        #expect(it.world.ask(0, .queues(.groups)).text.contains("\"max_attempts\":3"))
+        #expect(it.world.ask(0, .get("/api/groups")).text.contains("\"max_attempts\":3"))
     }
 
     @Test("serves SEMP events as well, and does not show its consumers what was not given to them")
@@ -435,7 +435,7 @@ struct GroupWeatherTests {
             #expect(group["pending"] as? Int == 0, "node \(node)")
             #expect(group["in_flight"] as? Int == 0, "node \(node)")
             #expect(it.world.metric(node, "group_held") == 0)
-            #expect(it.world.nodes[node].services.queues.groups["g"]?.backlog == nil)
+            #expect(it.world.nodes[node].core.service(Queues.self).groups["g"]?.backlog == nil)
         }
     }
 }

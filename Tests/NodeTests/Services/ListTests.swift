@@ -8,7 +8,6 @@ import Testing
 @testable import Events
 @testable import JSON
 @testable import NodeCore
-@testable import SoormaMemory
 
 @Suite("Lists of events")
 struct ListTests {
@@ -29,7 +28,7 @@ struct ListTests {
     }
 
     private mutating func page(_ i: Int, _ limit: Int, before: String? = nil) -> [String] {
-        world.ask(i, .events(.newest(.init(limit: limit, before: before)))).list.compactMap { $0["id"] as? String }
+        world.ask(i, .get("/api/events", query: ["limit": limit, "before": before])).list.compactMap { $0["id"] as? String }
     }
 
     @Test("come newest first by stamp, the same at every node")
@@ -37,7 +36,7 @@ struct ListTests {
         for i in 0...1 {
             #expect(page(i, 100) == order)
             #expect(page(i, 3) == Array(order.prefix(3)))
-            let stamps = world.ask(i, .events(.newest(.init(limit: 100)))).list.compactMap { $0["stamp"] as? String }
+            let stamps = world.ask(i, .get("/api/events?limit=100")).list.compactMap { $0["stamp"] as? String }
             #expect(stamps == stamps.sorted(by: >))
         }
     }
@@ -46,7 +45,7 @@ struct ListTests {
     mutating func paging(by field: String) {
         var (seen, before) = ([String](), String?.none)
         for _ in 0..<6 {
-            let list = world.ask(0, .events(.newest(.init(limit: 3, before: before)))).list
+            let list = world.ask(0, .get("/api/events?limit=3", query: ["before": before])).list
             seen += list.compactMap { $0["id"] as? String }
             before = list.last?[field] as? String ?? before
         }
@@ -56,7 +55,7 @@ struct ListTests {
 
     @Test("before a moment are those stamped before it")
     mutating func beforeMoment() {
-        let list = world.ask(0, .events(.newest(.init(limit: 100)))).list
+        let list = world.ask(0, .get("/api/events?limit=100")).list
         for (i, event) in list.enumerated() {
             let timestamp = event["timestamp"] as! String
             let expected = list[(i + 1)...].filter { ($0["timestamp"] as! String) < timestamp }.map {
@@ -78,9 +77,9 @@ struct ListTests {
         ])
     mutating func badBefore(before: String, message: String) {
         for request in [
-            AnyRequest.events(.newest(.init(limit: 9, before: before))),
-            .events(.inScope("ui", .init(limit: 9, before: before))),
-            .events(.inTrace("t1", .init(limit: 9, before: before))),
+            Request.get("/api/events?limit=9", query: ["before": before]),
+            .get("/api/events/scope/ui?limit=9", query: ["before": before]),
+            .get("/api/events/trace/t1?limit=9", query: ["before": before]),
         ] {
             let answer = world.ask(0, request)
             #expect(answer.status == 400)
@@ -90,16 +89,16 @@ struct ListTests {
 
     @Test("by scope or trace hold those alone, page alike, and nothing for a stranger")
     mutating func byScopeAndTrace() {
-        func ids(_ request: AnyRequest) -> [String] {
+        func ids(_ request: Request) -> [String] {
             var world = world
             return world.ask(1, request).list.compactMap { $0["id"] as? String }
         }
-        #expect(ids(.events(.inScope("third", .init(limit: 9)))) == [9, 6, 3].map(id))
-        #expect(ids(.events(.inScope("third", .init(limit: 1, before: id(9))))) == [id(6)])
-        #expect(ids(.events(.inTrace("t2", .init(limit: 9)))) == [10, 6, 2].map(id))
-        #expect(ids(.events(.inTrace("t2", .init(limit: 2)))) == [10, 6].map(id))
-        #expect(ids(.events(.inScope("Third", .init(limit: 9)))) == [])
-        #expect(ids(.events(.inTrace("third", .init(limit: 9)))) == [])
+        #expect(ids(.get("/api/events/scope/third?limit=9")) == [9, 6, 3].map(id))
+        #expect(ids(.get("/api/events/scope/third?limit=1", query: ["before": id(9)])) == [id(6)])
+        #expect(ids(.get("/api/events/trace/t2?limit=9")) == [10, 6, 2].map(id))
+        #expect(ids(.get("/api/events/trace/t2?limit=2")) == [10, 6].map(id))
+        #expect(ids(.get("/api/events/scope/Third?limit=9")) == [])
+        #expect(ids(.get("/api/events/trace/third?limit=9")) == [])
     }
 
     @Test(
@@ -112,21 +111,21 @@ struct ListTests {
     mutating func escapes(spelling: String, text: String) {
         let posted = world.post(
             0, id: id(50), "proposal", scope: spelling, trace: spelling, #"{"action":"\#(spelling)"}"#)
-        #expect(world.ask(0, .events(.inScope(text, .init(limit: 9)))).text == "[\(posted.text)]")
-        #expect(world.ask(0, .events(.inTrace(text, .init(limit: 9)))).text == "[\(posted.text)]")
+        #expect(world.ask(0, .get("/api/events/scope/\(text)?limit=9")).text == "[\(posted.text)]")
+        #expect(world.ask(0, .get("/api/events/trace/\(text)?limit=9")).text == "[\(posted.text)]")
         #expect(
-            world.ask(0, .events(.signal(scope: text, pattern: text, at: nil))).object["pattern"] as? String == text)
+            world.ask(0, .get("/api/signals/\(text)/\(text)")).object["pattern"] as? String == text)
         #expect(
-            world.ask(0, .events(.signals(scope: text, pattern: nil, minimumStrength: nil, at: nil))).list.count == 1)
+            world.ask(0, .get("/api/signals", query: ["scope": text])).list.count == 1)
     }
 
     @Test("do not have an event that nobody posted")
     mutating func missing() {
         for text in [id(99), "x", ""] {
-            let answer = world.ask(0, .events(.event(id: text)))
+            let answer = world.ask(0, .get("/api/events/\(text)"))
             #expect(answer.status == 404)
             #expect(answer.message.contains("no event"))
         }
-        #expect(world.ask(1, .events(.event(id: id(2).uppercased()))).id == id(2))
+        #expect(world.ask(1, .get("/api/events/\(id(2).uppercased())")).id == id(2))
     }
 }

@@ -4,7 +4,6 @@ import Testing
 @testable import Kit
 
 @testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Mailboxes
@@ -99,7 +98,7 @@ struct MailboxFaultTests {
         world.silent = [1]
         #expect(
             world.give(
-                .request(RequestID(5), .mailboxes(.take(agent: agent, type: nil, most: 9)), by: .local), [], to: 0)
+                .request(RequestID(5), .post("/api/bus/mailbox/\(agent)/take?max=9"), by: .local), [], to: 0)
                 == nil)
         world.deliver()
         for _ in 0..<6 { world.tick(0, afterMs: 1_000) }
@@ -120,10 +119,10 @@ struct MailboxFaultTests {
         }!
         _ = world.send(0, message(1, to: agent))
         world.deliver()
-        world.give(.request(RequestID(5), .mailboxes(.take(agent: agent, type: nil, most: 9)), by: .local), [], to: 0)
+        world.give(.request(RequestID(5), .post("/api/bus/mailbox/\(agent)/take?max=9"), by: .local), [], to: 0)
         world.give(.requestAbandoned(RequestID(5)), [], to: 0)
         world.deliver()
-        #expect(world.answers(0, to: 5).isEmpty && world.metric(0, "takes_waiting") == 0)
+        #expect(world.answers(0, to: 5).isEmpty && world.metric(0, "forwards_waiting") == 0)
         #expect(world.taken(1, agent) == [id(1)])
     }
 
@@ -134,7 +133,7 @@ struct MailboxFaultTests {
             _ = world.send(0, message(to: agent))
             world.deliver()
             let before = world.written(0)
-            let take = AnyRequest.mailboxes(.take(agent: agent, type: nil, most: 1))
+            let take = Request.post("/api/bus/mailbox/\(agent)/take?max=1")
             #expect(world.write(0, as: 9, take, "mem:2", "") == nil, "nobody has confirmed yet")
             for _ in 0..<100 where world.answers(0, to: 9).isEmpty { world.run(milliseconds: 20) }
             let answer = world.answers(0, to: 9).last
@@ -143,7 +142,7 @@ struct MailboxFaultTests {
             #expect(world.written(0) > before)
             world.forget(0, 9)
         }
-        #expect(world.write(0, .mailboxes(.take(agent: "p", type: nil, most: 1)), "mem:3", "")?.status == 409)
+        #expect(world.write(0, .post("/api/bus/mailbox/p/take?max=1"), "mem:3", "")?.status == 409)
     }
 
     @Test("A merge of states keeps waiting messages, and delivers no received message again")
@@ -192,44 +191,47 @@ struct MailboxFaultTests {
             }
             for number in 1...40 {
                 #expect(
-                    world.ask(.mailboxes(.postMessage), message(number, priority: number == 30 ? 9 : 5))?.status == 201)
+                    world.ask(.post("/api/bus/messages"), message(number, priority: number == 30 ? 9 : 5))?.status == 201)
                 world.pass(milliseconds: 20)
             }
-            #expect(world.ask(.mailboxes(.postMessage), message(41, to: "broadcast"))?.status == 201)
-            let taken = list(world.ask(.mailboxes(.take(agent: "bob", type: nil, most: 3)))?.text)
+            #expect(world.ask(.post("/api/bus/messages"), message(41, to: "broadcast"))?.status == 201)
+            let taken = list(world.ask(.post("/api/bus/mailbox/bob/take?max=3"))?.text)
             #expect(taken == [30, 1, 2].map { id($0) })
-            let before = world.ask(.mailboxes(.peek(agent: "bob", type: nil, most: 100)))?.text
-            let past = world.ask(.mailboxes(.history(agent: nil, since: nil, limit: 100)))?.text
+            let before = world.ask(.get("/api/bus/peek?agent=bob&max=100"))?.text
+            let past = world.ask(.get("/api/bus/history?limit=100"))?.text
             world.pass(milliseconds: 2_000, step: 50)
             for _ in 0..<2 {
                 try world.restart()
                 world.pass(milliseconds: 1_000, step: 50)
-                #expect(world.ask(.mailboxes(.peek(agent: "bob", type: nil, most: 100)))?.text == before)
-                #expect(world.ask(.mailboxes(.history(agent: nil, since: nil, limit: 100)))?.text == past)
-                #expect(world.ask(.mailboxes(.postMessage), message(1))?.status == 200, "its id is known")
+                #expect(world.ask(.get("/api/bus/peek?agent=bob&max=100"))?.text == before)
+                #expect(world.ask(.get("/api/bus/history?limit=100"))?.text == past)
+                #expect(world.ask(.post("/api/bus/messages"), message(1))?.status == 200, "its id is known")
             }
-            let rest = list(world.ask(.mailboxes(.take(agent: "bob", type: nil, most: 1_000)))?.text)
+            let rest = list(world.ask(.post("/api/bus/mailbox/bob/take?max=1000"))?.text)
             #expect(rest == ([3...29, 31...41].flatMap { Array($0) }).map { id($0) })
         }
     }
 
-    @Test("Frames of peers that make no sense are ignored and counted")
+    @Test("Malformed frames about a take are counted, and take nothing")
     func hostile() {
         var world = NodeWorld.linked(2)
+        _ = world.send(0, message(1))
+        world.deliver()
         let peer = world.nodes[1].engine.replica
-        var samples: [[UInt8]] = [[], [0], [0, 1, 200], [1, 1], [2], [3, 1], [1, 1, 1, 97, 255, 255, 3]]
+        var samples: [[UInt8]] = [[], [0], [0, 1, 200], [1, 1], [2], [3, 1, 0], [1, 1, 1, 97, 255, 255, 3]]
         var good: [UInt8] = []
         var read = VersionVector()
         read.advance(peer, to: 3)
-        MailboxFrame.ask(1, WantedMessages(agent: [97], type: .vote, most: 5), read: read, dropped: read).encode(
-            into: &good)
+        let take = Request.post("/api/bus/mailbox/bob/take?max=5")
+        let forwarded = ForwardFrame.Forwarded(
+            key: take.endpoint!.key, parameters: take.parameters, caller: world.nodes[1].engine.caller, body: [],
+            attachment: Array(#"{"agent":"bob","dropped":{}}"#.utf8), read: read)
+        ForwardFrame.request(1, forwarded).encode(into: &good)
         for end in 0..<good.count { samples.append(Array(good[..<end])) }
         for bytes in samples {
-            world.act(0) { core, reaction in
-                core.services.mailboxes.notice(.frame(MailboxFrame.type, from: peer, bytes), &core.engine, &reaction)
-                #expect(reaction.effects.count <= 1)
-            }
+            world.act(0) { core, reaction in core.services.dispatcher.receive(bytes, from: peer, &core.engine, &reaction) }
         }
-        #expect(world.metric(0, "mailbox_frames_bad_total") == samples.count)
+        #expect(world.metric(0, "forward_frames_bad_total") == samples.count)
+        #expect(world.peek(0) == [id(1)])
     }
 }

@@ -1,12 +1,10 @@
 import CRDT
 import Testing
 
-@testable import Kit
 @testable import Accounts
-@testable import Agents
-@testable import Chats
 @testable import Engine
 @testable import JSON
+@testable import Kit
 @testable import NodeCore
 @testable import Tasks
 @testable import Votes
@@ -21,11 +19,11 @@ extension NodeWorld {
     }
 
     fileprivate mutating func balance(_ agent: String, at i: Int = 0) -> Int? {
-        ask(i, .accounts(.account(agent))).object["balance"] as? Int
+        ask(i, .get("/api/accounts/\(agent)")).object["balance"] as? Int
     }
 
     fileprivate mutating func grant(_ agent: String, _ amount: Int, at i: Int = 0) {
-        let answer = ask(i, .accounts(.grant(agent)), "{\"amount\":\(amount)}")
+        let answer = ask(i, .post("/api/accounts/\(agent)/grants"), "{\"amount\":\(amount)}")
         #expect(answer.status == 200, "\(answer.text)")
     }
 }
@@ -44,7 +42,7 @@ struct MarketTests {
             let terms = "\"skills_required\":[\"sums\"],\"choose\":\"signals\",\"retry_ms\":0,\"max_attempts\":100"
             _ = world.postTask(0, id: "t\(number)", terms)
             for attempt in 0..<20 {
-                let task = world.ask(0, .tasks(.task("t\(number)"))).object
+                let task = world.ask(0, .get("/api/tasks/t\(number)")).object
                 guard let agent = (task["assigned_to"] as? [String])?.first, let token = task["token"] as? Int else {
                     world.run(milliseconds: 10)
                     continue
@@ -53,7 +51,7 @@ struct MarketTests {
                 if agent == "w0" { tries += 1 }
                 let fails = isBroken && agent == "w0" && tries % 2 == 1
                 let body = "{\"agent_id\":\"\(agent)\",\"token\":\(token)}"
-                #expect(world.taskAnswer(0, fails ? .fail("t\(number)") : .complete("t\(number)"), body).status == 200)
+                #expect(world.taskAnswer(0, .post("/api/tasks/t\(number)/\(fails ? "fail" : "complete")"), body).status == 200)
                 if !fails { break }
             }
         }
@@ -78,13 +76,13 @@ struct MarketTests {
         for agent in ["ada", "bob", "eve"] { world.introduce(agent, at: 0) }
         _ = world.postTask(0, terms)
         func bid(_ agent: String, _ world: inout NodeWorld) -> UInt16 {
-            world.ask(0, .tasks(.bid("t")), "{\"agent_id\":\"\(agent)\",\"price\":0}").status
+            world.ask(0, .post("/api/tasks/t/bids"), "{\"agent_id\":\"\(agent)\",\"price\":0}").status
         }
         #expect(bid("ada", &world) == 200 && bid("bob", &world) == 200)
         #expect(bid("eve", &world) == 403, "the task is not for her")
-        for agent in ["ada", "bob"] { #expect(world.ask(0, AgentRequest.retire(agent)).status < 300) }
+        for agent in ["ada", "bob"] { #expect(world.ask(0, .delete("/api/manifests/\(agent)")).status < 300) }
         world.run(milliseconds: 2_000)
-        #expect(world.ask(0, .tasks(.task("t"))).object["status"] as? String == "open")
+        #expect(world.ask(0, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
     @Test("Whoever has a name that no topic could have is paid, too")
@@ -92,9 +90,9 @@ struct MarketTests {
         world.introduce("Acme, Inc..*", at: 0)
         world.grant("boss", 9)
         let body = "{\"to\":\"Acme, Inc..*\",\"amount\":4}"
-        #expect(world.ask(0, .accounts(.transfer("boss")), body).status == 200)
+        #expect(world.ask(0, .post("/api/accounts/boss/transfers"), body).status == 200)
         #expect(world.balance("Acme, Inc..*") == 4 && world.balance("boss") == 5)
-        #expect(world.ask(0, .accounts(.statement("Acme, Inc..*", before: nil, limit: 10))).list.count == 1)
+        #expect(world.ask(0, .get("/api/accounts/\("Acme, Inc..*")/statement?limit=10")).list.count == 1)
     }
 
     @Test("A transfer that is sent twice while its credits are elsewhere is carried out once")
@@ -105,29 +103,29 @@ struct MarketTests {
         world.deliver()
         let body = Array("{\"to\":\"bob\",\"amount\":3,\"id\":\"\(id(1))\"}".utf8)
         for request: UInt64 in [50, 51] {
-            world.give(.request(RequestID(request), .accounts(.transfer("ada")), by: .local), body, to: 0)
+            world.give(.request(RequestID(request), .post("/api/accounts/ada/transfers"), by: .local), body, to: 0)
         }
         #expect(world.answers(0, to: 50).isEmpty, "it has to ask the other node")
         world.run(milliseconds: 3_000)
         #expect(world.answers(0, to: 50).map(\.status) == [200] && world.answers(0, to: 51).map(\.status) == [200])
         #expect((0..<2).map { world.balance("bob", at: $0) } == [3, 3])
         let other = "{\"to\":\"ada\",\"amount\":3,\"id\":\"\(id(1))\"}"
-        #expect(world.ask(0, .accounts(.transfer("bob")), other).status == 409, "the id is that of something else")
+        #expect(world.ask(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else")
     }
 
     @Test("Who does its own tasks gets no reputation for them")
     mutating func ownTasks() {
         _ = world.postTask(0)
-        let token = world.taskAnswer(0, .claim("t"), "{\"agent_id\":\"boss\"}").object["token"] as? Int ?? 0
-        #expect(world.taskAnswer(0, .complete("t"), "{\"agent_id\":\"boss\",\"token\":\(token)}").status == 200)
-        #expect(world.taskAnswer(0, .rate("t"), "{\"agent_id\":\"boss\",\"rating\":1}").status == 200)
-        #expect(world.taskAnswer(0, .reputation(agent: "boss")).object["score"] as? Int == 0)
+        let token = world.taskAnswer(0, .post("/api/tasks/t/claim"), "{\"agent_id\":\"boss\"}").object["token"] as? Int ?? 0
+        #expect(world.taskAnswer(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"boss\",\"token\":\(token)}").status == 200)
+        #expect(world.taskAnswer(0, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").status == 200)
+        #expect(world.taskAnswer(0, .get("/api/agents/boss/reputation")).object["score"] as? Int == 0)
     }
 }
 
 @Suite("Votes")
 struct VoteTests {
-    private static func state(_ results: [(node: UInt64, votes: [String: Int], atMs: Int)]) -> VoteState? {
+    private static func state(_ results: [(node: UInt64, votes: [String: Int], atMs: Int)]) throws -> VoteState? {
         var documents = DocumentMap()
         var time: UInt64 = 1_000
         func put(_ changes: [DocumentMap.Change]) {
@@ -141,28 +139,28 @@ struct VoteTests {
         let terms = """
             {"id":"v","created_by":"a","question":"?","options":["x","y"],"voters":[],"quorum":2,"deadline":"2026-01-01T00:00:00.000Z"}
             """
-        put([.create, .set(field: VoteState.termsField, value: Array(terms.utf8))])
+        put([.create, .set(field: VoteState.termsField.name, value: Array(terms.utf8))])
         for agent in ["a", "b", "c", "d", "e"] { put([.set(field: "ballot/\(agent)", value: Array("\"x\"".utf8))]) }
         for result in results {
             let ballots = result.votes.sorted { $0.key < $1.key }.map { ($0.key, JSONValue.number($0.value)) }
             let json = JSONValue.object([("ballots", .object(ballots)), ("at", .number(result.atMs))])
             put([.set(field: "result/\(ReplicaID(result.node))", value: json.encoded())])
         }
-        return VoteState("v", documents)
+        return try VoteState("v", documents)
     }
 
     @Test("Of several results that with more votes counts, then the earlier one; who is not in it was late")
     func results() throws {
-        let more = try #require(Self.state([(1, ["a": 0, "b": 0], 5), (2, ["c": 1, "d": 1, "e": 1], 9)]))
+        let more = try #require(try Self.state([(1, ["a": 0, "b": 0], 5), (2, ["c": 1, "d": 1, "e": 1], 9)]))
         #expect(more.outcome == "y" && more.late == ["a", "b"] && more.status == .decided)
-        let earlier = try #require(Self.state([(1, ["a": 0, "b": 0], 9), (2, ["c": 1, "d": 1], 5)]))
+        let earlier = try #require(try Self.state([(1, ["a": 0, "b": 0], 9), (2, ["c": 1, "d": 1], 5)]))
         #expect(earlier.outcome == "y" && earlier.late == ["a", "b", "e"])
-        let tie = try #require(Self.state([(1, ["a": 0, "b": 1], 9)]))
+        let tie = try #require(try Self.state([(1, ["a": 0, "b": 1], 9)]))
         #expect(tie.outcome == nil && tie.status == .undecided)
-        let few = try #require(Self.state([(1, ["a": 0], 9)]))
+        let few = try #require(try Self.state([(1, ["a": 0], 9)]))
         #expect(few.outcome == nil && few.json["undecided_by"]?.string == "quorum")
-        // What no node writes is ignored.
-        #expect(Self.state([(1, ["a": 7], 1 << 60)])?.status == .open)
+        // What no node writes is an error.
+        #expect(throws: NodeError.self) { try Self.state([(1, ["a": 7], 1 << 60)]) }
     }
 
     @Test("Only members see votes in their chat, and only who opened one cancels it")
@@ -170,14 +168,14 @@ struct VoteTests {
         var world = NodeWorld(clocksAheadMs: [0])
         for agent in ["ada", "bob", "eve"] { world.introduce(agent, at: 0) }
         let chat = "{\"id\":\"c\",\"chat_type\":\"group\",\"created_by\":\"ada\",\"participants\":[\"bob\"]}"
-        #expect(world.ask(0, .chats(.create), chat).status == 201)
+        #expect(world.ask(0, .post("/api/chats"), chat).status == 201)
         let vote = "{\"id\":\"v\",\"question\":\"?\",\"options\":[\"x\",\"y\"],\"chat_id\":\"c\"}"
-        #expect(world.ask(0, .votes(.open), by: "eve", vote).status == 403)
-        #expect(world.ask(0, .votes(.open), by: "ada", vote).status == 201)
-        #expect(world.ask(0, .votes(.vote("v", waitMs: 0)), by: "eve").status == 403)
-        #expect(world.ask(0, .votes(.votes(chat: nil, before: nil, limit: 10)), by: "eve").text == "[]")
-        #expect(world.ask(0, .votes(.votes(chat: nil, before: nil, limit: 10)), by: "bob").list.count == 1)
-        #expect(world.ask(0, .votes(.cancel("v")), by: "bob").status == 403)
-        #expect(world.ask(0, .votes(.cancel("v")), by: "ada").status == 200)
+        #expect(world.ask(0, .post("/api/votes"), by: "eve", vote).status == 403)
+        #expect(world.ask(0, .post("/api/votes"), by: "ada", vote).status == 201)
+        #expect(world.ask(0, .get("/api/votes/v"), by: "eve").status == 403)
+        #expect(world.ask(0, .get("/api/votes?limit=10"), by: "eve").text == "[]")
+        #expect(world.ask(0, .get("/api/votes?limit=10"), by: "bob").list.count == 1)
+        #expect(world.ask(0, .delete("/api/votes/v"), by: "bob").status == 403)
+        #expect(world.ask(0, .delete("/api/votes/v"), by: "ada").status == 200)
     }
 }

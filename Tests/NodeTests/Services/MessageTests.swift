@@ -4,7 +4,6 @@ import Testing
 @testable import Kit
 
 @testable import Gossip
-@testable import Kit
 @testable import Agents
 @testable import Engine
 @testable import Events
@@ -26,13 +25,13 @@ func message(
 }
 
 extension NodeWorld {
-    mutating func send(_ i: Int, _ message: String) -> Answer { ask(i, .mailboxes(.postMessage), message) }
+    mutating func send(_ i: Int, _ message: String) -> Answer { ask(i, .post("/api/bus/messages"), message) }
 
     /// Takes messages, and lets the world go on until the answer is there.
     mutating func take(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> Answer {
         let request = 1_000 + UInt64(replies[i].count)
         give(
-            .request(RequestID(request), .mailboxes(.take(agent: agent, type: type, most: max)), by: .local), [], to: i)
+            .request(RequestID(request), .post("/api/bus/mailbox/\(agent)/take", query: ["type": type, "max": max]), by: .local), [], to: i)
         for _ in 0..<200 where answers(i, to: request).isEmpty {
             deliver()
             if answers(i, to: request).isEmpty { run(milliseconds: 50) }
@@ -46,18 +45,17 @@ extension NodeWorld {
     }
 
     mutating func peek(_ i: Int, _ agent: String = "bob", max: Int = 2_000) -> [String] {
-        ids(ask(i, .mailboxes(.peek(agent: agent, type: nil, most: max))))
+        ids(ask(i, .get("/api/bus/peek", query: ["agent": agent, "max": max])))
     }
 
     mutating func count(_ i: Int, _ agent: String = "bob") -> Int {
-        ask(i, .mailboxes(.count(agent: agent, type: nil))).object["count"] as? Int ?? -1
+        ask(i, .get("/api/bus/count", query: ["agent": agent])).object["count"] as? Int ?? -1
     }
 
     mutating func history(_ i: Int, _ agent: String? = nil, since: String? = nil, limit: Int = 1_000) -> [String] {
-        ids(ask(i, .mailboxes(.history(agent: agent, since: since, limit: limit))))
+        ids(ask(i, .get("/api/bus/history", query: ["agent": agent, "since": since, "limit": limit])))
     }
 
-    func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["id"] as? String } }
 }
 
 @Suite("Direct messages")
@@ -153,11 +151,11 @@ struct MessageTests {
         #expect(world.send(0, message(1, disguised)).status == 201)
         world.deliver()
         for i in 0..<2 {
-            #expect(world.ask(i, .events(.newest(.init(limit: 10)))).list.isEmpty)
-            #expect(world.ask(i, .events(.inScope("ui", .init(limit: 10)))).list.isEmpty)
-            #expect(world.ask(i, .events(.inTrace("t", .init(limit: 10)))).list.isEmpty)
-            #expect(world.ask(i, .events(.onTopic("t", .init(limit: 10)))).list.isEmpty)
-            #expect(world.ask(i, .events(.event(id: id(1)))).status == 404)
+            #expect(world.ask(i, .get("/api/events?limit=10")).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/scope/ui?limit=10")).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/trace/t?limit=10")).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/topic/t?limit=10")).list.isEmpty)
+            #expect(world.ask(i, .get("/api/events/\(id(1))")).status == 404)
             #expect(world.broadcasts[i].isEmpty && world.sent[i].isEmpty)
             #expect(world.strengths(i).isEmpty)
         }
@@ -217,7 +215,7 @@ struct MessageTests {
         for i in 0..<2 {
             let all = world.peek(i)
             #expect(all.count == 1_000 && all.first == id(204) && all.last == id(1_203))
-            let stats = world.ask(i, .mailboxes(.stats)).object
+            let stats = world.ask(i, .get("/api/bus/stats")).object
             #expect(stats["dropped"] as? Int == 203 && stats["mailboxes"] as? Int == 1)
         }
         #expect(world.taken(0, max: 1_000).count == 1_000)
@@ -243,14 +241,14 @@ struct MessageTests {
             #expect(world.history(i, limit: 2) == [3, 4].map { id($0) })
             #expect(world.history(i, since: id(2)) == [3, 4].map { id($0) })
             #expect(world.history(i, "bob", since: id(1), limit: 1) == [id(2)])
-            #expect(world.ids(world.ask(i, .mailboxes(.conversation("x", limit: 100)))) == [1, 2, 4].map { id($0) })
-            let stats = world.ask(i, .mailboxes(.stats)).object
+            #expect(world.ids(world.ask(i, .get("/api/bus/conversation/x?limit=100"))) == [1, 2, 4].map { id($0) })
+            let stats = world.ask(i, .get("/api/bus/stats")).object
             #expect(stats["messages"] as? Int == 4)
             #expect((stats["by_type"] as? [String: Int]) == ["notification": 4])
             let agents = stats["by_agent"] as? [String: [String: Int]]
             #expect(agents?["eve"] == ["sent": 2, "received": 0] && agents?["ada"] == ["sent": 1, "received": 2])
         }
-        #expect(world.ask(0, .mailboxes(.history(agent: nil, since: "soon", limit: 1))).status == 400)
+        #expect(world.ask(0, .get("/api/bus/history?since=soon&limit=1")).status == 400)
     }
 
     @Test("reach connected agents at once and stay until taken")
@@ -278,9 +276,9 @@ struct MessageTests {
         var world = NodeWorld.linked(2)
         _ = world.send(0, message(1))
         world.deliver()
-        #expect(world.ask(1, .mailboxes(.closeMailbox(agent: "bob"))).status == 204)
+        #expect(world.ask(1, .delete("/api/bus/mailbox/bob")).status == 204)
         world.deliver()
-        #expect(world.ask(0, .mailboxes(.closeMailbox(agent: "bob"))).status == 404)
+        #expect(world.ask(0, .delete("/api/bus/mailbox/bob")).status == 404)
         _ = world.send(0, message(2))
         world.deliver()
         for i in 0..<2 { #expect(world.peek(i) == [id(2)]) }

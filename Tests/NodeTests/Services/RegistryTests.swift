@@ -15,19 +15,19 @@ import Testing
 struct RegistryTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func register(_ i: Int, _ body: String) -> Answer { world.ask(i, .register, body) }
+    private mutating func register(_ i: Int, _ body: String) -> Answer { world.ask(i, .post("/api/registry/agents"), body) }
 
     private mutating func names(
         _ i: Int, type: String? = nil, status: String? = nil, capability: String? = nil, after: String? = nil,
         limit: Int = 100
     ) -> [String] {
         world.ask(
-            i, .registered(type: type, status: status, capability: capability, after: after, limit: limit)
+            i, .get("/api/registry/agents", query: ["type": type, "status": status, "capability": capability, "after": after, "limit": limit])
         ).list.compactMap { $0["name"] as? String }
     }
 
     private mutating func leastBusy(_ i: Int, _ capability: String? = nil, key: String? = nil) -> String? {
-        world.ask(i, .leastBusy(capability: capability, key: key)).object["name"] as? String
+        world.ask(i, .get("/api/registry/least-busy", query: ["capability": capability, "key": key])).object["name"] as? String
     }
 
     @Test("A registration shows what the seed names, to the byte; capabilities stay as they came")
@@ -42,7 +42,7 @@ struct RegistryTests {
             made.text
                 == #"{"name":"w","agent_type":"coder","capabilities":["x",{"name":"y","v":1.0}],"status":"active","#
                 + #""metadata":{"m":[1]},"registered_at":"\#(time)","last_heartbeat":"\#(time)","message_count":0}"#)
-        #expect(world.ask(0, .manifest("w")).text.contains(#""owner":"z""#), "one document, two views")
+        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""owner":"z""#), "one document, two views")
         #expect(world.announced(0, "AgentLifecycle").count == 1)
         world.pass(milliseconds: 1_000)
         let again = register(0, #"{"name":"w","capabilities":["x"],"description":"d"}"#)
@@ -54,29 +54,29 @@ struct RegistryTests {
 
     @Test("An agent with a manifest is in the registry too, and registering it is no second introduction")
     mutating func bothViews() {
-        _ = world.ask(0, .introduce("m"), #"{"available_resources":["x"],"status":"pondering"}"#)
+        _ = world.ask(0, .put("/api/manifests/m"), #"{"available_resources":["x"],"status":"pondering"}"#)
         #expect(names(0, capability: "x") == ["m"] && names(0, status: "pondering") == ["m"])
         #expect(register(0, #"{"name":"m","agent_type":"t"}"#).status == 201)
         #expect(world.announced(0, "AgentLifecycle").count == 1)
-        #expect(world.ask(0, .registration("m")).text.contains(#""status":"pondering""#))
+        #expect(world.ask(0, .get("/api/registry/agents/m")).text.contains(#""status":"pondering""#))
         #expect(world.found(0, resource: "x") == ["m"])
     }
 
     @Test("Heartbeats are written every ten seconds at most")
     mutating func heartbeats() {
         _ = register(0, #"{"name":"w"}"#)
-        let first = world.ask(0, .heartbeat("w"))
+        let first = world.ask(0, .post("/api/registry/agents/w/heartbeat"))
         #expect(first.status == 200 && !first.stamp.isEmpty)
         for (laterMs, isWritten) in [(1, false), (9_998, false), (1, true), (9_999, false), (1, true)]
             as [(UInt64, Bool)]
         {
             world.pass(milliseconds: laterMs)
             let before = world.nodes[0].engine.cluster.log.end
-            let answer = world.ask(0, .heartbeat("w"))
+            let answer = world.ask(0, .post("/api/registry/agents/w/heartbeat"))
             #expect(answer.status == 200 && (world.nodes[0].engine.cluster.log.end > before) == isWritten)
             #expect(answer.stamp.isEmpty != isWritten)
         }
-        #expect(world.ask(0, .manifest("w")).text.contains(#""last_seen":"2025-02-19T21:20:50.123Z""#))
+        #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""last_seen":"2025-02-19T21:20:50.123Z""#))
     }
 
     @Test("Without a heartbeat for 300 seconds an agent is offline, at the next it is active again, and that is told")
@@ -89,11 +89,11 @@ struct RegistryTests {
         world.pass(milliseconds: 1)
         for i in 0...1 {
             #expect(names(i, status: "offline") == ["w"] && names(i, status: "busy").isEmpty)
-            #expect(world.ask(i, .registration("w")).object["status"] as? String == "offline")
-            #expect(world.ask(i, .leastBusy(capability: "x", key: nil)).status == 404)
+            #expect(world.ask(i, .get("/api/registry/agents/w")).object["status"] as? String == "offline")
+            #expect(world.ask(i, .get("/api/registry/least-busy?capability=x")).status == 404)
             #expect(names(i, capability: "x") == ["w"] && world.found(i, status: "busy") == ["w"])
         }
-        #expect(world.ask(1, .heartbeat("w")).text.contains(#""status":"active""#))
+        #expect(world.ask(1, .post("/api/registry/agents/w/heartbeat")).text.contains(#""status":"active""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "active") == ["w"] && names(i, status: "offline").isEmpty) }
         let told = world.announced(0, "AgentStatusUpdates")
@@ -112,16 +112,16 @@ struct RegistryTests {
         world.deliver()
         world.link(0, 1)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }
-        #expect(world.ask(0, .setStatus("w"), #"{"status":"offline"}"#).text.contains(#""status":"offline""#))
+        #expect(world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(#""status":"offline""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "offline") == ["w"]) }
-        #expect(world.ask(1, .setStatus("w"), #"{"status":"idle"}"#).text.contains(#""status":"idle""#))
+        #expect(world.ask(1, .post("/api/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(#""status":"idle""#))
         world.deliver()
         #expect(names(0, status: "idle") == ["w"])
         #expect(
-            world.ask(0, .setStatus("w"), #"{"status":"odd"}"#).message.contains(
+            world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
                 #"expected active, idle, busy, offline, found "odd""#))
-        #expect(world.ask(0, .setStatus("w"), "{}").message.contains("status: required: active, idle, busy, offline"))
+        #expect(world.ask(0, .post("/api/registry/agents/w/status"), "{}").message.contains("status: required: active, idle, busy, offline"))
     }
 
     @Test("Finding goes by type, status and capability together, page by page")
@@ -143,7 +143,7 @@ struct RegistryTests {
         func send(_ world: inout NodeWorld, _ to: String) {
             let message =
                 #"{"sender":"s","receiver":"\#(to)","message_type":"query","content":1}"#
-            #expect(world.ask(0, .mailboxes(.postMessage), message).status == 201)
+            #expect(world.ask(0, .post("/api/bus/messages"), message).status == 201)
         }
         send(&world, "b")
         world.deliver()
@@ -153,18 +153,18 @@ struct RegistryTests {
         world.deliver()
         for i in 0...1 { #expect(leastBusy(i, "x") == "b") }
         #expect(
-            world.ask(0, .leastBusy(capability: "x", key: nil)).text.hasSuffix(
+            world.ask(0, .get("/api/registry/least-busy?capability=x")).text.hasSuffix(
                 #""message_count":1,"claimed_tasks":0,"waiting_messages":1}"#))
         // Taken messages wait no more, but they were work.
-        _ = world.ask(0, .mailboxes(.take(agent: "c", type: nil, most: 9)))
+        _ = world.ask(0, .post("/api/bus/mailbox/c/take?max=9"))
         world.deliver()
         #expect(leastBusy(0, "x") == "c")
-        _ = world.ask(0, .mailboxes(.take(agent: "b", type: nil, most: 9)))
+        _ = world.ask(0, .post("/api/bus/mailbox/b/take?max=9"))
         world.deliver()
         #expect(leastBusy(0, "x") == "b")
-        for name in ["b", "c"] { _ = world.ask(0, .retire(name)) }
+        for name in ["b", "c"] { _ = world.ask(0, .delete("/api/manifests/\(name)")) }
         #expect(leastBusy(0, "x") == "a", "a busy one is better than none")
-        let nobody = world.ask(0, .leastBusy(capability: "z", key: nil))
+        let nobody = world.ask(0, .get("/api/registry/least-busy?capability=z"))
         #expect(nobody.status == 404 && nobody.message.hasPrefix("no agent with the capability z is here"))
     }
 
@@ -195,7 +195,7 @@ struct RegistryTests {
     mutating func refusals(body: String, status: Int, message: String) {
         let answer = register(0, body)
         #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
-        #expect(world.ask(0, .register, as: "v", #"{"name":"w"}"#).status == 403)
-        #expect(world.ask(0, .register, as: "v", "{}").status == 201, "whoever asks need not name itself")
+        #expect(world.ask(0, .post("/api/registry/agents"), by: "v", #"{"name":"w"}"#).status == 403)
+        #expect(world.ask(0, .post("/api/registry/agents"), by: "v", "{}").status == 201, "whoever asks need not name itself")
     }
 }

@@ -12,6 +12,8 @@ import Testing
 @testable import NodeCore
 @testable import Replies
 
+private let waiting = #"requests_waiting{route="request"}"#
+
 private func request(_ number: Int, _ more: String = "") -> String {
     #"{"id":"\#(id(number))","topic":"jobs","type":"do","source":"ada","data":{"n":\#(number)}\#(more)}"#
 }
@@ -26,7 +28,7 @@ struct ReplyTests {
         _ world: inout NodeWorld, _ i: Int, as request: UInt64, _ event: String, timeoutMs: Int? = nil
     ) -> Answer? {
         world.give(
-            .request(RequestID(request), .replies(.request(timeoutMs: timeoutMs)), by: .local), Array(event.utf8), to: i
+            .request(RequestID(request), .post("/api/request", query: ["timeout_ms": timeoutMs]), by: .local), Array(event.utf8), to: i
         )
     }
 
@@ -35,7 +37,7 @@ struct ReplyTests {
         var world = NodeWorld.linked(3)
         #expect(asked(&world, 0, as: 50, request(1)) == nil)
         world.deliver()
-        let published = world.ask(2, .events(.event(id: id(1)))).object
+        let published = world.ask(2, .get("/api/events/\(id(1))")).object
         #expect(published["response_topic"] as? String == "reply.\(id(1))")
         #expect(published["correlation_id"] as? String == id(1))
         _ = world.post(1, reply(2, to: id(1), on: "elsewhere"))
@@ -47,7 +49,7 @@ struct ReplyTests {
         world.deliver()
         #expect(world.answers(0, to: 50).map(\.text) == [answer.text])
         #expect(world.answers(0, to: 50)[0].status == 200 && !world.answers(0, to: 50)[0].clock.isEmpty)
-        #expect(world.metric(0, "reply_waiting") == 0)
+        #expect(world.metric(0, waiting) == 0)
     }
 
     @Test("Topic, correlation id and type of the answer are the client's, if it names them")
@@ -77,8 +79,8 @@ struct ReplyTests {
         #expect(answer.status == 504 && answer.object["id"] as? String == id(1))
         #expect(answer.object["correlation_id"] as? String == id(1))
         #expect(answer.object["response_topic"] as? String == "reply.\(id(1))")
-        #expect(world.ask(0, .events(.event(id: id(1)))).status == 200)
-        #expect(world.metric(0, "reply_timeouts_total") == 1 && world.metric(0, "reply_waiting") == 1)
+        #expect(world.ask(0, .get("/api/events/\(id(1))")).status == 200)
+        #expect(world.metric(0, "wait_timeouts_total") == 1 && world.metric(0, waiting) == 1)
         // Asked again, after the answer came.
         let done = world.post(0, reply(3, to: id(1), on: "reply.\(id(1))"))
         #expect(asked(&world, 0, as: 52, request(1))?.text == done.text)
@@ -92,11 +94,11 @@ struct ReplyTests {
         var world = NodeWorld()
         #expect(asked(&world, 0, as: 50, request(1)) == nil)
         world.give(.requestAbandoned(RequestID(50)), [], to: 0)
-        #expect(world.metric(0, "reply_waiting") == 0 && world.nodes[0].engine.deferrals.isEmpty)
+        #expect(world.metric(0, waiting) == 0 && world.nodes[0].engine.deferrals.isEmpty)
         #expect(asked(&world, 0, as: 51, #"{"type":"do","source":"a"}"#)?.message.contains("topic") == true)
         #expect(asked(&world, 0, as: 52, request(2), timeoutMs: 600_001)?.status == 400)
         #expect(asked(&world, 0, as: 53, request(3, #","response_topic":"a.*""#))?.status == 400)
-        for number in [2, 3] { #expect(world.ask(0, .events(.event(id: id(number)))).status == 404) }
+        for number in [2, 3] { #expect(world.ask(0, .get("/api/events/\(id(number))")).status == 404) }
     }
 
     @Test("On /ws a request is answered under its ref")
@@ -116,24 +118,36 @@ struct ReplyTests {
         #expect(last.contains(#""id":"\#(id(2))""#))
     }
 
-    @Test("So many may wait, and each is found by what answers it")
+    @Test("A limited number of requests wait, and they end in the order of their deadlines")
     func bounds() {
-        var waits = ReplyWaits()
-        func wait(_ number: Int) -> ReplyWaits.Wait {
-            ReplyWaits.Wait(
-                client: .request(RequestID(UInt64(number))),
-                key: ReplyWaits.Key(topic: Array("t\(number)".utf8), correlation: [99]), type: nil,
-                event: UUID(high: 0, low: UInt64(number)), timeoutMs: 1,
-                deadline: Instant(milliseconds: UInt64(1_000 + (number * 7_919) % 4_096)))
+        var world = NodeWorld()
+        let maximum = ParkedRequests.maximumPerLabel
+        func timeoutMs(_ number: Int) -> Int { 1 + (number * 7_919) % 4_096 }
+        // `give` would check the invariants of the whole node after each request.
+        let now = world.now
+        world.tamper(0) { core in
+            for number in 100..<100 + maximum {
+                var effects = Effects()
+                let asking = Request.post("/api/request", query: ["timeout_ms": timeoutMs(number)])
+                let body = Array(request(number).utf8)
+                core.handle(
+                    .request(RequestID(UInt64(number)), asking, by: .local), body.span.bytes, now: now, into: &effects)
+            }
         }
-        for number in 0..<ReplyWaits.maximum { waits.add(wait(number)) }
-        #expect(!waits.hasRoom && waits.wake == Instant(milliseconds: 1_000))
-        waits.forget { $0 == .request(RequestID(0)) }
-        #expect(waits.count == ReplyWaits.maximum - 1 && waits.hasRoom)
-        let late = waits.takeLate(Instant(milliseconds: 3_000))
-        #expect(late.map(\.deadline) == late.map(\.deadline).sorted())
-        #expect(late.allSatisfy { $0.deadline <= Instant(milliseconds: 3_000) })
-        #expect(waits.count + late.count == ReplyWaits.maximum - 1)
-        #expect(waits.takeAll().count == ReplyWaits.maximum - 1 - late.count && waits.isEmpty && waits.wake == nil)
+        #expect(world.metric(0, waiting) == maximum)
+        #expect(asked(&world, 0, as: 50, request(1))?.status == 503)
+        #expect(world.ask(0, .get("/api/events/\(id(1))")).status == 404)
+        world.give(.requestAbandoned(RequestID(100)), [], to: 0)
+        #expect(world.metric(0, waiting) == maximum - 1)
+        #expect(asked(&world, 0, as: 51, request(1)) == nil)
+
+        world.tick(0, afterMs: 2_000)
+        let late = world.replies[0].filter { $0.answer.status == 504 }.map { timeoutMs(Int($0.request)) }
+        #expect(late == (101..<100 + maximum).map(timeoutMs).filter { $0 <= 2_000 }.sorted())
+        #expect(world.metric(0, waiting) == maximum - late.count)
+        world.forget(0, 50)
+        world.give(.leave, [], to: 0)
+        #expect(world.replies[0].count { $0.answer.status == 503 } == maximum - late.count)
+        #expect(world.metric(0, waiting) == 0)
     }
 }

@@ -1,14 +1,9 @@
 import Testing
 
 @testable import CRDT
-@testable import Kit
-@testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import JSON
-@testable import Mailboxes
-@testable import Queues
-@testable import SoormaMemory
+@testable import Kit
 @testable import Tasks
 
 private let ada = ReplicaID(0xa)
@@ -17,7 +12,9 @@ private let cyd = ReplicaID(0xc)
 
 private func terms(_ body: String) -> TaskTerms {
     let text = Array("{\"description\":\"d\"\(body.isEmpty ? "" : ",")\(body)}".utf8)
-    return try! TaskTerms(try! RequestBody(text.span.bytes), id: "t", createdBy: "boss")
+    var terms = try! TaskTerms(json: JSONValue(text))
+    (terms.id, terms.createdBy) = ("t", "boss")
+    return terms
 }
 
 /// One task as one node decides about it, in whose log it stands unless a test says otherwise.
@@ -52,8 +49,10 @@ private struct Desk {
             switch effect {
             case .set(let field, let value):
                 if field == "claim/\(me)" {
-                    #expect(decider.state.claims.first { $0.node == me }?.json == value)
-                    #expect(TaskClaim(node: me, value) == decider.state.claims.first { $0.node == me })
+                    #expect(decider.state.claims.first { $0.node == me }?.encoded() == value)
+                    var claim = try? TaskClaim.jsonType.read(stored: value, at: field)
+                    claim?.node = me
+                    #expect(claim == decider.state.claims.first { $0.node == me })
                 }
             case .count(let merit, let agent, _, _): merits.append("\(merit.rawValue) \(agent)")
             case .publish(let one): told.append("\(one.type) \(one.agent ?? "-")\(one.isFinal ? "." : "")")
@@ -64,8 +63,8 @@ private struct Desk {
         return nil
     }
 
-    mutating func claim(_ agent: String) -> NodeError? { give(.claim(agent, leaseMs: nil)) }
-    mutating func complete(_ agent: String, _ token: FencingToken?) -> NodeError? {
+    mutating func claim(_ agent: Name) -> NodeError? { give(.claim(agent, leaseMs: nil)) }
+    mutating func complete(_ agent: Name, _ token: FencingToken?) -> NodeError? {
         give(.complete(agent, token ?? FencingToken(rawValue: 1)!, .string("done by \(agent)")))
     }
     /// Time passes until something is due.
@@ -75,7 +74,7 @@ private struct Desk {
         give(.due(due))
     }
     var token: FencingToken? { state.claimed?.token }
-    var agent: String? { state.result?.agent ?? state.claimed?.agent }
+    var agent: Name? { state.result?.agent ?? state.claimed?.agent }
 
     /// What another node has written is read here.
     mutating func merge(_ other: Desk) {
@@ -293,7 +292,7 @@ struct TaskDeciderTests {
             here.merge(there)
             there.merge(here)
             (here.present, there.present, there.decides) = ([ada, bob, cyd], [ada, bob, cyd], false)
-            let (winner, loser) = completesHere ? ("x", "y") : ("y", "x")
+            let (winner, loser) = completesHere ? ("x", "y") as (Name, Name) : ("y", "x")
             for desk in [here, there] {
                 #expect(desk.state.status == .completed && desk.agent == winner)
                 #expect(desk.decider.conflicts(sinceMs: 0).map(\.detail) == ["x, y"])
@@ -315,7 +314,7 @@ struct TaskDeciderTests {
         var here = Desk()
         var there = here
         (there.me, there.present, here.present) = (bob, [bob, cyd], [ada])
-        for (agent, isHere) in [("x", true), ("y", false)] {
+        for (agent, isHere) in [("x", true), ("y", false)] as [(Name, Bool)] {
             if isHere {
                 _ = here.claim(agent)
                 _ = here.complete(agent, here.token)
@@ -369,11 +368,13 @@ struct TaskDeciderTests {
     }
 
     @Test("A task keeps what a client says besides, but not what only the node can say")
-    func keptTerms() {
+    func keptTerms() throws {
         let all = terms(
             "\"colour\":\"red\",\"status\":\"completed\",\"token\":9,\"skills_required\":[\"a\",\"a\"],\"strict\":true")
         #expect(all.extras.map(\.key) == ["colour"] && all.skills == ["a"] && all.strict)
-        #expect(TaskTerms(document: all.json.encoded()) == all)
-        for wrong in ["", "{}", "{\"id\":\"t\"}", "[]"] { #expect(TaskTerms(document: Array(wrong.utf8)) == nil) }
+        #expect(try TaskTerms.jsonType.read(stored: all.encoded(), at: "terms") == all)
+        for wrong in ["", "{}", "{\"id\":\"t\"}", "[]"] {
+            #expect(throws: NodeError.self) { try TaskTerms.jsonType.read(stored: Array(wrong.utf8), at: "terms") }
+        }
     }
 }

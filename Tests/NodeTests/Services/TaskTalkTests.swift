@@ -1,10 +1,9 @@
 import Foundation
 import Testing
 
-@testable import Kit
 @testable import Engine
 @testable import JSON
-@testable import Mailboxes
+@testable import Kit
 @testable import NodeCore
 @testable import Tasks
 @testable import Workflows
@@ -18,32 +17,32 @@ struct TaskTalkTests {
         _ = world.postTask(1)
     }
 
-    private mutating func wait(_ request: AnyRequest, as id: UInt64, at i: Int) {
+    private mutating func wait(_ request: Request, as id: UInt64, at i: Int) {
         world.give(.request(RequestID(id), request, by: .local), [], to: i)
     }
 
-    private mutating func say(_ verb: WorkflowRequest.Verb, _ members: String, at i: Int) -> Answer {
-        world.ask(i, .workflows(.report("t", verb)), "{\"agent_id\":\"ada\",\(members)}")
+    private mutating func say(_ verb: String, _ members: String, at i: Int) -> Answer {
+        world.ask(i, .post("/api/tasks/t/\(verb)"), "{\"agent_id\":\"ada\",\(members)}")
     }
 
     @Test("Whoever waits is told of a question, and of the end, at any node")
     mutating func waiting() {
-        let token = world.taskAnswer(2, .claim("t"), "{\"agent_id\":\"ada\"}").object["token"] as? Int ?? 0
-        wait(.tasks(.task("t", waitMs: 60_000)), as: 50, at: 0)
+        let token = world.taskAnswer(2, .post("/api/tasks/t/claim"), "{\"agent_id\":\"ada\"}").object["token"] as? Int ?? 0
+        wait(.get("/api/tasks/t?wait_ms=60000"), as: 50, at: 0)
         world.run(milliseconds: 1_000)
         #expect(world.answers(0, to: 50).isEmpty)
-        #expect(say(.ask, "\"question\":\"which?\"", at: 2).status == 200)
+        #expect(say("ask", "\"question\":\"which?\"", at: 2).status == 200)
         world.deliver()
         #expect(world.answers(0, to: 50).first?.object["question"] as? String == "which?")
-        #expect(world.ask(1, .tasks(.tell("t")), "{\"text\":\"red\"}").status == 200)
+        #expect(world.ask(1, .post("/api/tasks/t/input"), "{\"text\":\"red\"}").status == 200)
         world.deliver()
-        wait(.tasks(.task("t", waitMs: 60_000)), as: 51, at: 0)
+        wait(.get("/api/tasks/t?wait_ms=60000"), as: 51, at: 0)
         #expect(world.answers(0, to: 51).isEmpty, "the question is answered")
         // Without a result, what was said is the result, also what was still held back.
-        for text in ["one ", "two ", "three"] { _ = say(.output, "\"text\":\"\(text)\"", at: 2) }
+        for text in ["one ", "two ", "three"] { _ = say("output", "\"text\":\"\(text)\"", at: 2) }
         world.forget(2, 7)
         world.give(
-            .request(RequestID(7), .tasks(.complete("t")), by: .local),
+            .request(RequestID(7), .post("/api/tasks/t/complete"), by: .local),
             Array("{\"agent_id\":\"ada\",\"token\":\(token)}".utf8),
             to: 2)
         world.run(milliseconds: 100)
@@ -52,51 +51,51 @@ struct TaskTalkTests {
 
     @Test("What happens to a task is read from a cursor on, and waited for")
     mutating func following() {
-        let first = world.ask(0, .tasks(.events(of: "t"))).object
+        let first = world.ask(0, .get("/api/tasks/t/events")).object
         #expect((first["events"] as? [Any])?.count == 1)
         let cursor = first["cursor"] as? String
-        wait(.tasks(.events(of: "t", after: cursor, waitMs: 500)), as: 50, at: 0)
+        wait(.get("/api/tasks/t/events?wait_ms=500", query: ["cursor": cursor]), as: 50, at: 0)
         world.run(milliseconds: 499)
         #expect(world.answers(0, to: 50).isEmpty)
         world.run(milliseconds: 50)
         #expect((world.answers(0, to: 50).first?.object["events"] as? [Any])?.isEmpty == true)
-        wait(.tasks(.events(of: "t", after: cursor, waitMs: 60_000)), as: 51, at: 0)
-        _ = world.taskAnswer(2, .claim("t"), "{\"agent_id\":\"ada\"}")
+        wait(.get("/api/tasks/t/events?wait_ms=60000", query: ["cursor": cursor]), as: 51, at: 0)
+        _ = world.taskAnswer(2, .post("/api/tasks/t/claim"), "{\"agent_id\":\"ada\"}")
         world.deliver()
         let events = world.answers(0, to: 51).first?.object["events"] as? [[String: Any]] ?? []
         #expect(events.map { $0["type"] as? String } == ["TaskClaimed"])
-        #expect(world.ask(0, .tasks(.events(of: "t", after: "x"))).status == 400)
-        #expect(world.ask(0, .tasks(.events(of: "u"))).status == 404)
+        #expect(world.ask(0, .get("/api/tasks/t/events?cursor=x")).status == 400)
+        #expect(world.ask(0, .get("/api/tasks/u/events")).status == 404)
     }
 
     @Test("Who closes its side of the connection is given nothing that others could have")
     mutating func gone() {
         world.give(
-            .request(RequestID(50), .workflows(.claim), by: .local),
+            .request(RequestID(50), .post("/api/tasks/claim"), by: .local),
             Array("{\"agent_id\":\"ada\",\"wait_ms\":60000}".utf8), to: 2)
-        wait(.mailboxes(.take(agent: "ada", type: nil, most: 10, waitMs: 60_000)), as: 51, at: 2)
+        wait(.post("/api/bus/mailbox/ada/take?max=10&wait_ms=60000"), as: 51, at: 2)
         world.run(milliseconds: 100)
         // The task that was posted before has been given to it.
         #expect(world.answers(2, to: 50).first?.list.count == 1)
         world.give(
-            .request(RequestID(52), .workflows(.claim), by: .local),
+            .request(RequestID(52), .post("/api/tasks/claim"), by: .local),
             Array("{\"agent_id\":\"ada\",\"wait_ms\":60000}".utf8), to: 2)
         for id: UInt64 in [51, 52] { world.give(.requestClosing(RequestID(id)), [], to: 2) }
         world.run(milliseconds: 10)
         #expect(world.answers(2, to: 51).first?.text == "[]" && world.answers(2, to: 52).first?.text == "[]")
         _ = world.postTask(1, id: "u")
         world.run(milliseconds: 100)
-        #expect(world.ask(0, .tasks(.task("u"))).object["status"] as? String == "open")
+        #expect(world.ask(0, .get("/api/tasks/u")).object["status"] as? String == "open")
     }
 
     @Test("Messages are waited for, and taken by the first who waits")
     mutating func mailbox() {
         for id: UInt64 in [50, 51] {
-            wait(.mailboxes(.take(agent: "ada", type: nil, most: 10, waitMs: 1_000)), as: id, at: Int(id) % 3)
+            wait(.post("/api/bus/mailbox/ada/take?max=10&wait_ms=1000"), as: id, at: Int(id) % 3)
         }
         world.run(milliseconds: 100)
         let body = "{\"sender\":\"boss\",\"receiver\":\"ada\",\"content\":\"hi\",\"message_type\":\"request\"}"
-        #expect(world.ask(0, .mailboxes(.postMessage), body).status == 201)
+        #expect(world.ask(0, .post("/api/bus/messages"), body).status == 201)
         world.run(milliseconds: 100)
         let first = (world.answers(2, to: 50) + world.answers(0, to: 51)).map(\.list)
         #expect(first.count == 1 && first[0].map { $0["content"] as? String } == ["hi"], "\(first)")

@@ -2,16 +2,11 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
-@testable import Agents
-@testable import Chats
 @testable import Engine
 @testable import Events
 @testable import JSON
+@testable import Kit
 @testable import NodeCore
-@testable import Queues
-@testable import SoormaMemory
-@testable import SoormaRegistry
 @testable import Tasks
 
 private func claim(_ agent: String) -> String { "{\"agent_id\":\"\(agent)\"}" }
@@ -29,24 +24,24 @@ struct TaskTests {
     @Test("Posted, claimed, completed and rated, each step at another node; the reputation counts it")
     func flow() {
         var world = linked()
-        let claimed = world.taskAnswer(2, .claim("t"), claim("ada"))
+        let claimed = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada"))
         #expect(claimed.status == 200 && claimed.object["status"] as? String == "claimed")
         let token = claimed.object["token"] as? Int ?? 0
         #expect(
-            (0..<3).map { i in world.nodes[i].services.tasks.index.claimed(by: Array("ada".utf8)).count } == [1, 1, 1])
-        let refusal = world.taskAnswer(0, .claim("t"), claim("bob"))
+            (0..<3).map { i in world.nodes[i].core.service(Tasks.self).claimedCount(by: "ada") } == [1, 1, 1])
+        let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
         let until = claimed.object["lease_until"] as? String ?? "?"
         #expect(refusal.status == 409 && refusal.message.contains("claimed by ada until \(until)"))
         let body = "{\"agent_id\":\"ada\",\"token\":\(token),\"result\":{\"n\":[1,null]}}"
-        let done = world.taskAnswer(0, .complete("t"), body)
+        let done = world.taskAnswer(0, .post("/api/tasks/t/complete"), body)
         #expect(done.status == 200 && (done.object["result"] as? [String: Any]) != nil)
-        #expect(world.taskAnswer(2, .complete("t"), body).status == 200, "again")
-        #expect(world.taskAnswer(2, .rate("t"), "{\"agent_id\":\"bob\",\"rating\":1}").status == 403)
-        #expect(world.taskAnswer(2, .rate("t"), "{\"agent_id\":\"boss\",\"rating\":1}").object["rating"] as? Int == 1)
+        #expect(world.taskAnswer(2, .post("/api/tasks/t/complete"), body).status == 200, "again")
+        #expect(world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"bob\",\"rating\":1}").status == 403)
+        #expect(world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").object["rating"] as? Int == 1)
         for i in 0..<3 {
-            let found = world.taskAnswer(i, .reputation(agent: "ada")).object
+            let found = world.taskAnswer(i, .get("/api/agents/ada/reputation")).object
             #expect(found["score"] as? Int == 2 && found["completed"] as? Int == 1 && found["rated_up"] as? Int == 1)
-            #expect(world.taskAnswer(i, .reputation(agent: "nobody")).status == 404)
+            #expect(world.taskAnswer(i, .get("/api/agents/nobody/reputation")).status == 404)
         }
         let told = world.announced(0, "TaskEvents").compactMap { $0["eventType"] as? String }
         #expect(told == ["TaskPosted", "TaskClaimed", "TaskCompleted", "TaskRated"])
@@ -55,43 +50,43 @@ struct TaskTests {
     @Test("Skills that are missing are named; capabilities and resources count")
     func skills() {
         var world = linked("\"skills_required\":[\"sew\",\"é\",\"fly\"]")
-        let refusal = world.taskAnswer(0, .claim("t"), claim("able"))
+        let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able"))
         #expect(refusal.status == 403 && refusal.message.contains("able lacks what task t requires: fly;"))
-        #expect(world.taskAnswer(2, .claim("t"), claim("ada")).message.contains("requires: sew, é, fly;"))
-        #expect(world.ask(2, .agents(.patch("able")), "{\"available_resources\":[\"fly\"]}").status == 200)
+        #expect(world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
+        #expect(world.ask(2, .patch("/api/manifests/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
         world.deliver()
-        #expect(world.taskAnswer(0, .claim("t"), claim("able")).status == 200)
+        #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able")).status == 200)
     }
 
     @Test("Leases, pauses and deadlines end by themselves, at one node, and all see it")
     func time() {
         var world = linked("\"lease_ms\":1000,\"retry_ms\":500,\"max_attempts\":2")
         _ = world.postTask(2, id: "u", "\"deadline\":\(NodeWorld.startMs + 2_000)")
-        let first = world.taskAnswer(0, .claim("t"), claim("ada"))
+        let first = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
         world.run(milliseconds: 900)
-        _ = world.taskAnswer(2, .claim("t"), claim("ada"))
+        _ = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada"))
         world.run(milliseconds: 900)
         func status(_ i: Int, _ id: String) -> String? {
-            world.ask(i, .tasks(.task(id))).object["status"] as? String
+            world.ask(i, .get("/api/tasks/\(id)")).object["status"] as? String
         }
         for i in 0..<3 { #expect(status(i, "t") == "claimed", "renewed") }
         world.run(milliseconds: 300)
         for i in 0..<3 { #expect(status(i, "t") == "waiting" && status(i, "u") == "expired") }
         #expect(
-            world.taskAnswer(0, .claim("t"), claim("bob")).message.contains(
+            world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob")).message.contains(
                 "has failed 1 of 2 times, and is open again at"))
         world.run(milliseconds: 500)
         for i in 0..<3 { #expect(status(i, "t") == "open") }
         let token = first.object["token"] as? Int ?? 0
-        let stale = world.taskAnswer(0, .complete("t"), "{\"agent_id\":\"ada\",\"token\":\(token)}")
+        let stale = world.taskAnswer(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"ada\",\"token\":\(token)}")
         #expect(stale.status == 409 && stale.message.contains("has ended"), "\(stale.text)")
-        _ = world.taskAnswer(0, .claim("t"), claim("bob"))
+        _ = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
         world.run(milliseconds: 1_100)
         for i in 0..<3 { #expect(status(i, "t") == "failed") }
         let told = world.announced(1, "TaskEvents").compactMap { $0["eventType"] as? String }
         #expect(
             told.suffix(6) == ["TaskClaimed", "TaskFailed", "TaskExpired", "TaskReopened", "TaskClaimed", "TaskFailed"])
-        #expect(world.taskAnswer(1, .reputation(agent: "bob")).object["score"] as? Int == -1)
+        #expect(world.taskAnswer(1, .get("/api/agents/bob/reputation")).object["score"] as? Int == -1)
     }
 
     @Test("A node that cannot write when it reads of a better result revokes its own as soon as it can")
@@ -106,9 +101,9 @@ struct TaskTests {
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
         for (i, agent) in [(0, "ada"), (2, "bob")] {
-            let token = world.taskAnswer(i, .claim("t"), claim(agent)).object["token"] as? Int ?? 0
+            let token = world.taskAnswer(i, .post("/api/tasks/t/claim"), claim(agent)).object["token"] as? Int ?? 0
             #expect(
-                world.taskAnswer(i, .complete("t"), "{\"agent_id\":\"\(agent)\",\"token\":\(token)}").status == 200)
+                world.taskAnswer(i, .post("/api/tasks/t/complete"), "{\"agent_id\":\"\(agent)\",\"token\":\(token)}").status == 200)
         }
         func revoked() -> [String] {
             world.announced(1, "TaskEvents").filter { $0["eventType"] as? String == "TaskRevoked" }
@@ -129,12 +124,12 @@ struct TaskTests {
     func retired() {
         for i in 0..<3 {
             var world = linked()
-            _ = world.taskAnswer(0, .claim("t"), claim("ada"))
+            _ = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
             world.removeAgent("ada", at: i)
             for j in 0..<3 {
-                #expect(world.ask(j, .tasks(.task("t"))).object["status"] as? String == "open")
+                #expect(world.ask(j, .get("/api/tasks/t")).object["status"] as? String == "open")
             }
-            #expect(world.taskAnswer(2, .claim("t"), claim("bob")).object["attempt"] as? Int == 2)
+            #expect(world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("bob")).object["attempt"] as? Int == 2)
         }
     }
 
@@ -145,14 +140,16 @@ struct TaskTests {
             world.run(milliseconds: 2)
             _ = world.postTask(number % 3, id: "n\(number)")
         }
-        _ = world.taskAnswer(0, .claim("n2"), claim("ada"))
-        _ = world.taskAnswer(1, .cancel("n3"))
+        _ = world.taskAnswer(0, .post("/api/tasks/n2/claim"), claim("ada"))
+        _ = world.taskAnswer(1, .delete("/api/tasks/n3"))
         func found(
             _ i: Int, status: String? = nil, skill: String? = nil, agent: String? = nil, before: String? = nil,
             limit: Int = 100
         ) -> [String] {
-            let request = TaskRequest.tasks(status: status, skill: skill, agent: agent, before: before, limit: limit)
-            return world.ask(i, .tasks(request)).list.compactMap { $0["id"] as? String }
+            let query: Request.Query = [
+                "status": status, "skill": skill, "agent_id": agent, "before": before, "limit": limit,
+            ]
+            return world.ask(i, .get("/api/tasks", query: query)).list.compactMap { $0["id"] as? String }
         }
         for i in 0..<3 {
             #expect(found(i) == ["n4", "n3", "n2", "n1", "t"])
@@ -160,11 +157,10 @@ struct TaskTests {
             #expect(found(i, status: "open") == ["n4", "n1", "t"] && found(i, status: "cancelled") == ["n3"])
             #expect(found(i, skill: "sew") == ["t"] && found(i, agent: "ada") == ["n2"] && found(i, agent: "bob") == [])
             for wrong in [("odd", nil), (nil, "nowhere")] as [(String?, String?)] {
-                let request = TaskRequest.tasks(
-                    status: wrong.0, skill: nil, agent: nil, before: wrong.1, limit: 5)
-                #expect(world.ask(i, .tasks(request)).status == 400)
+                let request = Request.get("/api/tasks?limit=5", query: ["status": wrong.0, "before": wrong.1])
+                #expect(world.ask(i, request).status == 400)
             }
-            let text = world.ask(i, .status(.metrics(.init()))).text
+            let text = world.ask(i, .get("/metrics")).text
             #expect(
                 text.contains("hypha_tasks{status=\"claimed\"} 1\n")
                     && text.contains("hypha_tasks{status=\"open\"} 3\n"))
@@ -177,7 +173,7 @@ struct TaskTests {
         #expect(world.postTask(0).status == 200)
         let other = world.postTask(0, "\"lease_ms\":5000")
         #expect(other.status == 409 && other.message.contains("another content"))
-        let rows: [(String, String?, UInt16, String)] = [
+        let rows: [(String, Name?, UInt16, String)] = [
             ("{}", nil, 400, "created_by"), ("{\"created_by\":\"boss\"}", nil, 400, "description"),
             ("{\"description\":\"d\"}", "boss", 201, ""),
             ("{\"description\":\"d\"}", "somebody", 201, ""),
@@ -190,12 +186,12 @@ struct TaskTests {
             ("{\"created_by\":\"boss\",\"description\":\"d\",\"max_attempts\":0}", nil, 400, "max_attempts"),
         ]
         for (body, agent, status, text) in rows {
-            let answer = world.ask(0, .tasks(.post), by: agent, body)
+            let answer = world.ask(0, .post("/api/tasks"), by: agent, body)
             #expect(answer.status == status && (text.isEmpty || answer.message.contains(text)), "\(answer.text)")
         }
         #expect(
-            world.taskAnswer(2, .cancel("t"), "{\"agent_id\":\"ada\"}").message.contains(
+            world.taskAnswer(2, .delete("/api/tasks/t"), "{\"agent_id\":\"ada\"}").message.contains(
                 "posted by boss, who alone may"))
-        #expect(world.taskAnswer(2, .cancel("t")).object["status"] as? String == "cancelled")
+        #expect(world.taskAnswer(2, .delete("/api/tasks/t")).object["status"] as? String == "cancelled")
     }
 }

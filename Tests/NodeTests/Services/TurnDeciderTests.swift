@@ -3,7 +3,6 @@ import Testing
 @testable import CRDT
 @testable import Kit
 @testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import Queues
@@ -49,7 +48,7 @@ private struct Table {
             case .publish(let one): told.append("\(one.change) \(one.agent ?? "-")")
             }
         }
-        for (field, value) in fields where field.hasPrefix(TurnState.grantPrefix) {
+        for (field, value) in fields where field.hasPrefix(TurnState.grantTable.prefix) {
             let node = ReplicaID(text: String(field.dropping(bytes: 6).prefix(16)))!
             #expect(decider.state.grants.first { $0.node == node }?.json == value)
         }
@@ -57,10 +56,10 @@ private struct Table {
         return nil
     }
 
-    mutating func ask(_ agent: String, _ priority: Int = 5) -> NodeError? { give(.ask(agent, priority: priority)) }
-    var speaker: String? { state.granted?.agent }
+    mutating func ask(_ agent: String, _ priority: Int = 5) -> NodeError? { give(.ask(Name(agent), priority: priority)) }
+    var speaker: String? { state.granted?.agent.text }
     var token: FencingToken? { state.granted?.token }
-    var queue: [String] { state.queue.map(\.agent) }
+    var queue: [String] { state.queue.map(\.agent.text) }
 
     /// What another table has written besides is read here.
     mutating func merge(_ other: Table) {
@@ -96,7 +95,7 @@ struct TurnDeciderTests {
         rules.order = .priority
         var table = Table(ada, rules)
         for (agent, priority) in [("x", 0), ("p", 5), ("q", 9), ("r", 9)] {
-            _ = table.ask(agent, priority)
+            _ = table.ask(Name(agent), priority)
             table.nowMs += 1
         }
         #expect(table.queue == ["q", "r", "p"])
@@ -295,28 +294,32 @@ struct TurnDeciderTests {
     }
 
     @Test("A document says all of it")
-    func document() {
+    func document() throws {
         var rules = TurnRules()
         (rules.order, rules.slotMs, rules.moderator, rules.required, rules.strict) = (
             .priority, 5_000, "mo", true, true
         )
-        #expect(TurnRules(.object(rules.fields)) == rules)
-        #expect(TurnRules(.object([("slot_ms", .number(-1)), ("order", .string("?"))])) == TurnRules())
+        #expect(try TurnRules(json: rules.json, .stored) == rules)
         let stamp = HybridTimestamp(milliseconds: 77, replica: ada)
         func field(_ name: String, _ value: String) -> DocumentMap.Field {
             DocumentMap.Field(name: name, value: Array(value.utf8), stamp: stamp)
         }
-        let state = TurnState([
-            field("rules", String(decoding: JSONValue.object(rules.fields).encoded(), as: UTF8.self)),
+        let state = try TurnState([
+            field("rules", String(decoding: rules.json.encoded(), as: UTF8.self)),
             field("queue/a/b", "{\"stamp\":5,\"priority\":1}"), field("queue/é", "{\"stamp\":4,\"priority\":3}"),
-            field("queue/bad", "{}"), field("grant/nobody", "{}"), field("grant/\(ada)", "no JSON"),
             field(
                 "grant/\(bob)", "{\"agent\":\"x\",\"token\":4294967297,\"until\":9,\"state\":\"granted\",\"seen\":{}}"),
-            field("grant/\(cyd)", "{\"agent\":\"x\",\"token\":0,\"until\":9,\"state\":\"granted\"}"),
             field("owner", "\(cyd)"), field("later", "{}"),
         ])
         #expect(state.rules == rules && state.coordinator == cyd && state.updatedMs == 77)
         #expect(state.queue.map(\.agent) == ["é", "a/b"])
         #expect(state.grants.map(\.node) == [bob] && state.holder(at: 8)?.agent == "x" && state.holder(at: 9) == nil)
+        for unreadable in [
+            field("rules", #"{"slot_ms":-1}"#), field("rules", #"{"order":"?"}"#), field("queue/bad", "{}"),
+            field("grant/nobody", "{}"), field("grant/\(ada)", "no JSON"),
+            field("grant/\(cyd)", #"{"agent":"x","token":0,"until":9,"state":"granted"}"#),
+        ] {
+            #expect(throws: NodeError.self, "\(unreadable.name)") { try TurnState([unreadable]) }
+        }
     }
 }

@@ -3,7 +3,6 @@ import Gossip
 import Testing
 
 @testable import Kit
-@testable import Kit
 @testable import Engine
 @testable import Events
 @testable import JSON
@@ -12,8 +11,8 @@ import Testing
 @testable import Workflows
 
 extension NodeWorld {
-    fileprivate mutating func run(_ body: String, at i: Int = 0) -> Answer { ask(i, .workflows(.run(waitMs: 0)), body) }
-    fileprivate mutating func execution(_ id: String, at i: Int = 0) -> Answer { ask(i, .workflows(.execution(id))) }
+    fileprivate mutating func run(_ body: String, at i: Int = 0) -> Answer { ask(i, .post("/api/executions"), body) }
+    fileprivate mutating func execution(_ id: String, at i: Int = 0) -> Answer { ask(i, .get("/api/executions/\(id)")) }
 
     /// Gives every node a turn a millisecond later. Returns the most steps that one took.
     @discardableResult fileprivate mutating func turn(afterMs ms: UInt64 = 1) -> Int {
@@ -34,16 +33,16 @@ struct TurnLimitTests {
     @Test("Background work continues in later turns, and a list waits until it shows what was written before it")
     func yielding() {
         var world = NodeWorld(clocksAheadMs: [0])
-        _ = world.ask(0, .workflows(.define("child")), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
+        _ = world.ask(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
         _ = world.run(
             #"{"input":\#(list(600)),"steps":[{"id":"each","forEach":"input","workflow":"child","input":1}]}"#)
-        #expect(world.nodes[0].services.workflows.backlog != nil)
+        #expect(world.nodes[0].core.service(Workflows.self).backlog != nil)
         #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
-        let request = AnyRequest.workflows(.executions(workflow: "other", status: nil, before: nil, limit: 9))
+        let request = Request.get("/api/executions?workflow=other&limit=9")
         #expect(world.give(.request(RequestID(9), request, by: .local), [], to: 0) == nil)
         for _ in 0..<30 { #expect(world.turn() < 3 * Meter.backgroundStepsPerTurn) }
         #expect(world.replies[0].filter { $0.request == 9 }.map { $0.answer.list.count } == [1])
-        #expect(world.nodes[0].services.workflows.index.all.count == 602)
+        #expect(world.nodes[0].core.service(Workflows.self).index.all.count == 602)
     }
 
     @Test(
@@ -76,12 +75,12 @@ struct TurnLimitTests {
     func tree() {
         var world = NodeWorld(clocksAheadMs: [0])
         _ = world.ask(
-            0, .workflows(.define("wide")),
+            0, .put("/api/workflows/wide"),
             #"{"steps":[{"id":"a","forEach":"input","workflow":"wide","max_parallel":1}]}"#)
-        _ = world.ask(0, .workflows(.execute("wide", waitMs: 0)), #"{"id":"e","input":\#(list(100))}"#)
+        _ = world.ask(0, .post("/api/workflows/wide/execute"), #"{"id":"e","input":\#(list(100))}"#)
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.
-        #expect(world.nodes[0].services.workflows.index.all.count == 3)
+        #expect(world.nodes[0].core.service(Workflows.self).index.all.count == 3)
         #expect(world.execution("e").text.contains("a tree of executions has at most 25000"))
     }
 
@@ -149,11 +148,11 @@ struct QuarantineTests {
         let isAside = counts.reduce(0, +) == 2
         for i in 0..<2 {
             #expect(
-                world.ask(i, .status(.health(.init()))).object["quarantined"] as? [String]
+                world.ask(i, .get("/health")).object["quarantined"] as? [String]
                     == (isAside ? ["execution/e"] : []))
             #expect(world.execution("e", at: i).object["status"] as? String == (isAside ? "running" : "completed"))
             #expect(
-                world.ask(i, .events(.onTopic("ClusterEvents", .init(limit: 9)))).text.contains("document.quarantined")
+                world.ask(i, .get("/api/events/topic/ClusterEvents?limit=9")).text.contains("document.quarantined")
                     == isAside)
         }
     }
@@ -161,17 +160,17 @@ struct QuarantineTests {
     @Test("A released document is decided again, and its old deaths count no more")
     func release() {
         var world = world(deaths: [2, 0])
-        #expect(world.ask(1, .quarantine(.release), Self.document).status == 204)
+        #expect(world.ask(1, .post("/api/quarantine/release"), Self.document).status == 204)
         world.deliver()
         world.turn(afterMs: 1_000)
         #expect(world.execution("e").object["status"] as? String == "completed")
-        #expect(world.ask(0, .quarantine(.release), Self.document).status == 404)
+        #expect(world.ask(0, .post("/api/quarantine/release"), Self.document).status == 404)
     }
 
     @Test("A deleted document leaves no record")
     func delete() {
         var world = world(deaths: [1, 1])
-        #expect(world.ask(1, .quarantine(.delete), Self.document).status == 204)
+        #expect(world.ask(1, .post("/api/quarantine/delete"), Self.document).status == 204)
         world.deliver()
         #expect(world.nodes.allSatisfy { $0.engine.documents.count == 0 && $0.engine.quarantined.isEmpty })
     }

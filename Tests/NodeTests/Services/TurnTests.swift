@@ -16,11 +16,11 @@ import Testing
 extension NodeWorld {
     /// Asks about turns, as an agent or an operator, and lets the nodes talk until there is an answer.
     fileprivate mutating func turn(
-        _ i: Int, _ request: TurnRequest, as agent: String? = nil, _ body: String = ""
+        _ i: Int, _ request: Request, as agent: Name? = nil, _ body: String = ""
     ) -> Answer {
         forget(i, 7)
         if let answer = give(
-            .request(RequestID(7), .turns(request), by: Claim(agent, .loopback)), Array(body.utf8), to: i)
+            .request(RequestID(7), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
         {
             deliver()
             return answer
@@ -31,12 +31,12 @@ extension NodeWorld {
     }
 
     fileprivate mutating func speaker(_ i: Int) -> String? {
-        turn(i, .speaker(chat: "c")).object["current_speaker"] as? String
+        turn(i, .get("/api/chats/c/speaker")).object["current_speaker"] as? String
     }
 
     fileprivate mutating func say(_ i: Int, _ agent: String, _ more: String = "") -> Answer {
         let body = "{\"from\":\"\(agent)\",\"content\":\"hi\"\(more)}"
-        let answer = ask(i, .chats(.post(chat: "c")), body)
+        let answer = ask(i, .post("/api/chats/c/messages"), body)
         deliver()
         return answer
     }
@@ -46,8 +46,8 @@ extension NodeWorld {
         for agent in ["ada", "bob", "cyd", "gus", "out"] { introduce(agent, at: 0) }
         let body =
             "{\"id\":\"c\",\"chat_type\":\"group\",\"created_by\":\"ada\",\"participants\":[\"ada\",\"bob\",\"cyd\"]}"
-        #expect(ask(0, .chats(.create), body).status == 201)
-        let guest = ask(0, .chats(.setMember(chat: "c", agent: "gus")), by: "ada", "{\"role\":\"guest\"}")
+        #expect(ask(0, .post("/api/chats"), body).status == 201)
+        let guest = ask(0, .put("/api/chats/c/members/gus"), by: "ada", "{\"role\":\"guest\"}")
         #expect(guest.status < 300, "\(guest.text)")
         deliver()
     }
@@ -76,18 +76,18 @@ private func trio() -> NodeWorld {
     return world
 }
 
-private let rules = TurnRequest.setRules(chat: "c")
-private let request = TurnRequest.ask(chat: "c")
-private let release = TurnRequest.release(chat: "c")
-private let grant = TurnRequest.grant(chat: "c")
-private let revoke = TurnRequest.revoke(chat: "c")
+private let rules = Request.patch("/api/chats/c/speaker")
+private let request = Request.post("/api/chats/c/speaker/request")
+private let release = Request.post("/api/chats/c/speaker/release")
+private let grant = Request.post("/api/chats/c/speaker/grant")
+private let revoke = Request.post("/api/chats/c/speaker/revoke")
 
 @Suite("Taking turns in a chat")
 struct TurnTests {
     @Test("Asked for, granted, given back, each step at another node; the others are told who has it and until when")
     func flow() {
         var world = linked()
-        #expect(world.turn(1, .speaker(chat: "c")).object["queue"] as? [String] == [])
+        #expect(world.turn(1, .get("/api/chats/c/speaker")).object["queue"] as? [String] == [])
         let first = world.turn(0, request, as: "ada")
         #expect(first.status == 200 && first.object["granted"] as? Bool == true, "\(first.text)")
         let waits = world.turn(1, request, as: "bob")
@@ -138,8 +138,8 @@ struct TurnTests {
             let rows: [(Answer, UInt16, String)] = [
                 (world.turn(i, request, as: "out"), 403, "out is not a member of chat c"),
                 (world.turn(i, request, as: "nobody"), 404, "unknown agent nobody"),
-                (world.turn(i, .ask(chat: "x"), as: "ada"), 404, "unknown chat x"),
-                (world.turn(i, .speaker(chat: "x")), 404, "unknown chat x"),
+                (world.turn(i, .post("/api/chats/x/speaker/request"), as: "ada"), 404, "unknown chat x"),
+                (world.turn(i, .get("/api/chats/x/speaker")), 404, "unknown chat x"),
                 (world.turn(i, request), 400, "agent_id"),
                 (world.turn(i, request, as: "ada", "{\"agent_id\":\"bob\"}"), 403, "the request comes from ada"),
                 (world.turn(i, request, as: "ada", "{\"priority\":11}"), 400, "priority"),
@@ -200,7 +200,7 @@ struct TurnTests {
             _ = world.turn(0, request, as: "bob")
             _ = world.turn(0, request, as: "gus")
             _ = world.turn(0, request, as: "cyd")
-            #expect(world.ask(i, .chats(.removeMember(chat: "c", agent: "bob")), by: "ada").status < 300)
+            #expect(world.ask(i, .delete("/api/chats/c/members/bob"), by: "ada").status < 300)
             world.deliver()
             for j in 0..<3 { #expect(world.speaker(j) == "gus", "of two who asked at once the first one") }
             world.removeAgent("gus", at: i)
@@ -209,7 +209,7 @@ struct TurnTests {
                 world.changes(i).filter { $0.hasPrefix("speaker_revoked") } == [
                     "speaker_revoked bob", "speaker_revoked gus",
                 ])
-            #expect(world.ask(i, .chats(.delete("c")), by: "ada").status < 300)
+            #expect(world.ask(i, .delete("/api/chats/c"), by: "ada").status < 300)
             world.deliver()
             for j in 0..<3 { #expect(!world.nodes[j].engine.documents.exists("turn/c")) }
             #expect((0..<3).compactMap { world.metric($0, "turns_active") }.reduce(0, +) == 0)
@@ -259,7 +259,7 @@ struct TurnTests {
             #expect(world.say(i, loser).message.contains("not your turn: \(speakers[0] ?? "") has"))
             #expect(world.say(i, loser, ",\"token\":\(token)").status == 409)
         }
-        let healed = world.ask(0, .events(.onTopic("ClusterEvents", .init(limit: 50)))).text
+        let healed = world.ask(0, .get("/api/events/topic/ClusterEvents?limit=50")).text
         #expect(healed.contains("double_grant") && healed.contains("bob, cyd"), "\(healed)")
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }

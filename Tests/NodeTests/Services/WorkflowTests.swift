@@ -1,7 +1,7 @@
 import Access
 import CRDT
-import Kit
 import Gossip
+import Kit
 import Testing
 
 @testable import Batch
@@ -81,7 +81,7 @@ struct ExecutionTests {
         ])
         let workflow = try Workflow(definition)
         let terms = ExecutionTerms(
-            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(nil), definers: [])
+            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(), definers: [])
         var fields: [String: DocumentMap.Field] = [:]
         var now: UInt64 = 1_000
         func write(_ name: String, _ value: JSONValue, by node: ReplicaID) {
@@ -90,14 +90,14 @@ struct ExecutionTests {
                 name: name, value: value.encoded(), stamp: HybridTimestamp(milliseconds: now, replica: node))
         }
         var accepted: [String: JSONValue] = [:]
-        func read(_ node: ReplicaID) -> Execution {
-            Execution(
+        func read(_ node: ReplicaID) throws -> Execution {
+            try Execution(
                 "x", terms, workflow, created: HybridTimestamp(milliseconds: 1, replica: node),
                 fields.values.sorted { $0.name < $1.name })
         }
         for _ in 0..<10_000 {
             let node = ReplicaID(1 + dice.below(2))
-            var execution = read(node)
+            var execution = try read(node)
             for (part, value) in accepted { #expect(execution.result(part)?.value == value, "a result stays") }
             if let end = execution.end {
                 #expect(end.status == .completed)
@@ -126,12 +126,12 @@ struct ExecutionTests {
                     case .offer(let part, let attempt, let lost):
                         let claim = decider.give(part, to: "ada", at: seat, attempt: attempt, lost: lost)
                         write("claim/\(node)/\(part.name)", claim.json, by: node)
-                    case .result(let part, let result): write("result/\(node)/\(part)", result.json, by: node)
+                    case .result(let part, let result): write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
                     case .end(let end): write("end/\(node)", end.json, by: node)
                     case .begin, .ask, .request: Issue.record("nobody asked for that")
                     }
                 }
-                (execution, rounds) = (read(node), rounds + 1)
+                (execution, rounds) = (try read(node), rounds + 1)
                 try #require(rounds < 100, "the decisions of one turn do not end")
             }
             // An agent answers, or fails; time passes.
@@ -147,7 +147,7 @@ struct ExecutionTests {
                     if accepted[part.name] == nil { accepted[part.name] = result.value }
                 }
                 result.basis = execution.resultBasis(part.name)
-                write("result/\(node)/\(part.name)", result.json, by: node)
+                write("result/\(node)/\(part.name)", try JSONValue(result.stored), by: node)
             }
             now += dice.below(2_000)
         }
@@ -158,14 +158,14 @@ struct ExecutionTests {
     func cancellationStays(canceller: UInt64, resumer: UInt64) throws {
         let workflow = try Workflow(try JSONValue(Array(#"{"steps":[{"id":"a","agent":"ada"}]}"#.utf8)))
         let terms = ExecutionTerms(
-            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(nil), definers: [])
+            workflow: "w", version: workflow.version, input: .null, by: "", author: Author(), definers: [])
         let fields = [(canceller, "cancelled", UInt64(2)), (resumer, "running", 3)].map { log, state, ms in
             DocumentMap.Field(
                 name: "wish/\(ReplicaID(log))", value: JSONValue.object([("state", .string(state))]).encoded(),
                 stamp: HybridTimestamp(milliseconds: ms, replica: ReplicaID(log)))
         }
         let created = HybridTimestamp(milliseconds: 1, replica: ReplicaID(1))
-        let execution = Execution("x", terms, workflow, created: created, fields.sorted { $0.name < $1.name })
+        let execution = try Execution("x", terms, workflow, created: created, fields.sorted { $0.name < $1.name })
         #expect(execution.outcome?.status == .cancelled)
     }
 }
@@ -199,14 +199,14 @@ struct ScheduleTests {
     @Test func missedTimesAreMadeUpForAsWished() throws {
         func due(_ missed: String) throws -> [UInt64]? {
             var schedule = try Schedule(
-                .object([("workflow", .string("w")), ("every_ms", .number(1_000)), ("missed", .string(missed))]))
+ json:                .object([("workflow", .string("w")), ("every_ms", .number(1_000)), ("missed", .string(missed))]))
             schedule.lastMs = 100_000_000
             return schedule.due(at: 100_003_500)?.start
         }
         #expect(try due("last") == [100_003_000])
         #expect(try due("all") == [100_001_000, 100_002_000, 100_003_000])
         var late = try Schedule(
-            .object([("workflow", .string("w")), ("every_ms", .number(3_600_000)), ("missed", .string("none"))]))
+ json:            .object([("workflow", .string("w")), ("every_ms", .number(3_600_000)), ("missed", .string("none"))]))
         late.lastMs = 3_600_000 * 10
         #expect(late.due(at: 3_600_000 * 11 - 1) == nil)
         #expect(late.due(at: 3_600_000 * 11 + 59_000)?.start == [3_600_000 * 11])
@@ -228,7 +228,7 @@ struct RestartedWorkerTests {
         }
         func tasks(at i: Int) -> Int { world.sent[i].count { $0.text.hasPrefix(#"{"type":"task""#) } }
         connect(at: 1)
-        #expect(world.ask(0, .workflows(.run(waitMs: 0)), #"{"steps":[{"id":"a","agent":"ada"}]}"#).status == 202)
+        #expect(world.ask(0, .post("/api/executions"), #"{"steps":[{"id":"a","agent":"ada"}]}"#).status == 202)
         connect(at: 0)
         #expect([0, 1].map(tasks) == [0, 1])
         let peer = world.nodes[1].engine.replica
@@ -246,7 +246,7 @@ struct KeptExecutionTests {
         let text = String(repeating: "x", count: 600_000)
         func run(_ id: String, _ step: String) -> Answer {
             world.ask(
-                0, .workflows(.run(waitMs: 0)), #"{"id":"\#(id)","input":"\#(text)","steps":[{"id":"a",\#(step)}]}"#)
+                0, .post("/api/executions"), #"{"id":"\#(id)","input":"\#(text)","steps":[{"id":"a",\#(step)}]}"#)
         }
         #expect(run("stays", #""agent":"nobody""#).status == 202)
         for number in 0..<20 {
@@ -254,7 +254,7 @@ struct KeptExecutionTests {
             world.run(milliseconds: 20)
         }
         #expect(world.metric(0, "executions_bytes")! <= 2 << 20 && world.metric(0, "executions_dropped_total")! > 10)
-        let list = world.ask(0, .workflows(.executions(workflow: nil, status: nil, before: nil, limit: 1_000)))
+        let list = world.ask(0, .get("/api/executions?limit=1000"))
         #expect(list.text.contains(#""stays""#) && list.text.contains(#""x19""#) && !list.text.contains(#""x3""#))
         // Those that are under way stay, and others have to wait.
         for number in 0..<6 { _ = run("y\(number)", #""agent":"nobody""#) }
@@ -267,12 +267,12 @@ struct KeptExecutionTests {
         world.add()
         for id in ["x1", "x2", "x3"] {
             let steps = #"{"id":"\#(id)","steps":[{"id":"a","agent":"ada"}]}"#
-            #expect(world.ask(0, .workflows(.run(waitMs: 0)), steps).status == 202)
+            #expect(world.ask(0, .post("/api/executions"), steps).status == 202)
         }
-        for id in ["x1", "x2"] { #expect(world.ask(0, .workflows(.wish(id, .cancelled))).status < 300) }
+        for id in ["x1", "x2"] { #expect(world.ask(0, .post("/api/executions/\(id)/cancel")).status < 300) }
         world.run(milliseconds: 20)
         #expect(world.metric(0, "executions_waiting") == 1)
-        #expect(world.ask(0, .workflows(.claim), #"{"agent_id":"ada","wait_ms":1000}"#).text.contains("x3"))
+        #expect(world.ask(0, .post("/api/tasks/claim"), #"{"agent_id":"ada","wait_ms":1000}"#).text.contains("x3"))
     }
 
     @Test("Many removals are remembered only for minutes")
@@ -285,7 +285,7 @@ struct KeptExecutionTests {
         world.run(milliseconds: 1_000)
         func write(_ rest: String, _ range: Range<Int>) {
             let writes = range.map { #"{"context":{"namespace":"n","key":"k\#($0)"\#(rest)}"# }
-            #expect(world.ask(0, .batch(.write), #"{"writes":[\#(writes.joined(separator: ","))]}"#).status < 300)
+            #expect(world.ask(0, .post("/api/batch"), #"{"writes":[\#(writes.joined(separator: ","))]}"#).status < 300)
         }
         write(#","value":1}"#, 0..<200)
         write(#"},"method":"DELETE""#, 0..<90)

@@ -14,7 +14,7 @@ func event(_ number: Int) -> String { #"{"id":"\#(id(number))","# + anyEvent.dro
 extension NodeWorld {
     /// Asks for a level; nil while the write waits.
     mutating func write(
-        _ i: Int, as request: UInt64 = 7, _ what: AnyRequest, _ ack: String, after clock: CompactVector? = nil,
+        _ i: Int, as request: UInt64 = 7, _ what: Request, _ ack: String, after clock: CompactVector? = nil,
         _ body: String
     ) -> Answer? {
         give(.request(RequestID(request), what, by: .local, after: clock, ack: AckLevel(ack)!), Array(body.utf8), to: i)
@@ -24,7 +24,7 @@ extension NodeWorld {
     mutating func write(
         _ i: Int, as request: UInt64 = 7, _ ack: String, after clock: CompactVector? = nil, _ body: String = anyEvent
     ) -> Answer? {
-        write(i, as: request, .events(.post), ack, after: clock, body)
+        write(i, as: request, .postEvent, ack, after: clock, body)
     }
 
     /// So many nodes, each linked to each.

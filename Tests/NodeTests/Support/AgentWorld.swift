@@ -1,3 +1,5 @@
+import CRDT
+@testable import JSON
 @testable import Kit
 @testable import NodeCore
 @testable import Gossip
@@ -6,13 +8,21 @@
 @testable import Events
 
 extension NodeWorld {
-    /// Asks something about agents, as one of them or, with nil, as an operator.
-    mutating func ask(_ i: Int, _ request: AgentRequest, as agent: String? = nil, _ body: String = "") -> Answer {
-        ask(i, .agents(request), by: agent, body)
+    /// Introduces an agent at a node as others read it.
+    mutating func introduce(_ agent: String, at i: Int, with capabilities: [String] = []) {
+        let fields = capabilities.map {
+            DocumentMap.Change.set(field: "capability/\($0)", value: Array("true".utf8))
+        }
+        let status = DocumentMap.Change.set(field: "status", value: Array("\"active\"".utf8))
+        put(DocumentKind.agent.name(Name(agent)), [.create, status] + fields, at: i)
+        deliver()
     }
 
-    mutating func ask(_ i: Int, _ request: AttentionRequest, as agent: String? = nil, _ body: String = "") -> Answer {
-        ask(i, .attention(request), by: agent, body)
+    /// An agent is gone, and all have read it.
+    mutating func removeAgent(_ agent: String, at i: Int) {
+        put(DocumentKind.agent.name(Name(agent)), [.remove], at: i)
+        give(.tick, [], to: i)
+        deliver()
     }
 
     /// The ids of the agents that a search finds.
@@ -20,15 +30,15 @@ extension NodeWorld {
         _ i: Int, status: String? = nil, resource: String? = nil, capability: String? = nil, after: String? = nil,
         limit: Int = 100
     ) -> [String] {
-        ask(
-            i,
-            .manifests(status: status, resource: resource, capability: capability, after: after, limit: limit)
-        ).list.compactMap { $0["agent_id"] as? String }
+        let query: Request.Query = [
+            "status": status, "resource": resource, "capability": capability, "after": after, "limit": limit,
+        ]
+        return ask(i, .get("/api/manifests", query: query)).list.compactMap { $0["agent_id"] as? String }
     }
 
     /// What was announced on a topic, the oldest first: the members of `data`.
     mutating func announced(_ i: Int, _ topic: String) -> [[String: Any]] {
-        ask(i, .events(.onTopic(topic, .init(limit: 1_000)))).list.reversed().compactMap {
+        ask(i, .get("/api/events/topic/\(topic)?limit=1000")).list.reversed().compactMap {
             $0["data"] as? [String: Any]
         }
     }

@@ -2,6 +2,7 @@ import CRDT
 import Foundation
 import Testing
 
+@testable import JSON
 @testable import Gossip
 @testable import Kit
 @testable import Agents
@@ -11,22 +12,51 @@ import Testing
 @testable import NodeCore
 
 extension NodeWorld {
+    /// The messages that a session got, as objects, from the `start`th on.
+    func messages(_ session: UInt64, at i: Int, from start: Int = 0) -> [[String: Any]] {
+        (heard[i][SessionID(session)] ?? []).dropFirst(start).map { text in
+            // An event stream's data is the same as a message's, or the event itself.
+            let line =
+                text.split(separator: "\n").last { $0.hasPrefix("data: ") }.map { $0.dropFirst(6) } ?? Substring(text)
+            return (try? JSONSerialization.jsonObject(with: Data(line.utf8))) as? [String: Any] ?? ["text": text]
+        }
+    }
+
+    /// The last cursor that a session was given.
+    func cursor(_ session: UInt64, at i: Int) -> String {
+        for text in (heard[i][SessionID(session)] ?? []).reversed() {
+            if let line = text.split(separator: "\n").first(where: { $0.hasPrefix("id: ") }) {
+                return String(line.dropFirst(4))
+            }
+            if let object = (try? JSONSerialization.jsonObject(with: Data(text.utf8))) as? [String: Any],
+                let cursor = object["cursor"] as? String
+            {
+                return cursor
+            }
+        }
+        return ""
+    }
+
+    func ids(_ answer: Answer) -> [String] { answer.list.compactMap { $0["id"] as? String } }
+
     /// Introduces agents at a node.
     mutating func introduce(_ agents: [String], at i: Int = 0) {
         for agent in agents { introduce(agent, at: i) }
     }
 
     /// An agent leaves its chats and retires at a node.
-    mutating func leaveAndRetire(_ agent: String, at i: Int = 0) {
+    mutating func leaveAndRetire(_ agent: Name, at i: Int = 0) {
         act(i) { core, reaction in
-            #expect(throws: Never.self) { try core.services.chats.retire(agent, &core.engine, &reaction) }
+            #expect(throws: Never.self) { 
+ try core.withTransaction(&reaction) { tx in try tx.with(Chats.self) { try $0.retire(agent, &$1) } }
+ }
         }
         put(DocumentKind.agent.name(agent), [.remove], at: i)
     }
 
     /// Asks about chats, as an agent or as an operator.
-    mutating func chats(_ i: Int, _ request: ChatRequest, by agent: String? = nil, _ body: String = "") -> Answer {
-        ask(i, .chats(request), by: agent, body)
+    mutating func chats(_ i: Int, _ request: Request, by agent: String? = nil, _ body: String = "") -> Answer {
+        ask(i, request, by: agent.map { Name($0) }, body)
     }
 
     /// Makes a group of these agents, the first its owner.
@@ -37,7 +67,7 @@ extension NodeWorld {
         let rights = roles.map { "\"\($0)\":\"\($1)\"" }.joined(separator: ",")
         let names = agents.map { "\"\($0)\"" }.joined(separator: ",")
         let answer = chats(
-            i, .create, by: agents[0],
+            i, .post("/api/chats"), by: agents[0],
             #"{"id":"\#(id)","chat_type":"group","topic":"t","join":"\#(join)","participants":[\#(names)],"#
                 + #""access_rights":{\#(rights)}}"#)
         deliver()
@@ -49,15 +79,15 @@ extension NodeWorld {
     mutating func speak(
         _ i: Int, _ agent: String, _ number: Int? = nil, in chat: String = "c", _ more: String = ""
     ) -> Answer {
-        let given = number.map { "\"id\":\"\(NodeCoreTests.id($0))\"," } ?? ""
-        return chats(i, .post(chat: chat), by: agent, #"{\#(given)"content":{"n":\#(number ?? 0)}\#(more)}"#)
+        let given = number.map { "\"id\":\"\(NodeTests.id($0))\"," } ?? ""
+        return chats(i, .post("/api/chats/\(chat)/messages"), by: agent, #"{\#(given)"content":{"n":\#(number ?? 0)}\#(more)}"#)
     }
 
     mutating func page(
         _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, before: String? = nil,
         limit: Int = 100
     ) -> Answer {
-        chats(i, .messages(chat: chat, after: after, before: before, limit: limit), by: agent)
+        chats(i, .get("/api/chats/\(chat)/messages", query: ["after": after, "before": before, "limit": limit]), by: agent)
     }
 
     /// The ids of a page of messages.
@@ -69,24 +99,24 @@ extension NodeWorld {
     }
 
     mutating func unread(_ i: Int, _ agent: String) -> Int {
-        chats(i, .unread(agent: agent), by: agent).object["unread"] as? Int ?? -1
+        chats(i, .get("/api/agents/\(agent)/unread"), by: agent).object["unread"] as? Int ?? -1
     }
 
     mutating func rights(_ i: Int = 0, _ chat: String = "c") -> [String: String] {
-        chats(i, .chat(chat)).object["access_rights"] as? [String: String] ?? [:]
+        chats(i, .get("/api/chats/\(chat)")).object["access_rights"] as? [String: String] ?? [:]
     }
 
     mutating func setRole(_ i: Int, _ agent: String, _ role: String?, by asker: String?) -> Answer {
-        chats(i, .setMember(chat: "c", agent: agent), by: asker, role.map { #"{"role":"\#($0)"}"# } ?? "")
+        chats(i, .put("/api/chats/c/members/\(agent)"), by: asker, role.map { #"{"role":"\#($0)"}"# } ?? "")
     }
 
     mutating func remove(_ i: Int, _ agent: String, by asker: String?) -> Answer {
-        chats(i, .removeMember(chat: "c", agent: agent), by: asker)
+        chats(i, .delete("/api/chats/c/members/\(agent)"), by: asker)
     }
 
     /// What was told on the topic of chats.
     mutating func told(_ i: Int = 0) -> [[String: Any]] {
-        ask(i, .events(.onTopic("ChatEvents", .init(limit: 100)))).list.reversed().map {
+        ask(i, .get("/api/events/topic/ChatEvents?limit=100")).list.reversed().map {
             $0["data"] as? [String: Any] ?? [:]
         }
     }

@@ -2,6 +2,7 @@ import Foundation
 import Gossip
 import Testing
 
+@testable import JSON
 @testable import Kit
 @testable import Chats
 @testable import Engine
@@ -53,13 +54,13 @@ struct GroupWorld {
     }
 
     static func event(_ number: Int, topic: String = "work.a") -> String {
-        #"{"id":"\#(NodeCoreTests.id(number))","topic":"\#(topic)","type":"t","source":"s","data":{"n":\#(number)}}"#
+        #"{"id":"\#(NodeTests.id(number))","topic":"\#(topic)","type":"t","source":"s","data":{"n":\#(number)}}"#
     }
 
     mutating func post(_ number: Int, at node: Int, topic: String = "work.a") {
         let answer = world.post(node, Self.event(number, topic: topic))
         #expect(answer.status == 201, "\(answer.text)")
-        posted.append(NodeCoreTests.id(number))
+        posted.append(NodeTests.id(number))
         work()
     }
 
@@ -112,7 +113,7 @@ struct GroupWorld {
     }
 
     mutating func group(_ node: Int, _ name: String = "g") -> [String: Any] {
-        world.ask(node, .queues(.group(name))).object
+        world.ask(node, .get("/api/groups/\(name)")).object
     }
 
     /// How many entries of all logs are open, as a node knows.

@@ -6,7 +6,6 @@ import Testing
 @testable import Gossip
 @testable import Kit
 @testable import Chats
-@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import Mailboxes
@@ -50,7 +49,7 @@ struct Answer {
 final class RunningNode {
     var core: NodeCore
     /// Every question that the test asked, by its text.
-    private var questions: [String: AnyRequest] = [:]
+    private var questions: [String: Request] = [:]
     private var now = Instant(milliseconds: 0)
 
     init(_ core: consuming NodeCore) { self.core = core }
@@ -91,7 +90,6 @@ final class RunningNode {
     }
 
     var engine: Engine { _read { yield core.engine } }
-    var services: Services { core.services }
     var isCatchingUp: Bool { core.engine.isCatchingUp }
 }
 
@@ -143,6 +141,9 @@ struct NodeWorld {
     private var held: [(from: Int, to: Int, input: NodeCore.Input, bytes: [UInt8])] = []
     private var ends: [LinkID: [Int]] = [:]
     private var nextLink: UInt64 = 1
+    private let router: Router
+    /// The last request under each number, per node, for checking its response.
+    private var requests: [Int: [RequestID: Request]] = [:]
     private var repairsBySnapshot = false
     private var journaled: Set<Int> = []
 
@@ -153,8 +154,9 @@ struct NodeWorld {
     /// Of those in `durable` the others believe that they are.
     init(
         clocksAheadMs: [Int64] = [0], logBytes: Int = 1 << 30, replication: Replication.Settings? = nil,
-        profile: Profile = .lan, clockWaitMs: UInt64 = 2_000, durable: Set<Int> = []
+        profile: Profile = .lan, clockWaitMs: UInt64 = 2_000, durable: Set<Int> = [], router: Router = .standard
     ) {
+        self.router = router
         for (i, aheadMs) in clocksAheadMs.enumerated() {
             add(
                 aheadMs: aheadMs, replication: replication ?? .init(retention: .init(bytes: logBytes)),
@@ -179,7 +181,7 @@ struct NodeWorld {
             RunningNode(
                 NodeCore(
                     settings, wallMilliseconds: UInt64(Int64(Self.startMs + elapsed) + aheadMs), now: now,
-                    dice: Dice(seed: UInt64(i) + 1))))
+                    dice: Dice(seed: UInt64(i) + 1), router: router)))
         sent.append([])
         broadcasts.append([])
         (streams, heard) = (streams + [[]], heard + [[:]])
@@ -215,14 +217,19 @@ struct NodeWorld {
     /// Forgets the answers that a request got.
     mutating func forget(_ i: Int, _ request: UInt64) { replies[i].removeAll { $0.request == request } }
 
-    mutating func ask(_ i: Int, _ request: AnyRequest, by agent: String? = nil, _ body: [UInt8]) -> Answer {
+    mutating func ask(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: [UInt8]) -> Answer {
         give(.request(RequestID(1), request, by: Claim(agent, .loopback)), body, to: i)!
     }
 
-    mutating func ask(_ i: Int, _ request: AnyRequest, by agent: String? = nil, _ body: String = "") -> Answer {
+    mutating func ask(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> Answer {
         ask(i, request, by: agent, Array(body.utf8))
     }
-    mutating func post(_ i: Int, _ event: String) -> Answer { ask(i, .events(.post), event) }
+    /// Sends a request whose response may come later; `answers` returns it.
+    mutating func begin(_ request: Request, by agent: Name? = nil, _ body: String = "", at i: Int, id: UInt64 = 7) {
+        give(.request(RequestID(id), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
+    }
+
+    mutating func post(_ i: Int, _ event: String) -> Answer { ask(i, .postEvent, event) }
 
     /// Posts an event with these members besides the three texts that every event needs.
     mutating func post(
@@ -240,7 +247,7 @@ struct NodeWorld {
     /// Every signal's strength, as "scope/pattern". Read with the node's own parser: Foundation takes numbers through
     /// decimals and loses their last bit.
     mutating func strengths(_ i: Int, at: UInt64? = nil) -> [String: Double] {
-        let text = ask(i, .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: at))).text
+        let text = ask(i, .get("/api/signals", query: ["at": at])).text
         guard case .array(let list)? = try? JSONValue(Array(text.utf8)) else { return [:] }
         var strengths: [String: Double] = [:]
         for signal in list {
@@ -332,7 +339,7 @@ struct NodeWorld {
     mutating func tamper(_ i: Int, _ body: (inout NodeCore) -> Void) { body(&nodes[i].core) }
 
     mutating func metric(_ i: Int, _ name: String) -> Int? {
-        let text = ask(i, .status(.metrics(.init()))).text
+        let text = ask(i, .get("/metrics")).text
         return text.split(separator: "\n").first { $0.hasPrefix("hypha_\(name) ") }
             .flatMap { Int($0.split(separator: " ")[1]) }
     }
@@ -342,7 +349,9 @@ struct NodeWorld {
     mutating func give(_ input: NodeCore.Input, _ bytes: [UInt8], to i: Int) -> Answer? {
         var effects = Effects()
         nodes[i].note(input, now: now)
+        if case .request(let id, let request, _, _, _) = input { requests[i, default: [:]][id] = request }
         nodes[i].core.handle(input, bytes.span.bytes, now: now, into: &effects)
+        nodes[i].core.checkInvariants()
         if journaled.contains(i) { nodes[i].core.handle(.turnEnded, RawSpan(), now: now, into: &effects) }
         return carryOut(effects, of: i)
     }
@@ -408,6 +417,11 @@ struct NodeWorld {
                     stamp: reply.stamp?.description ?? "", tag: reply.tag?.description ?? "",
                     clock: text(reply.tokens.clock),
                     behind: text(reply.tokens.behind), lost: text(reply.tokens.lost), ack: reply.ack?.description ?? "")
+                if let asked = requests[i]?[request],
+                    let violation = asked.violation(status: reply.status, body: Array(effects.bytes[body]))
+                {
+                    Issue.record("\(asked): \(violation)")
+                }
                 answer = given
                 replies[i].append((request.rawValue, given))
             case .send(let session, let range):

@@ -9,8 +9,6 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
-@testable import Soorma
-@testable import SoormaTracker
 
 /// A data directory in memory.
 struct MemoryDirectory: DataDirectory {
@@ -149,7 +147,7 @@ struct StoreWorld {
 
     /// Gives a request and ends the turn; the reply, if there is one by then.
     @discardableResult
-    mutating func ask(_ request: AnyRequest, _ body: String = "", ack: AckLevel = .local) -> (
+    mutating func ask(_ request: Request, _ body: String = "", ack: AckLevel = .local) -> (
         status: UInt16, text: String
     )? {
         requests += 1
@@ -161,7 +159,7 @@ struct StoreWorld {
 
     @discardableResult
     mutating func post(_ number: Int, _ type: String = "proposal", filler: Int = 0) -> UInt16? {
-        ask(.events(.post), Self.event(number, type, filler: filler))?.status
+        ask(.postEvent, Self.event(number, type, filler: filler))?.status
     }
 
     static func event(_ number: Int, _ type: String = "proposal", filler: Int = 0) -> String {
@@ -176,8 +174,8 @@ struct StoreWorld {
     mutating func everything() -> [String] {
         let at = Self.wallMs + 3_600_000
         return [
-            AnyRequest.events(.newest(.init(limit: 100_000))), .graph(.nodes(limit: 1_000)),
-            .events(.signals(scope: nil, pattern: nil, minimumStrength: nil, at: at)),
+            Request.get("/api/events?limit=100000"), .get("/api/nodes?limit=1000"),
+            .get("/api/signals", query: ["at": at]),
         ].map { ask($0)?.text ?? "nothing" }
     }
 }

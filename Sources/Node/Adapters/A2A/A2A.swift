@@ -1,15 +1,18 @@
 import JSON
+import Kit
 
 /// The Agent2Agent protocol (docs/guides/a2a.md): each agent of the cluster has a card and an endpoint of its own, and the cluster has
 /// one that gives work to whoever can do it. A message becomes a task, which its agent does at whatever node it is connected to.
 ///
 /// One endpoint speaks both generations, 1.x and 0.3, as their methods have different names.
-package enum A2A {
-    package static let headers: [StaticString] = ["a2a-version", "idempotency-key"]
+package struct A2A: Service {
+    package init() {}
+
+    static let headers: [StaticString] = ["a2a-version", "idempotency-key"]
     private static let name = "a2a"
 
     /// Answers `POST /a2a/{agent}`, or `POST /a2a` for the cluster.
-    package static func begin(_ call: DoorCall, to agent: String?) -> Exchange {
+    static func begin(_ call: AdapterCall, to agent: String?) -> Exchange {
         let request: RemoteCall
         do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
             return Exchange(nil, .end(RemoteCall.refusal(error)))
@@ -34,7 +37,7 @@ package enum A2A {
     // MARK: - Cards
 
     /// Answers `GET /a2a` with the cards of all agents.
-    package static func cards(_ call: DoorCall, version: String) -> Exchange {
+    static func cards(_ call: AdapterCall, version: String) -> Exchange {
         Exchange(
             call.agent,
             .ask(.get("/api/registry/agents?limit=1000")) { answer in
@@ -48,7 +51,7 @@ package enum A2A {
     }
 
     /// Answers `GET …/.well-known/agent-card.json`, of an agent or of the cluster.
-    package static func card(of agent: String?, _ call: DoorCall, version: String) -> Exchange {
+    static func card(of agent: String?, _ call: AdapterCall, version: String) -> Exchange {
         guard let agent else {
             return Exchange(
                 call.agent,
@@ -64,14 +67,14 @@ package enum A2A {
     }
 
     /// The card of the cluster, which can do what its agents can.
-    private static func card(of capabilities: [JSONValue], _ call: DoorCall, _ version: String) -> JSONValue {
+    private static func card(of capabilities: [JSONValue], _ call: AdapterCall, _ version: String) -> JSONValue {
         let skills = capabilities.filter { $0["agents"]?.elements?.isEmpty == false }
         let about =
             "A cluster of agents: a message goes to whoever can do it. Name the skill in `metadata.skill` if it needs one."
         return card("hypha", about, skills, "\(call.base)/a2a", call, version)
     }
 
-    private static func card(_ agent: JSONValue, _ call: DoorCall, _ version: String) -> JSONValue {
+    private static func card(_ agent: JSONValue, _ call: AdapterCall, _ version: String) -> JSONValue {
         let name = agent["name"]?.plain ?? ""
         let about = agent["description"]?.string ?? agent["metadata"]?["description"]?.string ?? "The agent \(name)"
         let url = "\(call.base)/a2a/\(name.percentEncoded)"
@@ -80,7 +83,7 @@ package enum A2A {
 
     /// A card that clients of both generations can read.
     private static func card(
-        _ name: String, _ about: String, _ skills: [JSONValue], _ url: String, _ call: DoorCall, _ version: String
+        _ name: String, _ about: String, _ skills: [JSONValue], _ url: String, _ call: AdapterCall, _ version: String
     ) -> JSONValue {
         var seen: Set<String> = []
         let shown = skills.compactMap { skill -> JSONValue? in

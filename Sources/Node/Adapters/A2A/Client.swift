@@ -1,4 +1,5 @@
 import JSON
+import Kit
 
 extension A2A {
     /// One request, and what is known of the client.
@@ -23,9 +24,9 @@ extension A2A {
         private var dialect: Dialect { Dialect(isOld: request.method.contains("/")) }
 
         // The transport of the SDKs reads errors only from answers that went well.
-        func refuse(_ code: Int, _ message: String) -> Step { .end(RemoteCall.error(request.id, code, message)) }
+        func refuse(_ code: Int, _ message: String) -> ExchangeStep { .end(RemoteCall.error(request.id, code, message)) }
 
-        private func refuse(_ answer: APIAnswer) -> Step {
+        private func refuse(_ answer: APIResponse) -> ExchangeStep {
             switch answer.status {
             case 404: refuse(-32_001, answer.message)
             case 400, 413, 422: refuse(-32_602, answer.message)
@@ -33,7 +34,7 @@ extension A2A {
             }
         }
 
-        func answer() -> Step {
+        func answer() -> ExchangeStep {
             switch request.method {
             case "SendMessage", "message/send": return send(isStream: false)
             case "SendStreamingMessage", "message/stream": return send(isStream: true)
@@ -55,13 +56,13 @@ extension A2A {
 
         // MARK: - Tasks
 
-        private static func output(_ answer: APIAnswer) -> [JSONValue] {
+        private static func output(_ answer: APIResponse) -> [JSONValue] {
             (answer.body["events"]?.elements ?? []).filter { $0["type"]?.string == "chunk" }.flatMap { event in
                 event["data"]?["text"].map { [$0] } ?? event["data"]?["data"]?.elements ?? []
             }
         }
 
-        private static func shown(_ answer: APIAnswer, _ dialect: Dialect) -> JSONValue {
+        private static func shown(_ answer: APIResponse, _ dialect: Dialect) -> JSONValue {
             dialect.task(answer.body["task"] ?? .null, output: joined(output(answer)))
         }
 
@@ -86,7 +87,7 @@ extension A2A {
         }
 
         /// Finds a task of this endpoint's agent. One that another node has just made may come in a moment.
-        private func find(_ id: String, isLast: Bool = false, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
+        private func find(_ id: String, isLast: Bool = false, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
             guard !id.isEmpty else { return refuse(-32_602, "params.id: required, the id of a task") }
             return .events(ofTask: id) { answer in
                 if answer.isGood { return then(answer) }
@@ -95,7 +96,7 @@ extension A2A {
             }
         }
 
-        private func cancel(_ id: String) -> Step {
+        private func cancel(_ id: String) -> ExchangeStep {
             find(id) { _ in
                 .ask(.delete("/api/tasks/\(id)")) { answer in
                     guard answer.isGood else {
@@ -106,7 +107,7 @@ extension A2A {
             }
         }
 
-        private func list() -> Step {
+        private func list() -> ExchangeStep {
             let size = min(max(params["pageSize"]?.wholeNumber ?? 50, 1), 100)
             let token = params["pageToken"]?.string.flatMap { $0.isEmpty ? nil : $0 }
             let url = URLText("/api/tasks?limit=\(size + 1)").adding("before", token).adding("for", target)
@@ -126,7 +127,7 @@ extension A2A {
 
         // MARK: - Messages
 
-        private func send(isStream: Bool) -> Step {
+        private func send(isStream: Bool) -> ExchangeStep {
             let message = params["message"] ?? .null
             let (text, data) = Dialect.read(message)
             guard !text.isEmpty else {
@@ -155,14 +156,14 @@ extension A2A {
         }
 
         /// Answers a message with what becomes of its task.
-        private func go(on id: String, isStream: Bool) -> Step {
+        private func go(on id: String, isStream: Bool) -> ExchangeStep {
             guard !isStream else { return find(id) { answer in stream(answer) } }
             let settings = params["configuration"]
             let isPatient = settings?["returnImmediately"] != .bool(true) && settings?["blocking"] != .bool(false)
             return wait(for: id, nowMs: isPatient ? atMs : atMs + Self.patienceMs)
         }
 
-        private func wait(for id: String, nowMs: UInt64) -> Step {
+        private func wait(for id: String, nowMs: UInt64) -> ExchangeStep {
             let left = Int(min(atMs + Self.patienceMs - min(nowMs, atMs + Self.patienceMs), 60_000))
             return .ask(.get("/api/tasks/\(id)?wait_ms=\(left)")) { answer in
                 guard answer.isGood else { return refuse(answer) }
@@ -176,7 +177,7 @@ extension A2A {
         // MARK: - Streams
 
         /// Shows a task as it is, and what happens to it until it is over or waits for an answer.
-        private func stream(_ answer: APIAnswer) -> Step {
+        private func stream(_ answer: APIResponse) -> ExchangeStep {
             let task = answer.body["task"] ?? .null
             let first = request.result(dialect.first(Self.shown(answer, dialect)))
             let (state, cursor) = (Dialect.State(task), answer.body["cursor"]?.string)
@@ -184,7 +185,7 @@ extension A2A {
             return .send(first) { follow(task["id"]?.string ?? "", cursor, state, said: Self.output(answer)) }
         }
 
-        private func follow(_ id: String, _ cursor: String?, _ state: Dialect.State, said: [JSONValue]) -> Step {
+        private func follow(_ id: String, _ cursor: String?, _ state: Dialect.State, said: [JSONValue]) -> ExchangeStep {
             .events(ofTask: id, after: cursor, waitMs: 60_000) { answer in
                 guard answer.isGood else { return refuse(answer) }
                 let task = answer.body["task"] ?? .null
@@ -206,7 +207,7 @@ extension A2A {
             }
         }
 
-        private func send(_ messages: ArraySlice<JSONValue>, isLast: Bool, then: @escaping @Sendable () -> Step) -> Step
+        private func send(_ messages: ArraySlice<JSONValue>, isLast: Bool, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep
         {
             guard let first = messages.first else { return then() }
             if isLast, messages.count == 1 { return .end(first) }

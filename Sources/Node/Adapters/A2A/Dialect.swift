@@ -1,4 +1,5 @@
 import JSON
+import Kit
 
 /// How one of the two generations of A2A writes things: 1.x as ProtoJSON, 0.3 with a `kind` for each object.
 struct Dialect: Sendable {

@@ -96,7 +96,7 @@ private struct CallReport: JSONRecord {
 
         static let fields: [JSONField<Self>] = [
             .field("agentId", \.agent, .optional(.name)), .field("taskId", \.task, .optional(.name)),
-            .field("model", \.model, .optional(.name)).omittingNull,
+            .field("model", \.model, .optional(.name)),
             .field("promptTokens", \.promptTokens, .optional(.integer(Usage.reportable))).omittingNull,
             .field("completionTokens", \.completionTokens, .optional(.integer(Usage.reportable))).omittingNull,
         ]

@@ -1,3 +1,6 @@
+import JSON
+import Kit
+
 /// Finds a sequence of bytes in linear time (Knuth, Morris and Pratt, 1977).
 struct ByteSearch {
     private let wanted: [UInt8]

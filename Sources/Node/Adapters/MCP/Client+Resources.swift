@@ -1,4 +1,5 @@
 import JSON
+import Kit
 
 /// Resources and prompts, and changes of resources as they happen.
 extension MCP.Client {
@@ -26,13 +27,13 @@ extension MCP.Client {
         }
     }
 
-    private func unknown(_ uri: String) -> Step {
+    private func unknown(_ uri: String) -> ExchangeStep {
         // The first era had a number of its own for that.
         refuse(
             isModern ? -32_602 : -32_002, "\(uri.prefix(128)): there is no such resource", data: ["uri": .string(uri)])
     }
 
-    func read(_ uri: String) -> Step {
+    func read(_ uri: String) -> ExchangeStep {
         guard let request = Self.request(for: uri) else { return unknown(uri) }
         return .ask(request) { answer in
             guard answer.status != 404 else { return unknown(uri) }
@@ -46,7 +47,7 @@ extension MCP.Client {
     // MARK: - Watching
 
     /// Tells the client which resources have changed, until it closes the stream. These are hints: it reads what it wants.
-    func listen() -> Step {
+    func listen() -> ExchangeStep {
         let wanted = request.params["notifications"]
         let uris = (wanted?["resourceSubscriptions"]?.elements ?? []).compactMap(\.string)
         let tasks = hasTasks ? (wanted?["taskIds"]?.elements ?? []).compactMap(\.string) : []
@@ -74,7 +75,7 @@ extension MCP.Client {
     }
 
     /// `seen` is what the node answered last; empty at the beginning.
-    private func watch(_ uris: [String], _ tasks: [String], seen: [JSONValue]) -> Step {
+    private func watch(_ uris: [String], _ tasks: [String], seen: [JSONValue]) -> ExchangeStep {
         .ask(uris.compactMap(Self.request) + tasks.map { .get("/api/tasks/\($0)") }) { answers in
             let found = answers.map(\.body)
             var changes: [JSONValue] = []
@@ -91,14 +92,14 @@ extension MCP.Client {
         }
     }
 
-    private func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> Step) -> Step {
+    private func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
         guard let first = messages.first else { return then() }
         return .send(first) { send(messages.dropFirst(), then: then) }
     }
 
     // MARK: - Prompts
 
-    func prompt(_ name: String, _ arguments: JSONValue) -> Step {
+    func prompt(_ name: String, _ arguments: JSONValue) -> ExchangeStep {
         let text: String
         switch name {
         case "join_team":

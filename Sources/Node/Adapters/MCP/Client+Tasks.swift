@@ -1,4 +1,5 @@
 import JSON
+import Kit
 
 /// The extension for calls that take long: the client gets a handle, and asks any node how far it is.
 /// Tasks extension `io.modelcontextprotocol/tasks`, revision 2026-07-28.
@@ -32,13 +33,13 @@ extension MCP.Client {
     }
 
     /// The result of a tool that goes on as a task.
-    func handle(of task: JSONValue, type: String) -> Step {
+    func handle(of task: JSONValue, type: String) -> ExchangeStep {
         guard case .object(let members) = Self.shown(task) else { return refuse(-32_603, "the task has no form") }
         return .end(request.result(.object([("resultType", .string(type))] + members)))
     }
 
     /// Asks for a task. One that another node has just made may come in a moment.
-    private func find(isLast: Bool = false, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
+    private func find(isLast: Bool = false, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
         .events(ofTask: taskID, where: { $0["type"]?.string == "question" }) { answer in
             if answer.isGood { return then(answer) }
             guard answer.status == 404 else { return refuse(-32_603, answer.message) }
@@ -49,7 +50,7 @@ extension MCP.Client {
 
     private var taskID: String { request.params["taskId"]?.string ?? "" }
 
-    func showTask() -> Step {
+    func showTask() -> ExchangeStep {
         find { answer in
             let task = answer.body["task"] ?? .null
             guard case .object(let members) = Self.shown(task, asked: Self.question(in: answer)) else {
@@ -60,11 +61,11 @@ extension MCP.Client {
     }
 
     /// The id of the last question: each has another one, by which its answer is known.
-    private static func question(in answer: APIAnswer) -> String? {
+    private static func question(in answer: APIResponse) -> String? {
         answer.body["events"]?.elements?.last { $0["type"]?.string == "question" }?["id"]?.string
     }
 
-    func updateTask() -> Step {
+    func updateTask() -> ExchangeStep {
         find { answer in
             let responses = request.params["inputResponses"]
             let asked = Self.question(in: answer) ?? "question"
@@ -78,7 +79,7 @@ extension MCP.Client {
         }
     }
 
-    func cancelTask() -> Step {
+    func cancelTask() -> ExchangeStep {
         find { _ in
             // One that is over stays as it is.
             .ask(.delete("/api/tasks/\(taskID)")) { answer in

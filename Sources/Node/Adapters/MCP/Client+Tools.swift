@@ -1,4 +1,5 @@
 import JSON
+import Kit
 
 /// A tool was called without what it needs.
 private struct BadArgument: Error {
@@ -38,7 +39,7 @@ private struct Arguments {
 }
 
 extension MCP.Client {
-    func callTool() -> Step {
+    func callTool() -> ExchangeStep {
         let name = request.params["name"]?.string ?? ""
         let arguments = Arguments(value: request.params["arguments"] ?? .null)
         do throws(BadArgument) {
@@ -65,7 +66,7 @@ extension MCP.Client {
     }
 
     /// Asks the node, and goes on if it does not refuse. A refusal is for the model, which may know what to do.
-    private func ask(_ request: APIRequest, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
+    private func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
         .ask(request) { answer in answer.isGood ? then(answer) : text(answer.message, isError: true) }
     }
 
@@ -74,7 +75,7 @@ extension MCP.Client {
     /// How much of each agent, task and signal `about` is looked for in.
     private static let searchedBytes = 16 << 10
 
-    private func overview(about: String?) -> Step {
+    private func overview(about: String?) -> ExchangeStep {
         let requests: [APIRequest] = [
             .get("/api/cluster"), .get("/api/manifests?limit=200"), .get("/api/tasks?status=open&limit=200"),
             .get("/api/tasks?for=\(agent)&limit=50"), .get("/api/bus/count?agent=\(agent)"),
@@ -138,7 +139,7 @@ extension MCP.Client {
 
     // MARK: - Asking others
 
-    private func delegate(_ arguments: Arguments) throws(BadArgument) -> Step {
+    private func delegate(_ arguments: Arguments) throws(BadArgument) -> ExchangeStep {
         let until = atMs + (try arguments.waitMs(25))
         // A client that was asked for an answer sends the whole request again, with that.
         let state = request.params["requestState"]?.string
@@ -162,7 +163,7 @@ extension MCP.Client {
 
     /// Waits for the end of a task, or for a question.
     private func follow(_ id: String, until: UInt64, after cursor: String? = nil, nowMs: UInt64? = nil, count: Int = 1)
-        -> Step
+        -> ExchangeStep
     {
         // Clients that are told nothing may take a long silence for the end.
         let left = min(until - min(until, nowMs ?? atMs), 10_000)
@@ -201,7 +202,7 @@ extension MCP.Client {
     }
 
     /// The agent of a task wants to know something: the client's user is asked, or else the model.
-    private func pass(on question: JSONValue, of task: JSONValue) -> Step {
+    private func pass(on question: JSONValue, of task: JSONValue) -> ExchangeStep {
         let by = task["assigned_to"]?.elements?.first?.string ?? "The agent"
         guard hasForms, isModern else {
             return text(
@@ -229,7 +230,7 @@ extension MCP.Client {
 
     // MARK: - Working
 
-    private func takeTask(skill: String?, waitMs: UInt64) -> Step {
+    private func takeTask(skill: String?, waitMs: UInt64) -> ExchangeStep {
         .ask(.get("/api/manifests/\(agent)")) { answer in
             let known =
                 (answer.body["capabilities"]?.elements ?? []) + (answer.body["available_resources"]?.elements ?? [])
@@ -245,7 +246,7 @@ extension MCP.Client {
         }
     }
 
-    private func claim(waitMs: UInt64) -> Step {
+    private func claim(waitMs: UInt64) -> ExchangeStep {
         let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(Int(waitMs))]
         return ask(.post("/api/tasks/claim", body)) { answer in
             guard let task = answer.body.elements?.first else {
@@ -262,7 +263,7 @@ extension MCP.Client {
         }
     }
 
-    private func finishTask(_ arguments: Arguments) throws(BadArgument) -> Step {
+    private func finishTask(_ arguments: Arguments) throws(BadArgument) -> ExchangeStep {
         let given = try arguments.required("task_id")
         guard let mark = given.lastIndex(of: "#"), let token = Int(given[given.index(after: mark)...]) else {
             throw BadArgument(
@@ -282,7 +283,7 @@ extension MCP.Client {
 
     // MARK: - Talking
 
-    private func send(_ message: String, to receiver: String) -> Step {
+    private func send(_ message: String, to receiver: String) -> ExchangeStep {
         if receiver.hasPrefix("chat:") {
             let chat = String(receiver.dropFirst(5))
             return ask(
@@ -301,7 +302,7 @@ extension MCP.Client {
         return ask(.post("/api/bus/messages", body)) { _ in text("Sent.") }
     }
 
-    private func checkInbox(waitMs: UInt64) -> Step {
+    private func checkInbox(waitMs: UInt64) -> ExchangeStep {
         ask(.post("/api/bus/mailbox/\(agent)/take?wait_ms=\(Int(waitMs))")) { taken in
             .ask(.get("/api/agents/\(agent)/unread")) { unread in
                 var lines = (taken.body.elements ?? []).map { message in
@@ -322,11 +323,11 @@ extension MCP.Client {
 
     // MARK: - Knowing
 
-    private func remember(_ value: JSONValue, as key: String, in space: String) -> Step {
+    private func remember(_ value: JSONValue, as key: String, in space: String) -> ExchangeStep {
         ask(.put("/api/context/\(space)/\(key)", ["value": value])) { _ in text("Kept as \(key) in \(space).") }
     }
 
-    private func recall(_ query: String, in space: String) -> Step {
+    private func recall(_ query: String, in space: String) -> ExchangeStep {
         .ask([.get("/api/context/\(space)/\(query)"), .get("/api/context/\(space)?q=\(query)&limit=10")]) { answers in
             func line(_ entry: JSONValue) -> String {
                 "\(entry["key"]?.plain ?? ""): \(entry["value"]?.plain ?? "")"
@@ -339,7 +340,7 @@ extension MCP.Client {
         }
     }
 
-    private func emit(_ arguments: Arguments) throws(BadArgument) -> Step {
+    private func emit(_ arguments: Arguments) throws(BadArgument) -> ExchangeStep {
         let (scope, pattern) = (try arguments.required("scope"), try arguments.required("pattern"))
         let (value, why) = (try arguments.number("value", -1...1), try arguments.text("why"))
         let payload = JSONValue.members([

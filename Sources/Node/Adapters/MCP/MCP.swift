@@ -1,19 +1,22 @@
 import CRDT
 import JSON
+import Kit
 
 /// The Model Context Protocol at `/mcp` (docs/guides/mcp.md): what the cluster offers, as tools, resources and prompts of one server.
 ///
 /// Clients of two eras come. Up to revision 2025-11-25 they shake hands first; from 2026-07-28 on each request says all that the
 /// server has to know. Both get plain JSON, or an event stream where there is something to say before the end. No node keeps
 /// anything between two requests, so each may go to another one.
-package enum MCP {
+package struct MCP: Service {
+    package init() {}
+
     /// The revision in which each request stands for itself.
     static let modern = "2026-07-28"
     /// Revisions that begin with a handshake, the newest first.
     static let withHandshake = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"]
     static let tasksExtension = "io.modelcontextprotocol/tasks"
     /// The headers of its clients.
-    package static let headers: [StaticString] = [
+    static let headers: [StaticString] = [
         "mcp-protocol-version", "mcp-method", "mcp-name", "mcp-session-id", "idempotency-key",
     ]
     private static let prefix = "io.modelcontextprotocol/"
@@ -24,10 +27,22 @@ package enum MCP {
         """
 
     /// Answers `DELETE /mcp`.
-    package static var endOfSession: Exchange { Exchange(nil, .end(nil, status: 204)) }
+    package static let exchanges = [
+        ExchangeRoute(
+            RemoteCall.operation(
+                "/mcp", "The Model Context Protocol",
+                about: "For clients of all revisions up to 2026-07-28, without sessions: each request may go to another node.",
+                tag: tag, input: NoInput.self), headers: headers
+        ) { call, _ in begin(call, version: call.version) },
+        ExchangeRoute(Operation(.delete, "/mcp", "End a session, which nothing depends on", tag: tag, output: NoContent.self)) {
+            _, _ in Exchange(nil, .end(nil, status: 204))
+        },
+    ]
+
+    package static let tag = Tag("Other protocols", label: "mcp")
 
     /// Answers `POST /mcp`.
-    package static func begin(_ call: DoorCall, version: String) -> Exchange {
+    static func begin(_ call: AdapterCall, version: String) -> Exchange {
         let request: RemoteCall
         do throws(RemoteCall.Fault) { request = try RemoteCall(call.body) } catch {
             return Exchange(nil, .end(RemoteCall.refusal(error), status: 400))
@@ -60,8 +75,8 @@ package enum MCP {
     }
 
     /// Refuses a request of the second era whose headers say something else than its body.
-    private static func check(_ request: RemoteCall, _ meta: JSONValue?, _ headers: [String: String]) -> Step? {
-        func refuse(_ code: Int, _ message: String, _ data: JSONValue? = nil) -> Step {
+    private static func check(_ request: RemoteCall, _ meta: JSONValue?, _ headers: [String: String]) -> ExchangeStep? {
+        func refuse(_ code: Int, _ message: String, _ data: JSONValue? = nil) -> ExchangeStep {
             .end(RemoteCall.error(request.id, code, message, data: data), status: 400)
         }
         guard request.id != nil else { return nil }
@@ -122,7 +137,7 @@ extension MCP {
 
         /// A result, with what those of the second era carry. `type` is `complete`, `task` or `input_required`.
         func result(_ members: KeyValuePairs<String, JSONValue?>, type: String = "complete", isCacheable: Bool = false)
-            -> Step
+            -> ExchangeStep
         {
             var all = members.compactMap { key, value in value.map { (key: key, value: $0) } }
             if isModern { all.append(("resultType", .string(type))) }
@@ -131,18 +146,18 @@ extension MCP {
         }
 
         /// The result of a tool: a text for the model.
-        func text(_ text: String, isError: Bool = false) -> Step {
+        func text(_ text: String, isError: Bool = false) -> ExchangeStep {
             result(["content": [["type": "text", "text": .string(text)]], "isError": .bool(isError)])
         }
 
-        func refuse(_ code: Int, _ message: String, data: JSONValue? = nil) -> Step {
+        func refuse(_ code: Int, _ message: String, data: JSONValue? = nil) -> ExchangeStep {
             let status = !isModern || code == -32_603 ? 200 : code == -32_601 ? 404 : 400
             return .end(RemoteCall.error(request.id, code, message, data: data), status: status)
         }
 
         // MARK: - Methods
 
-        func answer() -> Step {
+        func answer() -> ExchangeStep {
             switch request.method {
             case "initialize": return initialize()
             case "server/discover" where isModern:
@@ -178,7 +193,7 @@ extension MCP {
             ])
         }
 
-        private func initialize() -> Step {
+        private func initialize() -> ExchangeStep {
             let wanted = params["protocolVersion"]?.string ?? ""
             let chosen = MCP.withHandshake.contains(wanted) ? wanted : MCP.withHandshake[0]
             let body = request.result([
@@ -186,11 +201,11 @@ extension MCP {
                 "instructions": .string(MCP.instructions),
             ])
             return .end(
-                Step.Ending(body: body, session: issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil))
+                ExchangeStep.Ending(body: body, session: issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil))
         }
 
         /// Tells the client how far a long call has come. Clients wait longer then.
-        func progress(_ count: Int, _ message: String, then: @escaping @Sendable () -> Step) -> Step {
+        func progress(_ count: Int, _ message: String, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
             guard let progressToken else { return then() }
             let params: JSONValue = [
                 "progressToken": progressToken, "progress": .number(count),

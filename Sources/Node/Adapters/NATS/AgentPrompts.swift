@@ -25,7 +25,7 @@ enum AgentPrompts {
     // MARK: - Being found
 
     /// Answers `$SRV.INFO.agents` and `$SRV.PING.agents` for each agent that speaks no NATS itself (NATS ADR-32).
-    static func introduce(_ question: String) -> Step {
+    static func introduce(_ question: String) -> ExchangeStep {
         let words = question.split(separator: ".").map(String.init)
         guard let verb = words.first, ["INFO", "PING"].contains(verb), words.count == 1 || words[1] == "agents" else {
             return .silence
@@ -39,7 +39,7 @@ enum AgentPrompts {
         }
     }
 
-    private static func say(_ services: ArraySlice<JSONValue>) -> Step {
+    private static func say(_ services: ArraySlice<JSONValue>) -> ExchangeStep {
         guard let first = services.first else { return .silence }
         return .send(first) { say(services.dropFirst()) }
     }
@@ -69,10 +69,10 @@ enum AgentPrompts {
     // MARK: - Prompts
 
     /// The text of a prompt, which comes as JSON or as it is.
-    static func prompt(_ request: NATSDoor.Request) -> String { request.value["prompt"]?.string ?? request.value.plain }
+    static func prompt(_ request: NATSAdapter.Request) -> String { request.value["prompt"]?.string ?? request.value.plain }
 
     /// Lets an agent do what a prompt says, and sends what it says in pieces. An empty message ends the answer.
-    static func ask(_ request: NATSDoor.Request, _ segment: String, by caller: String) -> Step {
+    static func ask(_ request: NATSAdapter.Request, _ segment: String, by caller: String) -> ExchangeStep {
         let agent = name(segment)
         let task: JSONValue = [
             "created_by": .string(caller), "description": .string(prompt(request)), "assigned_to": [.string(agent)],
@@ -83,14 +83,14 @@ enum AgentPrompts {
         }
     }
 
-    private static func fail(_ status: Int, _ message: String) -> Step {
+    private static func fail(_ status: Int, _ message: String) -> ExchangeStep {
         let text = String(decoding: message.utf8.prefix(400).map { $0 < 0x20 ? 0x20 : $0 }, as: UTF8.self)
         return .end(
-            Step.Ending(
+            ExchangeStep.Ending(
                 headers: "NATS/1.0\r\nNats-Service-Error-Code: \(status)\r\nNats-Service-Error: \(text)\r\n\r\n"))
     }
 
-    private static func follow(_ id: String, _ cursor: String?, said: String) -> Step {
+    private static func follow(_ id: String, _ cursor: String?, said: String) -> ExchangeStep {
         .events(ofTask: id, after: cursor, waitMs: 20_000) { answer in
             guard answer.isGood else { return fail(answer.status, answer.message) }
             var (pieces, said) = ([JSONValue](), said)
@@ -131,13 +131,13 @@ enum AgentPrompts {
         }
     }
 
-    private static func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> Step) -> Step {
+    private static func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
         guard let first = messages.first else { return then() }
         return .send(first) { send(messages.dropFirst(), then: then) }
     }
 
     /// Takes the answer to a question of an agent.
-    static func answer(_ request: NATSDoor.Request, to task: String) -> Step {
+    static func answer(_ request: NATSAdapter.Request, to task: String) -> ExchangeStep {
         .ask(.post("/api/tasks/\(String(base64: task) ?? "")/input", ["text": .string(prompt(request))])) { _ in
             .silence
         }

@@ -1,10 +1,11 @@
 import CRDT
 import JSON
+import Kit
 
 /// Key-value buckets of NATS over shared context: a bucket is a namespace, and a revision the time of the write. `create` and `update` are
 /// decided by one node for the whole cluster, so locks can be built on them. Other streams of JetStream are not kept here.
 enum KeyValue {
-    static func answer(_ request: NATSDoor.Request) -> Step {
+    static func answer(_ request: NATSAdapter.Request) -> ExchangeStep {
         if request.subject.hasPrefix("$KV.") {
             let parts = request.subject.dropFirst(4).split(separator: ".", maxSplits: 1)
             guard parts.count == 2 else {
@@ -50,13 +51,13 @@ enum KeyValue {
         )
     }
 
-    private static func refusal(_ type: String, _ answer: APIAnswer) -> JSONValue {
+    private static func refusal(_ type: String, _ answer: APIResponse) -> JSONValue {
         refusal(type, answer.status, 10_003, answer.message)
     }
 
     // MARK: - Buckets
 
-    private static func info(_ bucket: String, _ type: String) -> Step {
+    private static func info(_ bucket: String, _ type: String) -> ExchangeStep {
         .ask(.get("/api/context/\(bucket)?values=false&limit=10000")) { answer in
             guard answer.isGood else { return .end(refusal(type, answer)) }
             let config: JSONValue = [
@@ -80,7 +81,7 @@ enum KeyValue {
         }
     }
 
-    private static func delete(_ bucket: String, _ type: String) -> Step {
+    private static func delete(_ bucket: String, _ type: String) -> ExchangeStep {
         .ask(.get("/api/context/\(bucket)?values=false&limit=1000")) { answer in
             let keys = (answer.body.elements ?? []).compactMap { $0["key"]?.string }
             guard !keys.isEmpty else { return .end(["type": .string(type), "success": .bool(true)]) }
@@ -99,7 +100,7 @@ enum KeyValue {
         return (stamp >> 16) << 12 | min(stamp & 0xffff, 0xfff)
     }
 
-    private static func write(_ request: NATSDoor.Request, _ bucket: String, _ key: String) -> Step {
+    private static func write(_ request: NATSAdapter.Request, _ bucket: String, _ key: String) -> ExchangeStep {
         let url: URLText = "/api/context/\(bucket)/\(key)"
         guard let condition = request.header("nats-expected-last-subject-sequence") else {
             return write(request, bucket, url, [])
@@ -118,8 +119,8 @@ enum KeyValue {
     private static func wrong(_ last: UInt64) -> JSONValue { refusal("", 400, 10_071, "wrong last sequence: \(last)") }
 
     private static func write(
-        _ request: NATSDoor.Request, _ bucket: String, _ url: URLText, _ conditions: [(name: String, value: String)]
-    ) -> Step {
+        _ request: NATSAdapter.Request, _ bucket: String, _ url: URLText, _ conditions: [(name: String, value: String)]
+    ) -> ExchangeStep {
         let removes = request.header("kv-operation") != nil
         var asked: APIRequest = removes ? .delete(url) : .put(url, ["value": value(request.payload)])
         asked.headers = conditions
@@ -150,7 +151,7 @@ enum KeyValue {
         return Array(value.plain.utf8)
     }
 
-    private static func read(_ request: NATSDoor.Request, _ bucket: String) -> Step {
+    private static func read(_ request: NATSAdapter.Request, _ bucket: String) -> ExchangeStep {
         let type = "io.nats.jetstream.api.v1.stream_msg_get_response"
         let prefix = "$KV.\(bucket)."
         guard let subject = request.value["last_by_subj"]?.string, subject.hasPrefix(prefix) else {

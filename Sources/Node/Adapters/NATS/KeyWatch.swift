@@ -1,5 +1,6 @@
 import CRDT
 import JSON
+import Kit
 
 /// A watcher of a bucket, as clients of NATS build it on an ordered consumer (NATS ADR-8 and ADR-17): the values that are there, then each
 /// change. It lasts as long as its client listens.
@@ -41,7 +42,7 @@ struct KeyWatch {
     // MARK: - Answers
 
     /// Answers with what the consumer is, and how many keys wait for its client.
-    func describe(_ type: String, then: @escaping @Sendable ([String]) -> Step?) -> Step {
+    func describe(_ type: String, then: @escaping @Sendable ([String]) -> ExchangeStep?) -> ExchangeStep {
         keys { keys in
             let none: JSONValue = ["consumer_seq": .number(0), "stream_seq": .number(0)]
             let answer: JSONValue = [
@@ -54,8 +55,8 @@ struct KeyWatch {
         }
     }
 
-    private func keys(_ found: [String] = [], after: String? = nil, then: @escaping @Sendable ([String]) -> Step)
-        -> Step
+    private func keys(_ found: [String] = [], after: String? = nil, then: @escaping @Sendable ([String]) -> ExchangeStep)
+        -> ExchangeStep
     {
         .ask(.get(URLText("/api/context/\(bucket)?values=false&limit=1000").adding("after", after))) { answer in
             let names = (answer.body.elements ?? []).compactMap { $0["key"]?.string }
@@ -74,13 +75,13 @@ struct KeyWatch {
         var known: [String: UInt64] = [:]
     }
 
-    func begin(_ type: String) -> Step {
+    func begin(_ type: String) -> ExchangeStep {
         // What changes from here on is heard.
         listen(milliseconds: 0) { _ in describe(type) { send($0) } }
     }
 
     /// Sends the values that are there once the client listens.
-    private func send(_ keys: [String], waitedMs: Int = 0) -> Step {
+    private func send(_ keys: [String], waitedMs: Int = 0) -> ExchangeStep {
         .isHeard(inbox) { isHeard in
             guard isHeard else {
                 guard waitedMs < Self.patienceMs else { return .silence }
@@ -91,10 +92,10 @@ struct KeyWatch {
     }
 
     private func listen(
-        milliseconds: Int, then: @escaping @Sendable ([UInt8]?) -> Step
-    ) -> Step { .listen("ContextEvents.\(bucket)", milliseconds: milliseconds, then: then) }
+        milliseconds: Int, then: @escaping @Sendable ([UInt8]?) -> ExchangeStep
+    ) -> ExchangeStep { .listen("ContextEvents.\(bucket)", milliseconds: milliseconds, then: then) }
 
-    private func follow(_ progress: Progress) -> Step {
+    private func follow(_ progress: Progress) -> ExchangeStep {
         listen(milliseconds: heartbeatMs) { event in
             if let event {
                 let key = (try? JSONValue(event))?["key"]?.string ?? ""
@@ -106,7 +107,7 @@ struct KeyWatch {
                 let headers =
                     "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: \(progress.count)\r\n"
                     + "Nats-Last-Stream: \(progress.revision)\r\n\r\n"
-                let beat = Step.Publication(subject: inbox, headers: headers, payload: [])
+                let beat = ExchangeStep.Publication(subject: inbox, headers: headers, payload: [])
                 return .publish(beat) { follow(progress) }
             }
         }
@@ -114,8 +115,8 @@ struct KeyWatch {
 
     /// Sends keys as they are now; `delta` says how many are still to come.
     private func send(
-        _ keys: ArraySlice<String>, _ progress: Progress, then: @escaping @Sendable (Progress) -> Step
-    ) -> Step {
+        _ keys: ArraySlice<String>, _ progress: Progress, then: @escaping @Sendable (Progress) -> ExchangeStep
+    ) -> ExchangeStep {
         guard let key = keys.first else { return then(progress) }
         return .ask(.get("/api/context/\(bucket)/\(key)")) { answer in
             let isGone = answer.status == 404
@@ -131,7 +132,7 @@ struct KeyWatch {
                 "$JS.ACK.KV_\(bucket).\(name).1.\(progress.revision).\(progress.count).\(progress.revision >> 12)000000."
                 + "\(keys.count - 1)"
             let wantsValue = config["headers_only"] != .bool(true)
-            let message = Step.Publication(
+            let message = ExchangeStep.Publication(
                 subject: inbox, reply: reply, shown: "$KV.\(bucket).\(key)",
                 headers: isGone ? "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n" : "",
                 payload: wantsValue && !isGone ? KeyValue.payload(answer.body["value"] ?? .null) : [])

@@ -1,5 +1,6 @@
 import CRDT
 import JSON
+import Kit
 
 /// Agents that speak Synadia's agent protocol over NATS, as members of the cluster: their heartbeats introduce them, and tasks for them
 /// become prompts. What they answer comes on a subject that names the task, so any node can take it.
@@ -14,13 +15,13 @@ enum NATSWorker {
             "name": .string(subject), "agent_type": .string(type), "description": .string("\(subject), over NATS"),
             "metadata": ["subject": .string("agents.prompt.\(subject)")],
         ]
-        let first = Step.ask(APIRequest.post("/api/registry/agents", registration)) { answer in
-            answer.status == 403 ? Step.silence : claim(subject)
+        let first = ExchangeStep.ask(APIRequest.post("/api/registry/agents", registration)) { answer in
+            answer.status == 403 ? ExchangeStep.silence : claim(subject)
         }
         return Exchange(subject, first)
     }
 
-    private static func claim(_ agent: String) -> Step {
+    private static func claim(_ agent: String) -> ExchangeStep {
         let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(60_000)]
         return .ask(.post("/api/tasks/claim", body)) { answer in
             guard answer.isGood else { return .pause(milliseconds: 2_000) { claim(agent) } }
@@ -30,7 +31,7 @@ enum NATSWorker {
             if let input = task["input"], input != .null, input.plain != prompt {
                 prompt += (prompt.isEmpty ? "" : "\n\n") + input.plain
             }
-            let publication = Step.Publication(
+            let publication = ExchangeStep.Publication(
                 subject: "agents.prompt.\(agent)", reply: "$HYPHA.task.\(words.joined(separator: "."))",
                 payload: JSONValue.object([("prompt", .string(prompt))]).encoded())
             return .publish(publication) { wait(for: id, agent) }
@@ -38,7 +39,7 @@ enum NATSWorker {
     }
 
     /// One task after the other: a session has one conversation.
-    private static func wait(for id: String, _ agent: String) -> Step {
+    private static func wait(for id: String, _ agent: String) -> ExchangeStep {
         .ask(.get("/api/tasks/\(id)?wait_ms=60000")) { answer in
             guard answer.isGood, answer.body["status"]?.string == "claimed" else { return claim(agent) }
             return .pause(milliseconds: 500) { wait(for: id, agent) }
@@ -48,7 +49,7 @@ enum NATSWorker {
     // MARK: - Answers
 
     /// Takes a piece of what an agent answers to a prompt.
-    static func take(_ request: NATSDoor.Request, for task: String) -> Exchange {
+    static func take(_ request: NATSAdapter.Request, for task: String) -> Exchange {
         let words = task.split(separator: ".").map { String(base64: $0) ?? "" }
         guard words.count == 3, let token = Int(words[2]) else {
             return Exchange(nil, .silence)
@@ -56,7 +57,7 @@ enum NATSWorker {
         return Exchange(words[0], isInOrder: true, take(request, from: words[0], for: words[1], token))
     }
 
-    private static func take(_ request: NATSDoor.Request, from agent: String, for id: String, _ token: Int) -> Step {
+    private static func take(_ request: NATSAdapter.Request, from agent: String, for id: String, _ token: Int) -> ExchangeStep {
         @Sendable func report(_ verb: String, _ members: KeyValuePairs<String, JSONValue?>) -> APIRequest {
             let all = members.compactMap { key, value in value.map { (key: key, value: $0) } }
             return .post(
@@ -88,7 +89,7 @@ enum NATSWorker {
     }
 
     /// Waits for the answer to a question, and brings it to the agent.
-    private static func bring(_ cursor: String?, of id: String, to subject: String) -> Step {
+    private static func bring(_ cursor: String?, of id: String, to subject: String) -> ExchangeStep {
         .events(ofTask: id, after: cursor, waitMs: 60_000) { answer in
             let told = answer.body["events"]?.elements?.first { $0["topic"]?.string?.hasSuffix(".input") ?? false }
             guard let data = told?["data"] else {
@@ -97,7 +98,7 @@ enum NATSWorker {
                     ? bring(answer.body["cursor"]?.string, of: id, to: subject) : .silence
             }
             let text = data["text"]?.plain ?? data["data"]?.plain ?? data.plain
-            let publication = Step.Publication(
+            let publication = ExchangeStep.Publication(
                 subject: subject, payload: JSONValue.object([("prompt", .string(text))]).encoded())
             return .publish(publication) { .silence }
         }

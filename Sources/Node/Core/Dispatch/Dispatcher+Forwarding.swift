@@ -78,12 +78,13 @@ extension Dispatcher {
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], entry.deadline <= reaction.now else { continue }
             counters.forwardTimeouts += 1
+            let outcome = entry.coordinator.guarantee ?? "it may have decided all the same"
             giveUp(number, &engine, &reaction) { node, subject in
                 entry.answer != nil && entry.coordinator.isStrict
                     ? "no majority has stored the strict decision of \(node) about \(subject) within \(timeoutMs) ms; "
                         + "it may still take effect. Send the request again to a node of the larger side"
-                    : "\(node) decides about \(subject) and did not answer within \(timeoutMs) ms; it may have decided "
-                        + "all the same. Send the request again in a moment: if that node is gone, another follows it"
+                    : "\(node) decides about \(subject) and did not answer within \(timeoutMs) ms; \(outcome). "
+                        + "Send the request again in a moment: if that node is gone, another follows it"
             }
         }
     }
@@ -140,8 +141,9 @@ extension Dispatcher {
 
     mutating func stopForwarding(because reason: String, _ engine: inout Engine, _ reaction: inout Reaction) {
         for number in forwarded.numbers(where: { _ in true }) {
+            let outcome = forwarded[number]?.coordinator.guarantee.map { "and \($0)" } ?? "or may have"
             giveUp(number, &engine, &reaction) { node, subject in
-                "\(reason) before \(node) had decided about \(subject), or may have; send the request again to another node"
+                "\(reason) before \(node) had decided about \(subject), \(outcome); send the request again to another node"
             }
         }
         decisions = RememberedDecisions()

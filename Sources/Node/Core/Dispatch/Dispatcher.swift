@@ -122,7 +122,7 @@ struct Dispatcher: Sendable {
                 throw .unavailable("too many requests wait here already; retry later or at another node")
             }
             if job.call.startedAt == reaction.now { counters.waits += 1 }
-            job.next = wait.next ?? job.next
+            (job.next, job.stopped) = (wait.next ?? job.next, wait.stopped)
             let retryAt = wait.retryAt.map { max($0, reaction.now.advanced(milliseconds: 1)) }
             parked.add(
                 ParkedRequests.Entry(
@@ -211,7 +211,8 @@ struct Dispatcher: Sendable {
         case .stopping(let reason):
             for job in parked.removeAll() {
                 let error = NodeError.unavailable("\(reason) while the request waited; send it again to another node")
-                finish(job, Decision(error, job.dialect), head: nil, &engine, &reaction)
+                let own = job.stopped.map { Decision(Reply(status: 503), body: $0(reason)) }
+                finish(job, own ?? Decision(error, job.dialect), head: nil, &engine, &reaction)
             }
             stopForwarding(because: reason, &engine, &reaction)
         default: break
@@ -249,7 +250,9 @@ struct Dispatcher: Sendable {
 
     func measure(into out: inout MetricsWriter) {
         out.family("requests_waiting", .gauge, "Requests that wait for a change, by group of routes.")
-        for (label, count) in parked.countByLabel.sorted(by: <) { out.sample(["route": label], count) }
+        for label in Set(router.endpoints.map(\.operation.tag.label)).sorted() {
+            out.sample(["route": label], parked.countByLabel[label, default: 0])
+        }
         out.counter("waits_total", "Requests that have waited for a change.", counters.waits)
         out.counter("wait_timeouts_total", "Waits that ended with their time limit.", counters.waitTimeouts)
         out.counter("waits_refused_total", "Requests refused because too many waited.", counters.waitsRefused)

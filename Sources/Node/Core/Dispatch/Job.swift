@@ -16,6 +16,8 @@ struct Job: Sendable {
     var call: Call
     /// Runs in place of the handler (`Outcome.Wait.next`).
     var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
+    /// See `Outcome.Wait.stopped`.
+    var stopped: (@Sendable (_ reason: String) -> [UInt8])?
 
     init(_ source: Source, _ call: Call, body: RawSpan) throws(NodeError) {
         var (handler, parameters) = (Handler?.none, RequestParameters())

@@ -10,6 +10,8 @@ package final class Endpoint: Sendable {
         case service(Handler, owner: ObjectIdentifier)
         /// The core itself, for requests about the whole node.
         case node(@Sendable (inout NodeCore, Request, _ body: RawSpan, inout Reaction) throws(NodeError) -> Outcome)
+        /// An adapter, whose steps the server carries out.
+        case exchange(ExchangeRoute)
         /// The server, because the response needs sockets or secrets.
         case server(ServerRoute)
     }
@@ -37,27 +39,29 @@ package final class Endpoint: Sendable {
 /// The server, adapters, tests and the simulator all make requests from a method and a URL, so they see the same node.
 package final class Request: Sendable, CustomStringConvertible {
     /// The reason why a request reaches no handler.
-    package struct Refusal: Error, Sendable {
+    package struct Unroutable: Error, Sendable {
         package let error: NodeError
         package var dialect = Dialect.standard
         /// The value of the header `Allow`, with 405.
         package var allow: String?
     }
 
-    package let route: Result<Endpoint, Refusal>
+    package let route: Result<Endpoint, Unroutable>
     package let parameters: RequestParameters
     package let traits: RequestTraits
     /// See `Operation.attachment`.
+    package let needsAttachment: Bool
     package let attachment: (any Sendable)?
     /// The method and the URL.
     package let description: String
 
     init(
-        _ route: Result<Endpoint, Refusal>, _ parameters: RequestParameters, _ description: String,
+        _ route: Result<Endpoint, Unroutable>, _ parameters: RequestParameters, _ description: String,
         attachment: (any Sendable)? = nil
     ) {
         (self.route, self.parameters, self.description, self.attachment) = (route, parameters, description, attachment)
-        traits = (try? route.get())?.operation.traits ?? .status
+        let operation = try? route.get().operation
+        (traits, needsAttachment) = (operation?.traits ?? .status, operation?.attachment != nil)
     }
 
     /// Nil for a request that the router has refused.
@@ -67,6 +71,9 @@ package final class Request: Sendable, CustomStringConvertible {
     package func attaching(_ value: any Sendable) -> Request {
         Request(route, parameters, description, attachment: value)
     }
+
+    /// Whether the core itself responds: health, metrics, members, keys and presence.
+    package var isForCore: Bool { if case .node? = endpoint?.target { true } else { false } }
 
     var dialect: Dialect {
         switch route {
@@ -80,24 +87,24 @@ package final class Request: Sendable, CustomStringConvertible {
 }
 
 extension Request {
+    /// Query parameters to append to a URL. Those that are nil are left out.
+    package typealias Query = KeyValuePairs<String, (any CustomStringConvertible)?>
+
+    /// `POST /api/events` with a JSON body, which most requests of a busy node are.
+    package static let postEvent = post("/api/events")
+
     /// A request for the standard routes. Values that are interpolated into the URL are percent-encoded.
-    package static func make(_ method: Method, _ url: URLText, headers: [String: String] = [:]) -> Request {
-        Router.standard.request(method, url, headers: headers)
+    package static func make(_ method: Method, _ url: URLText, query: Query = [:], headers: [String: String] = [:]) -> Request {
+        Router.standard.request(method, query.reduce(url) { $0.adding($1.key, $1.value?.description) }, headers: headers)
     }
 
-    package static func get(_ url: URLText, headers: [String: String] = [:]) -> Request { make(.get, url, headers: headers) }
+    package static func get(_ url: URLText, query: Query = [:]) -> Request { make(.get, url, query: query) }
 
-    package static func post(_ url: URLText, headers: [String: String] = [:]) -> Request {
-        make(.post, url, headers: headers)
-    }
+    package static func post(_ url: URLText, query: Query = [:]) -> Request { make(.post, url, query: query) }
 
-    package static func put(_ url: URLText, headers: [String: String] = [:]) -> Request { make(.put, url, headers: headers) }
+    package static func put(_ url: URLText, query: Query = [:]) -> Request { make(.put, url, query: query) }
 
-    package static func patch(_ url: URLText, headers: [String: String] = [:]) -> Request {
-        make(.patch, url, headers: headers)
-    }
+    package static func patch(_ url: URLText, query: Query = [:]) -> Request { make(.patch, url, query: query) }
 
-    package static func delete(_ url: URLText, headers: [String: String] = [:]) -> Request {
-        make(.delete, url, headers: headers)
-    }
+    package static func delete(_ url: URLText, query: Query = [:]) -> Request { make(.delete, url, query: query) }
 }

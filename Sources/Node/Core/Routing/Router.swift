@@ -32,6 +32,7 @@ package final class Router: Sendable {
     package init(_ services: [any Service.Type], extra: [(Operation, Endpoint.Target)] = []) {
         func routes<Owner: Service>(of type: Owner.Type) -> [(Operation, Endpoint.Target)] {
             Owner.routes.map { ($0.operation, .service($0.handler, owner: ObjectIdentifier(type))) }
+                + Owner.exchanges.map { ($0.operation, .exchange($0)) }
         }
         func commands<Owner: Service>(of type: Owner.Type) -> [CommandEntry] {
             Owner.commands.map { CommandEntry(signature: $0.signature, handler: $0.handler) }
@@ -63,16 +64,16 @@ package final class Router: Sendable {
     ///   - header: Returns the values of a header, joined with commas.
     package func request(_ method: String, _ target: String, header: (String) -> String?) -> Request {
         var parameters = RequestParameters()
-        let found = Result { () throws(Request.Refusal) in try route(method, target, header, into: &parameters) }
+        let found = Result { () throws(Request.Unroutable) in try route(method, target, header, into: &parameters) }
         return Request(found, parameters, "\(method) \(target)")
     }
 
     private func route(
         _ method: String, _ target: String, _ header: (String) -> String?, into parameters: inout RequestParameters
-    ) throws(Request.Refusal) -> Endpoint {
+    ) throws(Request.Unroutable) -> Endpoint {
         let parts = target.utf8.split(separator: UInt8(ascii: "?"), maxSplits: 1, omittingEmptySubsequences: false)
         var segments = try parts[0].split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).dropFirst()
-            .map { (segment) throws(Request.Refusal) in try Self.decode(segment, isInQuery: false) }
+            .map { (segment) throws(Request.Unroutable) in try Self.decode(segment, isInQuery: false) }
         if segments.last == "" { segments.removeLast() }
         var repeated: [String] = []
         for pair in parts.dropFirst().flatMap({ $0.split(separator: UInt8(ascii: "&")) }) {
@@ -88,13 +89,13 @@ package final class Router: Sendable {
         }
         var path: Substring { ("/" + segments.joined(separator: "/")).prefix(128) }
         guard let (candidates, values) = tree.find(segments) else {
-            throw Request.Refusal(error: .notFound("no route \(path); see /docs for the API"))
+            throw Request.Unroutable(error: .notFound("no route \(path); see /docs for the API"))
         }
         let wanted = method == "HEAD" ? Method.get : Method(rawValue: method)
         guard let endpoint = candidates.first(where: { $0.operation.method == wanted }) else {
             let methods = Method.allCases.filter { method in candidates.contains { $0.operation.method == method } }
             let allow = (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
-            throw Request.Refusal(
+            throw Request.Unroutable(
                 error: NodeError(status: 405, message: "\(method.prefix(32)) is not served at \(path); use \(allow)"),
                 dialect: candidates[0].operation.tag.dialect, allow: allow)
         }
@@ -112,18 +113,18 @@ package final class Router: Sendable {
                     message: "\(name.lowercased()): conditions work on the keys of shared context alone; leave it out")
             }
         } catch {
-            throw Request.Refusal(error: error, dialect: operation.tag.dialect)
+            throw Request.Unroutable(error: error, dialect: operation.tag.dialect)
         }
         return endpoint
     }
 
-    private static func decode(_ text: Substring.UTF8View, isInQuery: Bool) throws(Request.Refusal) -> String {
+    private static func decode(_ text: Substring.UTF8View, isInQuery: Bool) throws(Request.Unroutable) -> String {
         if let decoded = String(percentEncoded: text, isInQuery: isInQuery), CombiningMarks.areFew(in: decoded) {
             return decoded
         }
         let part = isInQuery ? "query" : "path"
         let message = "the \(part) is not valid percent-encoded UTF-8, or has too many combining marks"
-        throw Request.Refusal(error: NodeError(status: 400, message: message))
+        throw Request.Unroutable(error: NodeError(status: 400, message: message))
     }
 
     /// Refuses query parameters that the route does not know, so that a misspelt one is not ignored.

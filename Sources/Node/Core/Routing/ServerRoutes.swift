@@ -1,146 +1,121 @@
-import Kit
-import Console
 import Engine
 import JSON
-import NodeCore
-import Commands
-import Transport
+import Kit
 
-/// What a request leads to.
-enum Route: Sendable {
-    /// The core answers the request.
-    case ask(AnyRequest)
-    /// The connection becomes a WebSocket of this agent, or of a client without a name. Browsers can prove who they are only
-    /// with a token in the query.
-    case socket(agent: String?, key: String?)
+/// A route that the server handles itself, because it needs sockets, secrets or files. It is declared here so that the
+/// router and the API reference know all routes.
+package enum ServerRoute: Sendable {
+    /// The connection becomes a WebSocket.
+    case socket
     /// The connection becomes a WebSocket that sends back its messages, for conformance tests.
     case echo
-    /// The request is in the protocol of others, or asks for what that needs.
-    case door(Door)
-    /// The client learns how to prove who it is.
-    case protection
-    /// The client gets a ticket for a path.
-    case ticket(path: String)
-    /// The client gets the certificates of those who sign for the cluster.
+    /// The client learns how to get a token (RFC 9728).
+    case resourceMetadata
+    case ticket
+    /// The certificates of the cluster's authorities.
     case authority
-    /// A browser asks which requests it may send for a page of another origin.
-    case preflight
-    /// The client gets a document about the API.
-    case document(Document)
+    case console, openAPI, referencePage, pythonClient, javaScriptClient
 
-    /// All routes of a node: those of the core, and those that only the shell can serve.
-    static let endpoints: [Endpoint<Route>] =
-        NodeCore.routes.map { $0.map(ask) } + doors + [socket, ticket, authorityRoute, console, openAPI, page]
-        + [library("hypha.py", "Python", .python), library("hypha.mjs", "browsers and Node.js", .javaScript)]
+    /// The query of `/ws`. Browsers cannot send headers with a WebSocket.
+    package struct SocketQuery: JSONRecord {
+        package var agent: Name?
+        package var token: String?
 
-    private static let bus = Tag(name: "Bus", label: "ws", asksWho: false)
-    private static let reference = Tag(name: "Cluster and node", label: "reference", asksWho: false, isStatus: true)
-    private static let upgrade = Operation.Answer(status: 101, about: "The connection is a WebSocket from now on.")
+        package static let fields: [JSONField<Self>] = [
+            .field("agent", \.agent, .optional(.name), "The agent that connects, for presence and direct messages."),
+            .field("apiKey", \.token, .optional(.text), "A token, for clients that cannot send headers."),
+        ]
 
-    private static let socket = Endpoint<Route>(
-        method: .get, path: "/ws", tag: bus, summary: "A WebSocket",
-        about: """
-            Until it subscribes, a client gets `{"type":"event","data":…}` for every SEMP event. It may send `subscribe`, \
-            `unsubscribe`, `publish`, `request`, `ack`, `nack`, `send`, `take`, `identify` and `ping`.
-            """,
-        parameters: [
-            .query("agent", .name, "Who connects, for presence and direct messages."),
-            .query("apiKey", .name, "A token, for clients that cannot send headers."),
-        ],
-        answers: [upgrade, .refusal(426, "The request asks for no WebSocket.")],
-        make: { _, query, _ in .socket(agent: try query.agent(), key: query["apiKey"]) })
-
-    private static let ticket = Endpoint<Route>(
-        method: .post, path: "/api/access/tickets",
-        tag: Tag(name: "Access", label: "access", asksWho: false, isStatus: true),
-        summary: "Make a ticket for a stream",
-        about: """
-            Pages cannot send headers with an `EventSource` or a WebSocket. A ticket proves for 30 seconds, at any node, what the \
-            token of this request proves.
-            """,
-        parameters: [.query("path", .wanted, "Where it counts, as in `/api/stream`.", isRequired: true)],
-        answers: [
-            .created("The ticket, for `?ticket=`.", .object([.required("ticket", .text())])),
-            .refusal(401, "The request brings no token."), .refusal(409, "The cluster has no key to seal it with."),
-        ],
-        make: { _, query, _ in
-            guard let path = query["path"], !path.isEmpty else {
-                throw BadQuery(message: "query parameter path: required")
-            }
-            return .ticket(path: path)
-        })
-
-    private static let authorityRoute = Endpoint<Route>(
-        method: .get, path: "/authority.pem", tag: reference, summary: "Who signs the certificates of the nodes",
-        about: "Clients that trust it need no other proof that a node belongs to the cluster.",
-        answers: [
-            Operation.Answer(
-                status: 200, about: "Certificates as PEM.", schema: .text(), type: "application/x-pem-file"),
-            .refusal(404, "The cluster has no key."),
-        ], make: { _, _, _ in .authority })
-
-    private static let console = Endpoint<Route>(
-        method: .get, path: "/", tag: reference, summary: "The console: a page that shows the cluster, live",
-        answers: [Operation.Answer(status: 200, about: "The page.", schema: .text(), type: "text/html")],
-        make: { _, _, _ in .document(.console) })
-
-    private static let openAPI = Endpoint<Route>(
-        method: .get, path: "/openapi.json", tag: reference, summary: "This reference for programs, as OpenAPI 3.1",
-        answers: [.ok("The description of all routes.", .object([]))], make: { _, _, _ in .document(.openAPI) })
-
-    private static let page = Endpoint<Route>(
-        method: .get, path: "/docs", tag: reference, summary: "This reference for people, as a page",
-        answers: [Operation.Answer(status: 200, about: "The page.", schema: .text(), type: "text/html")],
-        make: { _, _, _ in .document(.page) })
-
-    private static func library(_ name: String, _ place: String, _ document: Document) -> Endpoint<Route> {
-        Endpoint(
-            method: .get, path: "/clients/\(name)", tag: reference, summary: "A client for \(place), in one file",
-            answers: [
-                Operation.Answer(status: 200, about: "The file.", schema: .text(), type: "\(document.contentType)")
-            ],
-            make: { _, _, _ in .document(document) })
+        package init() {}
     }
 
-    /// Served only with `--test-echo`, and not part of the reference.
-    static let echoEndpoint = Endpoint<Route>(
-        method: .get, path: "/ws/echo", tag: bus, summary: "A WebSocket that sends back its messages",
-        answers: [upgrade], make: { _, _, _ in .echo })
-}
+    package struct TicketQuery: JSONRecord {
+        package var path = ""
 
-/// A document about the API, made when it is first asked for.
-struct Document: Sendable {
-    let contentType: StaticString
-    var headers = HTTPHeaderLines()
-    let body: [UInt8]
+        package static let fields: [JSONField<Self>] = [
+            .required("path", \.path, .text(bytes: 1...Int.max), "Where it is valid, such as `/api/stream`.").inQuery
+        ]
 
-    static let reference = APIReference(
-        version: Engine.version, operations: Route.endpoints.map(\.operation), schemas: NodeCore.schemas)
+        package init() {}
+    }
 
-    /// A client for Python.
-    static let python = Document(contentType: "text/x-python", body: ClientLibraries.python)
-    /// A client for browsers and Node.js.
-    static let javaScript = Document(contentType: "text/javascript", body: ClientLibraries.javaScript)
-    /// For programs.
-    static let openAPI = Document(contentType: "application/json", body: reference.openAPI.encoded())
-    /// For people.
-    static let page = page(Array(reference.page.utf8), policy: "default-src 'none'; style-src 'unsafe-inline'")
-    /// The cluster, live.
-    static let console = page(ConsolePage.html, policy: ConsolePage.securityPolicy)
+    package struct Ticket: JSONView {
+        private let text: String
 
-    private static func page(_ html: [UInt8], policy: String) -> Document {
-        var page = Document(contentType: "text/html; charset=utf-8", body: html)
-        page.headers.add("Content-Security-Policy", policy)
-        return page
+        package static let fields: [JSONField<Self>] = [.computed("ticket", \.text, .text, "The value for `?ticket=`.")]
+
+        package init(_ text: String) { self.text = text }
+    }
+
+    /// RFC 9728, section 2.
+    package struct ResourceMetadata: JSONView {
+        private let base: String, issuer: String
+
+        package static let fields: [JSONField<Self>] = [
+            .computed("resource", { $0.base + "/mcp" }, .text), .computed("resource_name", { _ in "Hypha" }, .text),
+            .computed("bearer_methods_supported", { _ in ["header"] }, .list(of: .text)),
+            .computed("authorization_servers", { $0.issuer.contains("://") ? [$0.issuer] : [] }, .list(of: .text))
+                .omitting(json: "[]"),
+        ]
+
+        package init(base: String, issuer: String) { (self.base, self.issuer) = (base, issuer) }
+    }
+
+    private static let bus = Tag("Bus", label: "ws", readsAgent: false)
+    private static let reference = Tag("Cluster and node", label: "reference", readsAgent: false)
+
+    static var all: [(Operation, Endpoint.Target)] {
+        let metadata = "/.well-known/oauth-protected-resource"
+        let socket = Operation(
+            .get, "/ws", "Open a WebSocket",
+            about: """
+                Until it subscribes, a client gets `{"type":"event","data":…}` for every SEMP event. It may send `subscribe`, \
+                `unsubscribe`, `publish`, `request`, `ack`, `nack`, `send`, `take`, `identify` and `ping`.
+                """, tag: bus, statuses: [101: "The connection is a WebSocket now.", 426: "The request asks for no upgrade."],
+            input: SocketQuery.self, output: NoContent.self)
+        let ticket = Operation(
+            .post, "/api/access/tickets", "Create a ticket for a stream",
+            about: """
+                Pages cannot send headers with an `EventSource` or a WebSocket. For 30 seconds, at any node, a ticket \
+                authenticates like the token of this request.
+                """, tag: Tag("Access", readsAgent: false), traits: .status,
+            statuses: [201: "The ticket.", 401: "The request has no token.", 409: "The cluster has no key to seal it with."],
+            input: TicketQuery.self, output: Ticket.self)
+        let routes: [(Operation, ServerRoute)] = [
+            (Operation(.get, metadata, "Learn how to authenticate", tag: MCP.tag, output: ResourceMetadata.self), .resourceMetadata),
+            (Operation(.get, metadata + "/mcp", "The same for `/mcp`", tag: MCP.tag, output: ResourceMetadata.self), .resourceMetadata),
+            (socket, .socket), (ticket, .ticket),
+            (file("/authority.pem", "The certificates of the cluster's authorities", "application/x-pem-file", [404: "The cluster has no key."]), .authority),
+            (file("/", "The console: a page that shows the cluster, live", "text/html"), .console),
+            (Operation(.get, "/openapi.json", "This reference as OpenAPI 3.1", tag: reference, traits: .status, output: JSONValue.self), .openAPI),
+            (file("/docs", "This reference as a page", "text/html"), .referencePage),
+            (file("/clients/hypha.py", "A client for Python, in one file", "text/x-python"), .pythonClient),
+            (file("/clients/hypha.mjs", "A client for browsers and Node.js, in one file", "text/javascript"), .javaScriptClient),
+        ]
+        return routes.map { ($0, .server($1)) }
+    }
+
+    private static func file(
+        _ path: String, _ summary: String, _ mediaType: String, _ errors: KeyValuePairs<Int, String> = [:]
+    ) -> Operation {
+        var operation = Operation(.get, path, summary, tag: reference, traits: .status, statuses: errors, output: HTMLPage.self)
+        for at in operation.statuses.indices where operation.statuses[at].code == 200 {
+            operation.statuses[at].mediaType = mediaType
+        }
+        return operation
+    }
+
+    fileprivate static var echoOperation: Operation {
+        Operation(.get, "/ws/echo", "Echo messages", tag: bus, statuses: [101: "A WebSocket."], output: NoContent.self)
     }
 }
 
-/// Why the shell refuses a request before the core sees it.
-struct Refusal: Error {
-    var status: UInt16 = 400
-    let message: String
-    /// A header that says what would be accepted, such as `Allow`.
-    var header: (name: StaticString, value: String)?
-    /// Soorma's SDKs read the reason from `detail`.
-    var isSoorma = false
+extension Router {
+    /// The routes of a server that runs with `--test-echo`.
+    package static let withEcho = Router(Services.all, extra: [(ServerRoute.echoOperation, .server(.echo))])
+
+    /// The standard services and one more, for trying it out.
+    package static func adding(_ service: any Service.Type) -> Router { Router(Services.all + [service]) }
+
+    package var reference: APIReference { APIReference(version: Engine.version, operations: endpoints.map(\.operation)) }
 }

@@ -4,50 +4,6 @@ import JSON
 
 /// What a node says about itself and its cluster.
 extension Engine {
-    /// Other members that are alive.
-    private var peersAlive: Int {
-        cluster.membership.members.count { $0.state == .alive && $0.replica != settings.replica }
-    }
-
-    /// Appends the members of `/health` that the engine knows.
-    package func describe(
-        _ problem: HealthProblem?, _ out: inout JSONObjectWriter, now: Instant, into bytes: inout [UInt8]
-    ) {
-        out.add("status", problem?.rawValue ?? "ok", into: &bytes)
-        if let problem { out.add("reason", problem.reason, into: &bytes) }
-        out.add("version", Self.version, into: &bytes)
-        out.add("name", settings.name, into: &bytes)
-        out.add("replica", settings.replica.description, into: &bytes)
-        out.add("cluster", settings.cluster, into: &bytes)
-        out.add("uptime_s", Int(now.milliseconds(since: startedAt) / 1_000), into: &bytes)
-        out.add("joined", hasJoined, into: &bytes)
-        out.add("insecure", settings.isInsecure, into: &bytes)
-        out.add("sealed", cluster.secrets.map { !$0.isOptional } ?? false, into: &bytes)
-        out.add("peers_alive", peersAlive, into: &bytes)
-        out.add("peers_seen", cluster.membership.members.count - 1, into: &bytes)
-        out.add("peers_linked", cluster.mesh.linkedPeers.count, into: &bytes)
-        out.add("repairing", cluster.replication.isRepairing, into: &bytes)
-        out.add("durable", journal != nil, into: &bytes)
-        if let journal { out.add("unsynced_bytes", journal.unsyncedBytes, into: &bytes) }
-        out.add("events", index.eventCount, into: &bytes)
-        out.add("log_bytes", cluster.log.heldBytes, into: &bytes)
-        out.add("waiting_bytes", cluster.replication.waitingBytes, into: &bytes)
-        out.add("signals", signals.count, into: &bytes)
-        out.add("sessions", sessions.count, into: &bytes)
-        out.add("sessions_elsewhere", presence.remoteCount, into: &bytes)
-        out.add("local_health", Int(cluster.membership.localHealth.multiplier), into: &bytes)
-        out.add("clock_behind_peers_ms", Int(cluster.clock.medianAheadMs), into: &bytes)
-        out.add("clock_corrections", cluster.clock.corrections, into: &bytes)
-        let skews = cluster.skews.map { skew in
-            JSONValue.object([
-                ("name", .string(skew.name)), ("replica", .string(skew.peer.description)),
-                ("ahead_ms", .number(Int(skew.aheadMs))), ("message", .string(skew.description)),
-            ])
-        }
-        out.key("clock_skews", into: &bytes)
-        bytes += JSONValue.array(skews).encoded()
-    }
-
     /// Whether this node is in touch with the cluster that it is to join; true for one that begins a cluster.
     package var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
 
@@ -86,50 +42,5 @@ extension Engine {
         }
         try removeFromRoster(member, &reaction)
         receive(.remove(member.replica), RawSpan(), &reaction)
-    }
-
-    package func showCluster(_ request: RequestID, _ reaction: inout Reaction) {
-        let start = reaction.bytes.count
-        var out = JSONObjectWriter(&reaction.bytes)
-        out.add("name", settings.name, into: &reaction.bytes)
-        out.add("replica", settings.replica.description, into: &reaction.bytes)
-        out.key("members", into: &reaction.bytes)
-        reaction.bytes.append(UInt8(ascii: "["))
-        let roster = cluster.roster
-        let (members, electorate) = (Set(roster.members.map(\.replica)), Set(roster.electorate.map(\.replica)))
-        let voters = Set(roster.voters.map(\.replica))
-        for (i, member) in listedMembers.enumerated() {
-            if i > 0 { reaction.bytes.append(UInt8(ascii: ",")) }
-            let id = member.replica
-            let role =
-                voters.contains(id)
-                ? "voter" : electorate.contains(id) ? "pending" : members.contains(id) ? "nonvoter" : "none"
-            append(member, role: role, into: &reaction.bytes)
-        }
-        reaction.bytes.append(UInt8(ascii: "]"))
-        out.add("reachable", cluster.membership.aliveCount, into: &reaction.bytes)
-        out.add("cluster", settings.cluster, into: &reaction.bytes)
-        out.close(into: &reaction.bytes)
-        reaction.effects.append(.reply(request, Reply(status: 200), body: start..<reaction.bytes.count))
-    }
-
-    private func append(_ member: Member, role: String, into bytes: inout [UInt8]) {
-        var out = JSONObjectWriter(&bytes)
-        out.add("name", member.name, into: &bytes)
-        out.add("replica", member.replica.description, into: &bytes)
-        out.add("state", "\(member.state)", into: &bytes)
-        out.add("roster", role, into: &bytes)
-        if member.isImpaired, member.isPresent { out.add("impaired", true, into: &bytes) }
-        if let url = member.url { out.add("url", url, into: &bytes) }
-        out.add("gossip", member.gossip.description, into: &bytes)
-        out.add("incarnation", member.incarnation.description, into: &bytes)
-        if let found = cluster.membership.finding(member.replica) { out.add("found", found.rawValue, into: &bytes) }
-        out.key("read", into: &bytes)
-        let isMe = member.replica == settings.replica
-        let read = isMe ? cluster.log.vector : cluster.replication.vector(of: member.replica)
-        var vector = JSONObjectWriter(&bytes)
-        for entry in read?.entries ?? [] { vector.add(entry.replica.description, Int(entry.sequence), into: &bytes) }
-        vector.close(into: &bytes)
-        out.close(into: &bytes)
     }
 }

@@ -4,11 +4,11 @@ import JSON
 
 /// The cluster's keys, as the operator sees and changes them.
 extension Engine {
-    /// Adds a key made of these random bytes, and answers with it. With `evicting`, that member is thrown out: all other keys end
+    /// Adds a key made of these random bytes, and returns it. With `evicting`, that member is thrown out: all other keys end
     /// at once.
     package mutating func rotateKey(
-        _ request: RequestID, random: [UInt8], evicting name: String?, _ reaction: inout Reaction
-    ) throws(NodeError) {
+        random: [UInt8], evicting name: String?, _ reaction: inout Reaction
+    ) throws(NodeError) -> ClusterKey {
         try checkHasKeys()
         guard cluster.keys.count < KeyRing.limit || name != nil else {
             throw .conflict("\(KeyRing.limit) keys are in use; drop one first: hypha key drop ID")
@@ -30,9 +30,7 @@ extension Engine {
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
-        reaction.reply(
-            request, Reply(status: 201),
-            .object([("id", .string("\(key.id)")), ("key", .string(key.text))]))
+        return key
     }
 
     /// The keys have changed from which a tenant's are derived.
@@ -66,19 +64,16 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    package func listKeys(_ request: RequestID, _ reaction: inout Reaction) throws(NodeError) {
+    package func listKeys() throws(NodeError) -> KeyList {
         try checkHasKeys()
-        func name(_ peer: ReplicaID) -> JSONValue { .string(cluster.membership.member(peer)?.name ?? "\(peer)") }
+        func name(_ peer: ReplicaID) -> String { cluster.membership.member(peer)?.name ?? "\(peer)" }
         let others = cluster.membership.members.filter { $0.isPresent && $0.replica != replica }.map(\.replica)
         let keys = cluster.keys.map { key, holders in
-            JSONValue.object([
-                ("id", .string("\(key.id)")), ("created_at", key.createdMs == 0 ? .null : .time(key.createdMs)),
-                ("in_use", .bool(key.id == cluster.secrets?.sealing)),
-                ("members", .array([.string(settings.name)] + holders.map(name))),
-                ("missing", .array(others.filter { !holders.contains($0) }.map(name))),
-            ])
+            KeyList.Entry(
+                key: key, isInUse: key.id == cluster.secrets?.sealing, holders: [settings.name] + holders.map(name),
+                missing: others.filter { !holders.contains($0) }.map(name))
         }
-        reaction.reply(request, .object([("keys", .array(keys))]))
+        return KeyList(keys: keys)
     }
 
     private func checkHasKeys() throws(NodeError) {

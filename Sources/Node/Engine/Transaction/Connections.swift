@@ -40,7 +40,7 @@ package struct Connections: ~Copyable, EngineView {
 
     /// Bytes that were written once for any number of clients.
     package struct Frame {
-        fileprivate let range: Range<Int>
+        let range: Range<Int>
 
         package var byteCount: Int { range.count }
     }

@@ -23,6 +23,11 @@ package struct LogReader: ~Copyable, EngineView {
         engine.mayRead(event, json, for: reader)
     }
 
+    /// Whether a reader may see the event in the `data` of a dead letter.
+    package func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, for reader: Caller) -> Bool {
+        engine.mayRead(enclosed: event, in: data, for: reader)
+    }
+
     /// Refuses a filter that can match an address that the caller may not read.
     package func checkMayRead(all filter: Filter) throws(NodeError) { try engine.checkMayRead(all: filter) }
 

@@ -1,13 +1,13 @@
 import JSON
 
-/// A request or notification of JSON-RPC 2.0, which MCP and A2A speak.
-struct RemoteCall: Sendable {
+/// A request or notification of JSON-RPC 2.0.
+package struct RemoteCall: Sendable {
     /// Nil for a notification, which gets no answer.
-    let id: JSONValue?
-    let method: String
-    let params: JSONValue
+    package let id: JSONValue?
+    package let method: String
+    package let params: JSONValue
 
-    enum Fault: Int, Error {
+    package enum Fault: Int, Error {
         case parse = -32_700
         case request = -32_600
         case method = -32_601
@@ -15,7 +15,7 @@ struct RemoteCall: Sendable {
         case other = -32_603
     }
 
-    init(_ bytes: [UInt8]) throws(Fault) {
+    package init(_ bytes: [UInt8]) throws(Fault) {
         guard let value = try? JSONValue(bytes) else { throw .parse }
         guard case .object = value, value["jsonrpc"]?.string == "2.0", let method = value["method"]?.string else {
             throw .request
@@ -27,11 +27,11 @@ struct RemoteCall: Sendable {
         (id, self.method, params) = (value["id"], method, value["params"] ?? .object([]))
     }
 
-    func result(_ value: JSONValue) -> JSONValue {
+    package func result(_ value: JSONValue) -> JSONValue {
         ["jsonrpc": "2.0", "id": id ?? .null, "result": value]
     }
 
-    static func error(_ id: JSONValue?, _ code: Int, _ message: String, data: JSONValue? = nil) -> JSONValue {
+    package static func error(_ id: JSONValue?, _ code: Int, _ message: String, data: JSONValue? = nil) -> JSONValue {
         let error: [(key: String, value: JSONValue)] = [("code", .number("\(code)")), ("message", .string(message))]
         return [
             "jsonrpc": "2.0", "id": id ?? .null,
@@ -40,7 +40,7 @@ struct RemoteCall: Sendable {
     }
 
     /// What is told to a client whose request cannot be read.
-    static func refusal(_ fault: Fault) -> JSONValue {
+    package static func refusal(_ fault: Fault) -> JSONValue {
         let message =
             fault == .parse
             ? "the body is no JSON"
@@ -51,10 +51,48 @@ struct RemoteCall: Sendable {
 
 extension JSONValue {
     /// This value without members that are null.
-    static func members(_ members: KeyValuePairs<String, JSONValue?>) -> JSONValue {
+    package static func members(_ members: KeyValuePairs<String, JSONValue?>) -> JSONValue {
         .object(members.compactMap { key, value in value.map { (key, $0) } })
     }
 
     /// A number that counts something; nil for anything else.
-    var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
+    package var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
+}
+
+extension RemoteCall {
+    /// The shape of a request, for the API reference.
+    private struct Envelope: JSONRecord {
+        var version = "", method = ""
+        var id: JSONValue?, params: JSONValue?
+        var others: [(key: Name, value: JSONValue)] = []
+
+        static let fields: [JSONField<Self>] = [
+            .required("jsonrpc", \.version, .oneOf(["2.0"])), .required("method", \.method, .text),
+            .field("id", \.id, .optional(.json)), .field("params", \.params, .optional(.json)), .rest(\.others),
+        ]
+    }
+
+    private struct Result: JSONView {
+        let id: JSONValue, result: JSONValue?, error: JSONValue?
+
+        static let fields: [JSONField<Self>] = [
+            .computed("jsonrpc", { _ in "2.0" }, .text), .computed("id", \.id, .json),
+            .computed("result", \.result, .optional(.json)), .computed("error", \.error, .optional(.object)).omittingNull,
+        ]
+    }
+
+    /// Describes a route that takes one request of JSON-RPC 2.0. `Input` has the parameters of its path.
+    package static func operation<Input: JSONRecord>(
+        _ path: String, _ summary: String, about: String, tag: Tag, input: Input.Type
+    ) -> Operation {
+        var operation = Operation(
+            .post, path, summary, about: about, tag: tag, needs: [],
+            statuses: [200: "The response, or an event stream that ends with it."], input: RequestLayout<Input>(.post, path),
+            output: Result.self)
+        operation.accept(Envelope.self)
+        operation.statuses.append(Operation.Status(code: 202, about: "The request was a notification."))
+        operation.respond(400, "The request violates the protocol.", JSONValue.self)
+        operation.respond(404, "There is no such method.", JSONValue.self)
+        return operation
+    }
 }

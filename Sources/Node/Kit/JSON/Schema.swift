@@ -90,3 +90,21 @@ extension Schema.Property {
         return .object(fields + [("description", .string(about))])
     }
 }
+
+extension Schema {
+    /// The same schema for a reader that ignores unknown fields.
+    package var opened: Schema {
+        switch self {
+        case .object(let all, _):
+            .object(
+                all.map { Property(name: $0.name, schema: $0.schema.opened, isRequired: $0.isRequired, about: $0.about) },
+                isOpen: true)
+        case .array(let element, let length): .array(element.opened, length: length)
+        case .map(let value, let keys): .map(value.opened, keys: keys)
+        case .named(let name, let schema): .named(name) { schema().opened }
+        case .anyOf(let schemas): .anyOf(schemas.map(\.opened))
+        case .nullable(let schema): .nullable(schema.opened)
+        case .text, .integer, .number, .boolean, .any: self
+        }
+    }
+}

@@ -91,6 +91,8 @@ package struct Operation: Sendable {
     package var attachment: (any Sendable.Type)?
     /// The caller's credential is for someone else, and is neither read nor checked.
     package var skipsAuthentication = false
+    /// For a stream of an adapter: returns the exchange that runs for as long as the stream is open.
+    package var companion: (@Sendable (RequestParameters) -> Exchange?)?
 
     /// - Parameters:
     ///   - needs: The grants that the caller needs. A name like `"{id}"` refers to a path or query parameter.
@@ -107,14 +109,14 @@ package struct Operation: Sendable {
             Parameter(
                 name: field.name, place: place, schema: field.schema, isRequired: field.isRequired, about: field.about)
         }
-        body = input.body.map { Body(schema: $0.schema, isRequired: $0.isRequired) }
+        body = input.body.map { Body(schema: tag.dialect.strictness == .strict ? $0.schema : $0.schema.opened, isRequired: $0.isRequired) }
         let (schema, isEmpty) = (Output.jsonType.schema(.response), Output.self == NoContent.self)
         let mediaType = (Output.self as? any TextBody.Type)?.mediaType ?? "application/json"
         var all = statuses.map { (code: $0.key, about: $0.value) }
         if !all.contains(where: { $0.code < 400 }) { all.append((isEmpty ? 204 : 200, summary + ".")) }
         self.statuses = all.map { code, about in
             guard code < 400 else { return .error(code, about) }
-            return Status(code: code, about: about, schema: isEmpty || code == 204 ? nil : schema, mediaType: mediaType)
+            return Status(code: code, about: about, schema: isEmpty || code == 204 || code == 304 ? nil : schema, mediaType: mediaType)
         }
         var reading = Output.self == EventStream.self ? RequestTraits.stream : .read
         if case .array = schema { reading = .list }
@@ -122,6 +124,17 @@ package struct Operation: Sendable {
         for name in needs.compactMap(\.parameter) {
             precondition(parameters.contains { $0.name == name }, "\(path) needs a grant for the unknown {\(name)}")
         }
+    }
+
+    /// The same with the usual layout of `Input` for the method.
+    package init<Input: JSONRecord, Output: JSONRepresentable>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need] = [],
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], input: Input.Type = NoInput.self,
+        output: Output.Type
+    ) {
+        self.init(
+            method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
+            input: RequestLayout<Input>(method, path), output: output)
     }
 
     /// The names in a path template, in order.

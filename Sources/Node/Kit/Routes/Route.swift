@@ -161,13 +161,16 @@ package struct Coordinator: Sendable {
     package var attachment: JSONValue?
     /// The entries that the coordinator must have read; by default all that the receiving node has.
     package var after: VersionVector?
+    /// What a client can rely on if no decision arrives, for error messages: `nothing was taken`. By default the request
+    /// may have taken effect.
+    package var guarantee: String?
 
     package init(
         _ node: ReplicaID, of subject: String, isStrict: Bool = false, attachment: JSONValue? = nil,
-        after: VersionVector? = nil
+        after: VersionVector? = nil, guarantee: String? = nil
     ) {
         (self.node, self.subject, self.isStrict) = (node, subject, isStrict)
-        (self.attachment, self.after) = (attachment, after)
+        (self.attachment, self.after, self.guarantee) = (attachment, after, guarantee)
     }
 }
 

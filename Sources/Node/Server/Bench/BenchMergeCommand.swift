@@ -1,6 +1,7 @@
+import Client
+import Commands
 import Glibc
 import JSON
-import Commands
 
 /// `hypha bench merge`: how fast one node applies what others wrote. The time covers everything between a frame's
 /// arrival and the document: checksum, decoding, causal check, running hash, log, merge. It is the processor time of

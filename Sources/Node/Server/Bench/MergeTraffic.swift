@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Recorded frames to one node, which are then given to other nodes in the same way.
@@ -66,7 +67,7 @@ struct MergeReader: ~Copyable {
     /// How many entries of peers were applied, according to the node's metrics.
     mutating func appliedEntries() -> Int {
         effects.removeAll()
-        handle(.request(RequestID(1), .status(.metrics(ShellMetrics())), by: .local), RawSpan())
+        handle(.request(RequestID(1), .get("/metrics"), by: .local), RawSpan())
         let lines = String(decoding: effects.bytes, as: UTF8.self).split(separator: "\n")
         let name = "hypha_replicated_total "
         return lines.first { $0.hasPrefix(name) }.flatMap { Int($0.dropFirst(name.count)) } ?? 0

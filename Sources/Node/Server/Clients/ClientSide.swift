@@ -1,11 +1,9 @@
-import Kit
-import Doors
+import Client
 import Engine
 import Gossip
 import JSON
+import Kit
 import NodeCore
-import SoormaEvents
-import Commands
 import Transport
 
 /// The clients' side of the shell: turns what clients send into inputs of the core, and its effects into what clients get.
@@ -47,13 +45,13 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     private var gate: BrowserGate
 
     /// Requests in the protocols of others.
-    private(set) var exchanges: DoorExchanges!
+    private(set) var exchanges: AdapterExchanges!
     private(set) var nats: NATSClients!
     private let node: Surroundings
     private let router: Router
     private var posts = PlainPosts()
-    /// Workers of the SDK of Soorma that listen here, or are about to.
-    private var soormaWorkers: [ConnectionID: (agent: String, credential: Credential)] = [:]
+    /// The exchanges that run beside open streams, or are about to (`Operation.companion`).
+    private var companions: [ConnectionID: (exchange: Exchange, credential: Credential)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
     /// The header lines of the answer that is being written.
@@ -65,10 +63,10 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     /// Does not listen yet.
     init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: Surroundings) {
         (self.loop, self.gate, self.node) = (loop, gate, node)
-        router = node.hasEcho ? .withEcho : .whole
+        router = node.hasEcho ? .withEcho : .standard
         http = HTTPMetrics(labels: router.labels)
         loop.add(self)
-        exchanges = DoorExchanges(loop, router, self)
+        exchanges = AdapterExchanges(loop, router, self)
         nats = NATSClients(self)
         server = ClientServer(loop, handler: self, settings: settings)
         server.onAnswers = { [unowned self] label, status, since, count in
@@ -216,15 +214,20 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             case .page(let origin): server.allowOrigin(connection, bytes.extracting(origin))
             case .unnamed: server.forbidEmbedding(connection)
             }
-            let (route, agent, label) = try router.route(head, bytes, body: body)
-            server.setMetricsLabel(connection, label)
-            if server.isSpare(connection) { try checkIsStatus(route) }
-            let id = RequestID(connection.rawValue)
-            switch route {
-            case .ask(let request):
+            guard head.method != .options else {
+                server.setMetricsLabel(connection, Router.preflightLabel)
+                if server.isSpare(connection) { throw Self.crowded }
+                return answer(connection, 204, nil, HTTPHeaderLines.preflight, [])
+            }
+            let (request, endpoint, agent) = try router.route(head, bytes)
+            server.setMetricsLabel(connection, endpoint.label)
+            if server.isSpare(connection), !request.isForCore { throw Self.crowded }
+            switch endpoint.target {
+            case .service, .node:
                 let isStream = request.traits.kind == .stream
                 let claim = Claim(
-                    agent, request.isPassedOn ? .network : try proof(connection, head, bytes, isStream: isStream))
+                    agent,
+                    endpoint.operation.skipsAuthentication ? .network : try proof(connection, head, bytes, isStream: isStream))
                 if isStream, cause == .unnamed {
                     throw Refusal(
                         status: 403,
@@ -232,80 +235,86 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
                             "a browser may open a stream only for a page of this node; use another client, or a page")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-                if head.serial != 0, head.method == .post, bytes.equals(head.path.range, "/api/events"),
-                    head.query.isEmpty,
-                    cause == .own, ack == .local, token == nil, !server.isSecured(connection),
-                    !credentials.mayChange(claim.credential)
+                if head.serial != 0, request === Request.postEvent, cause == .own, ack == .local, token == nil,
+                    !server.isSecured(connection), !credentials.mayChange(claim.credential)
                 {
                     posts.remember(
-                        head: head.serial, request, by: claim, label: label, isLocal: server.isLocal(connection))
+                        head: head.serial, request, by: claim, label: endpoint.label, isLocal: server.isLocal(connection))
                 }
-                if case .soormaEvents(.stream(let topics, let agent, _)) = request, topics.contains(SoormaWorker.topic)
-                {
-                    soormaWorkers[connection] = (agent, claim.credential)
+                if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
+                    companions[connection] = (exchange, claim.credential)
                 }
-                feed(.request(id, request, by: claim, after: token, ack: ack), body)
-            case .socket(let agent, let key):
-                let credential = try proof(connection, head, bytes, query: key, isStream: true)
-                failures.abandoned(connection)
-                guard server.upgrade(connection, head, bytes) else { return }
-                feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(agent, credential)), RawSpan())
-                if !channelPorts.isEmpty, let port = server.port(connection), channelPorts.contains(port) {
-                    feed(.sessionText(SessionID(connection.rawValue)), Array(#"{"type":"channels"}"#.utf8).span.bytes)
-                }
-            case .echo:
-                // Conformance tests send messages of 16 MiB.
-                if server.upgrade(connection, head, bytes, messageBytes: 32 << 20) { echoes.insert(connection) }
-            case .door(let door):
+                feed(.request(RequestID(connection.rawValue), request, by: claim, after: token, ack: ack), body)
+            case .exchange(let route):
                 let claim = Claim(agent, try proof(connection, head, bytes, isStream: false))
-                begin(
-                    door, connection, head, bytes, body: body, as: claim, after: try head.causalToken(bytes),
-                    ack: try head.ackLevel(bytes))
-            case .protection:
-                answer(
-                    connection, 200, "application/json", HTTPHeaderLines(), resourceMetadata(connection, head, bytes))
-            case .ticket(let path):
-                let credential = try proof(connection, head, bytes, isStream: false)
-                failures.abandoned(connection)
-                guard !credential.isAnonymous else {
-                    throw Refusal(
-                        status: 401, message: "a ticket proves what a token proves; send one as Authorization: Bearer")
-                }
-                let ticket = JSONValue.object([("ticket", .string(try credentials.tickets.make(credential, for: path)))]
-                )
-                answer(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
-            case .authority:
-                guard !authorities.isEmpty else {
-                    throw Refusal(status: 404, message: "this cluster has no key, and so nobody who signs for it")
-                }
-                answer(connection, 200, "application/x-pem-file", HTTPHeaderLines(), authorities)
-            case .preflight: answer(connection, 204, nil, HTTPHeaderLines.preflight, [])
-            case .document(let document):
-                // Relative links in a document begin at its path, so that has only one form.
-                let path = bytes.text(head.path.range)
-                guard path == "/" || !path.hasSuffix("/") else {
-                    var lines = HTTPHeaderLines()
-                    lines.add("Location", "../\(path.split(separator: "/").last ?? "")")
-                    return answer(connection, 308, nil, lines, [])
-                }
-                answer(connection, 200, document.contentType, document.headers, document.body)
+                let exchange = route.begin(call(of: route, connection, head, bytes, body: body, claim), request.parameters)
+                exchanges.begin(
+                    exchange, connection, claim.credential, after: try head.causalToken(bytes), ack: try head.ackLevel(bytes))
+            case .server(let route): try serve(route, request, connection, head, bytes)
             }
         } catch {
             var lines = HTTPHeaderLines()
             if let (name, value) = error.header { lines.add(name, value) }
             if error.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
-            let members = ["message"] + (error.isSoorma ? ["detail"] : [])
-            let text = JSONValue.object(members.map { ($0, .string(error.message)) })
-            answer(connection, error.status, "application/json", lines, text.encoded())
+            let (status, body) = error.response
+            answer(connection, status, "application/json", lines, body)
         }
     }
 
-    /// With all other connections taken, a client can only ask how the node is.
-    private func checkIsStatus(_ route: Route) throws(Refusal) {
-        if case .ask(.status) = route { return }
-        throw Refusal(
-            status: 503, message: "this node has as many connections as it may; close some, or connect to another node")
+    private func serve(
+        _ route: ServerRoute, _ request: Request, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan
+    ) throws(Refusal) {
+        let document: Document
+        switch route {
+        case .socket:
+            let query: ServerRoute.SocketQuery = try request.query()
+            let credential = try proof(connection, head, bytes, query: query.token, isStream: true)
+            failures.abandoned(connection)
+            guard server.upgrade(connection, head, bytes) else { return }
+            feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(query.agent, credential)), RawSpan())
+            guard !channelPorts.isEmpty, let port = server.port(connection), channelPorts.contains(port) else { return }
+            return feed(.sessionText(SessionID(connection.rawValue)), Array(#"{"type":"channels"}"#.utf8).span.bytes)
+        case .echo:
+            // Conformance tests send messages of 16 MiB.
+            if server.upgrade(connection, head, bytes, messageBytes: 32 << 20) { echoes.insert(connection) }
+            return
+        case .resourceMetadata:
+            let metadata = ServerRoute.ResourceMetadata(
+                base: base(of: connection, head, bytes), issuer: credentials.webTokens.issuer)
+            return answer(connection, 200, "application/json", HTTPHeaderLines(), metadata.encoded())
+        case .ticket:
+            let query: ServerRoute.TicketQuery = try request.query()
+            let credential = try proof(connection, head, bytes, isStream: false)
+            failures.abandoned(connection)
+            guard !credential.isAnonymous else {
+                throw Refusal(status: 401, message: "a ticket proves what a token proves; send one as Authorization: Bearer")
+            }
+            let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
+            return answer(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
+        case .authority:
+            guard !authorities.isEmpty else {
+                throw Refusal(status: 404, message: "this cluster has no key, and so nobody who signs for it")
+            }
+            return answer(connection, 200, "application/x-pem-file", HTTPHeaderLines(), authorities)
+        case .console: document = .console
+        case .openAPI: document = .openAPI
+        case .referencePage: document = .reference
+        case .pythonClient: document = .python
+        case .javaScriptClient: document = .javaScript
+        }
+        // Relative links in a document begin at its path, so that has only one form.
+        let path = bytes.text(head.path.range)
+        guard path == "/" || !path.hasSuffix("/") else {
+            var lines = HTTPHeaderLines()
+            lines.add("Location", "../\(path.split(separator: "/").last ?? "")")
+            return answer(connection, 308, nil, lines, [])
+        }
+        answer(connection, 200, document.contentType, document.headers, document.body)
     }
+
+    /// With all other connections taken, a client can only request the state of the node.
+    private static let crowded = Refusal(
+        status: 503, message: "this node has as many connections as it may; close some, or connect to another node")
 
     func crowded() {
         complain(
@@ -337,7 +346,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     func abandoned(_ connection: ConnectionID) {
         failures.abandoned(connection)
-        soormaWorkers[connection] = nil
+        companions[connection] = nil
         guard !exchanges.has(connection) else { return exchanges.end(connection) }
         feed(.requestAbandoned(RequestID(connection.rawValue)), RawSpan())
     }
@@ -358,7 +367,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     /// Takes the command `authenticate`, so that its secret ends here. False if the message is another one.
     private func authenticate(_ connection: ConnectionID, _ bytes: RawSpan) -> Bool {
-        guard let message = try? RequestBody(bytes), message["type"]?.string == "authenticate" else { return false }
+        guard let message = try? JSONValue(request: bytes), message["type"]?.string == "authenticate" else { return false }
         let ref = message["ref"]
         do throws(Refusal) {
             guard let token = message["token"]?.string else { throw Refusal(message: "token: required, a string") }
@@ -387,7 +396,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     func closed(_ connection: ConnectionID, code: UInt16) {
         if exchanges.has(connection) { return exchanges.end(connection) }
         if nats.has(connection) { return nats.closed(connection) }
-        if soormaWorkers.removeValue(forKey: connection) != nil { exchanges.end(for: connection) }
+        if companions.removeValue(forKey: connection) != nil { exchanges.end(for: connection) }
         if echoes.remove(connection) == nil { feed(.sessionClosed(SessionID(connection.rawValue)), RawSpan()) }
     }
 
@@ -422,8 +431,8 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             guard server.stream(connection) else {
                 return feed(.sessionClosed(SessionID(request.rawValue)), RawSpan())
             }
-            if let (agent, credential) = soormaWorkers[connection] {
-                exchanges.begin(SoormaWorker.begin(agent), for: connection, credential, answeringTo: "")
+            if let (exchange, credential) = companions[connection] {
+                exchanges.begin(exchange, for: connection, credential, answeringTo: "")
             }
         case .notify(let session): server.notify(ConnectionID(session.rawValue))
         case .close(let session, let code, let reason):
@@ -449,7 +458,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         guard !exchanges.take(request, reply, bytes, body) else { return }
         let connection = ConnectionID(request.rawValue)
         // No stream came of it.
-        if !soormaWorkers.isEmpty { soormaWorkers[connection] = nil }
+        if !companions.isEmpty { companions[connection] = nil }
         noteAnswer(connection, status: reply.status)
         if !lines.isEmpty { lines.removeAll() }
         let tokens = reply.tokens

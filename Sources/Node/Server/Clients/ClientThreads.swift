@@ -195,7 +195,7 @@ struct ClientInputs: Sendable {
         let start = bytes.count
         bytes.append(copying: body)
         list.append((input, start..<bytes.count))
-        if case .request(_, .status, _, _, _) = input { askForStatus = true }
+        if case .request(_, let request, _, _, _) = input, request.isForCore { askForStatus = true }
     }
 
     /// Passes on inputs until the loop's turn is overdue, and at least one. Returns whether all were passed on.

@@ -1,15 +1,15 @@
 import CRDT
-import Doors
 import Engine
 import JSON
-import NodeCore
+import Kit
 import NATS
+import NodeCore
 import Transport
 
 /// The clients of NATS that one loop serves: reads their protocol, and writes it.
 ///
 /// Most of what they do goes to the core (`Subjects`). What they ask of the node itself, on subjects such as `$HYPHA.api`, is done by a
-/// door (`NATSDoor`).
+/// adapter (`NATSAdapter`).
 final class NATSClients {
     private struct Client {
         var name = "nats"
@@ -18,7 +18,7 @@ final class NATSClients {
         var numbers: [[UInt8]: UInt32] = [:]
         var names: [UInt32: [UInt8]] = [:]
         var nextName = NATSClients.firstOfNames
-        /// Subjects on which it has said something once and for all (`NATSDoor.isForGood`).
+        /// Subjects on which it has said something once and for all (`NATSAdapter.isForGood`).
         var known: Set<String> = []
         /// What it is subscribed to.
         var subjects: [UInt32: [UInt8]] = [:]
@@ -270,7 +270,7 @@ final class NATSClients {
         let first = bytes.unsafeLoad(fromByteOffset: subject.lowerBound, as: UInt8.self)
         guard first == UInt8(ascii: "$") || first == UInt8(ascii: "a") else { return false }
         let name = bytes.extracting(subject)
-        return NATSDoor.prefixes.contains { prefix in
+        return NATSAdapter.prefixes.contains { prefix in
             name.byteCount >= prefix.count && name.extracting(0..<prefix.count).isEqual(to: prefix)
         }
     }
@@ -281,22 +281,22 @@ final class NATSClients {
     ) {
         guard let client = clients[connection] else { return }
         let name = bytes.text(subject)
-        if NATSDoor.isForAll(name) {
+        if NATSAdapter.isForAll(name) {
             let command = SubjectCommand.publish(
                 subject: subject, reply: reply, headers: headers, payload: payload, isStored: false)
             side.feed(.subjects(.pass(SessionID(connection.rawValue), command)), bytes)
         }
-        if NATSDoor.isForGood(name),
+        if NATSAdapter.isForGood(name),
             client.known.count >= Self.maximumNames || clients[connection]?.known.insert(name).inserted != true
         {
             return
         }
-        let request = NATSDoor.Request(
+        let request = NATSAdapter.Request(
             subject: name, headers: bytes.text(headers),
             payload: bytes.extracting(payload).withUnsafeBytes { Array($0) }, name: client.name,
             isProven: !client.credential.isAnonymous)
         side.exchanges.begin(
-            NATSDoor.begin(request), for: connection, client.credential, answeringTo: bytes.text(reply))
+            NATSAdapter.begin(request), for: connection, client.credential, answeringTo: bytes.text(reply))
     }
 
     /// Whether a client is subscribed to a subject.
@@ -309,7 +309,7 @@ final class NATSClients {
     }
 
     /// Sends an adapter's message to the client that the adapter works for.
-    func respond(_ message: Step.Publication, to connection: ConnectionID) {
+    func respond(_ message: ExchangeStep.Publication, to connection: ConnectionID) {
         var message = message
         guard !message.subject.isEmpty,
             [message.subject, message.reply, message.shown].allSatisfy({

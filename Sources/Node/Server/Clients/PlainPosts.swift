@@ -9,7 +9,7 @@ struct PlainPosts {
 
     /// What routing has found for a head.
     private struct Known {
-        let request: AnyRequest
+        let request: Request
         let claim: Claim
     }
 
@@ -25,7 +25,7 @@ struct PlainPosts {
 
     /// Later requests with this head ask for the same, and come from the same caller if they come from the same side of
     /// `isLocal`. `label` names the route in metrics.
-    mutating func remember(head serial: UInt64, _ request: AnyRequest, by claim: Claim, label: UInt8, isLocal: Bool) {
+    mutating func remember(head serial: UInt64, _ request: Request, by claim: Claim, label: UInt8, isLocal: Bool) {
         heads[Int(serial & 3)] = (serial, label, isLocal)
         known[Int(serial & 3)] = Known(request: request, claim: claim)
     }

@@ -1,5 +1,6 @@
-import Gossip
+import Client
 import Commands
+import Gossip
 import Transport
 
 /// What this node proves to clients of other machines: a certificate from files, or one that the cluster's own authority has signed.

@@ -1,5 +1,6 @@
-import Gossip
+import Client
 import Commands
+import Gossip
 
 /// `hypha key new`: a key for a new cluster.
 struct KeyNewCommand: Command {

@@ -1,8 +1,9 @@
 import CRDT
+import Client
+import Commands
 import Glibc
 import Gossip
 import JSON
-import Commands
 import Transport
 
 /// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups leave it out.

@@ -1,9 +1,10 @@
-import Kit
 import Access
 import CRDT
+import Client
+import Commands
 import Engine
 import Gossip
-import Commands
+import Kit
 import Transport
 
 /// Reads what a request brings to prove who sends it. Secrets end here: the core gets a digest.
@@ -66,8 +67,7 @@ struct Credentials {
             return try note(text, String(decoding: text, as: UTF8.self))
         }
         if let key { return try check(key) }
-        guard isStream, !head.query.isEmpty, let query = Query(bytes, head.query.range), let ticket = query["ticket"]
-        else { return nil }
+        guard isStream, let ticket = head.parameter("ticket", bytes) else { return nil }
         guard let found = tickets.open(ticket, for: bytes.text(head.path.range)) else {
             throw Self.refusal("the ticket is false, for another path, or older than 30 s; get a new one")
         }

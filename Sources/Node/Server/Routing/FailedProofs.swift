@@ -1,5 +1,5 @@
+import Client
 import Engine
-import Commands
 import Transport
 
 /// Counts false credentials by the host that they come from. Who guesses is soon not looked at any more, and who has once been accepted

@@ -1,7 +1,7 @@
-import Kit
 import CRDT
 import Engine
 import JSON
+import Kit
 import Transport
 
 /// What the headers of a request say to a node.
@@ -20,14 +20,22 @@ extension HTTPHead {
         }
         // A malformed header is a mistake even where the query overrides it.
         let asked = try header("hypha-ack", in: bytes).map { (range) throws(Refusal) in try level(range, "Hypha-Ack") }
-        var given: Range<Int>?
-        if !query.isEmpty {
-            PercentEncoding.forEachParameter(bytes, query.range) { name, value in
-                if PercentEncoding.decode(bytes, name, plusIsSpace: true) == "ack" { given = value }
-            }
-        }
-        if let given { return try level(given, "?ack=") }
+        if let given = range(ofParameter: "ack", bytes) { return try level(given, "?ack=") }
         return asked ?? .local
+    }
+
+    /// The last value of a query parameter that all routes of a kind have.
+    func parameter(_ name: String, _ bytes: RawSpan) -> String? {
+        range(ofParameter: name, bytes).flatMap { PercentEncoding.decode(bytes, $0, plusIsSpace: true) }
+    }
+
+    private func range(ofParameter wanted: String, _ bytes: RawSpan) -> Range<Int>? {
+        guard !query.isEmpty else { return nil }
+        var found: Range<Int>?
+        PercentEncoding.forEachParameter(bytes, query.range) { name, value in
+            if PercentEncoding.decode(bytes, name, plusIsSpace: true) == wanted { found = value }
+        }
+        return found
     }
 
     /// What the client has seen: all causal tokens in headers `Hypha-Clock`, merged. Nil if there is none.
@@ -49,43 +57,20 @@ extension HTTPHead {
     }
 }
 
-extension RequestHead {
-    /// Reads the headers that the operation needs. A malformed agent is refused: without an agent the request would
-    /// have operator rights.
-    init(_ head: HTTPHead, _ bytes: RawSpan, _ query: Query, for operation: Operation) throws {
-        self.init()
-        func text(_ name: StaticString) -> String? { head.header(name, in: bytes).map { bytes.text($0) } }
-        if operation.tag.asksWho {
-            agent = try query.agent()
-            if let header = head.header("hypha-agent", in: bytes) {
-                agent = PercentEncoding.decode(bytes, header)
-                let isPlain = header.allSatisfy { bytes.unsafeLoad(fromByteOffset: $0, as: UInt8.self) >= 0x20 }
-                guard isPlain, let agent, (1...1_024).contains(agent.utf8.count), CombiningMarks.areFew(in: agent)
-                else {
-                    throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes, percent-encoded")
-                }
-            }
+extension HTTPHead {
+    /// The agent that `Hypha-Agent` or else `?agent=` names. A malformed one is refused, because a request without an
+    /// agent may have an operator's rights.
+    func agent(_ bytes: RawSpan, _ parameters: RequestParameters) throws(Refusal) -> Name? {
+        let lengths = 1...Name.maximumBytes
+        let queried = parameters.query["agent"]
+        if let queried, !lengths.contains(queried.utf8.count) {
+            throw Refusal(message: NodeError.badQuery("agent", "expected 1 to 1024 bytes").message)
         }
-        if operation.tag.isSoorma {
-            func name(_ given: String?, _ place: String) throws(Refusal) -> String? {
-                guard let given, !given.isEmpty else { return nil }
-                guard given.utf8.count <= 256 else { throw Refusal(message: "\(place): expected at most 256 bytes") }
-                return given
-            }
-            let other = try name(query["user_id"], "query parameter user_id")
-            user = try name(text("x-user-id"), "X-User-ID") ?? other
-            tenant = try name(text("x-tenant-id"), "X-Tenant-ID")
-        }
-        lastEventID = text("last-event-id")
-        /// The values of all headers of this name.
-        func list(_ name: StaticString) -> String? {
-            guard head.header(name, in: bytes) != nil else { return nil }
-            var items: [String] = []
-            head.eachListItem(of: name, in: bytes) { items.append(bytes.text($0)) }
-            return items.joined(separator: ",")
-        }
-        if operation.takesConditions { (ifMatch, ifNoneMatch) = (list("if-match"), list("if-none-match")) }
-        wantsPage = text("accept")?.contains("text/html") ?? false
-        hasLines = text("content-type")?.lowercased().hasPrefix("application/x-ndjson") ?? false
+        guard let header = header("hypha-agent", in: bytes) else { return queried.map { Name($0) } }
+        let isPlain = header.allSatisfy { bytes.unsafeLoad(fromByteOffset: $0, as: UInt8.self) >= 0x20 }
+        guard isPlain, let agent = PercentEncoding.decode(bytes, header), lengths.contains(agent.utf8.count),
+            CombiningMarks.areFew(in: agent)
+        else { throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes, percent-encoded") }
+        return Name(agent)
     }
 }

@@ -58,7 +58,7 @@ struct Tickets: Sendable {
             keys.contains(where: { key in
                 let right = library.mac(key, text)
                 return right.count == seal.count && zip(right, seal).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
-            }), let content = try? RequestBody(text.span.bytes), content["path"]?.string == path,
+            }), let content = try? JSONValue(text), content["path"]?.string == path,
             content["until"]?.double ?? 0 > Double(WallClock.milliseconds())
         else { return nil }
         guard let proof = Self.proof(content) else { return nil }
@@ -66,13 +66,13 @@ struct Tickets: Sendable {
         return .tenant(tenant, proof, issuedMs: content["issued"]?.whole ?? 0)
     }
 
-    private static func proof(_ content: RequestBody) -> Credential? {
+    private static func proof(_ content: JSONValue) -> Credential? {
         if let id = content["token"]?.string, let digest = content["digest"]?.string {
             return .token(id, digest: bytes(Array(digest.utf8)) ?? [])
         }
         if let id = content["key"]?.string { return ClusterKey.ID(id).map { .key($0) } }
         guard let subject = content["subject"]?.string, let untilMs = content["ends"]?.whole else { return nil }
-        func texts(_ name: StaticString) -> [String] { content[name]?.elements?.compactMap(\.string) ?? [] }
+        func texts(_ name: String) -> [String] { content[name]?.elements?.compactMap(\.string) ?? [] }
         return .statement(.init(subject: subject, roles: texts("roles"), untilMs: untilMs, signers: texts("signers")))
     }
 

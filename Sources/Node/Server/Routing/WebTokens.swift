@@ -1,8 +1,8 @@
 import CRDT
+import Client
 import Engine
 import Glibc
 import JSON
-import Commands
 import Transport
 
 /// Checks JSON Web Tokens (RFC 7519) of those whom the operator trusts, with the care of RFC 8725: the key says which algorithm is
@@ -113,7 +113,7 @@ struct WebTokens: Sendable {
         guard parts.count == 3, let head = Self.object(parts[0]), let claims = Self.object(parts[1]),
             let signature = Self.bytes(parts[2])
         else { throw Refusal(message: "it is no JSON Web Token, or has a member twice") }
-        guard !head.members.contains(where: { $0.key == "crit" }) else {
+        guard head["crit"] == nil else {
             throw Refusal(message: "crit: it demands extensions that are not known here")
         }
         guard let name = head["alg"]?.string, let algorithm = SignatureKey.Algorithm(rawValue: name) else {
@@ -136,13 +136,16 @@ struct WebTokens: Sendable {
     private static func bytes(_ part: [UInt8]) -> [UInt8]? { try? Base64URL.decode(part.span.bytes) }
 
     /// An object of a token. Nil also if a member stands twice: readers may disagree on which one counts.
-    private static func object(_ part: [UInt8]) -> RequestBody? {
-        guard let text = bytes(part) else { return nil }
-        return try? RequestBody(text.span.bytes)
+    private static func object(_ part: [UInt8]) -> JSONValue? {
+        guard let text = bytes(part), let json = try? JSONValue(request: text.span.bytes),
+            let fields = try? JSONType<[(key: Name, value: JSONValue)]>.entries(of: .json).read(json)
+        else { return nil }
+        // Null counts as missing, except where any value is a reason to refuse the token.
+        return .object(fields.filter { $0.value != .null || $0.key == "crit" }.map { ($0.key.text, $0.value) })
     }
 
-    private func read(_ claims: RequestBody, signer: String) throws(Refusal) -> Credential {
-        func moment(_ name: StaticString) throws(Refusal) -> UInt64? {
+    private func read(_ claims: JSONValue, signer: String) throws(Refusal) -> Credential {
+        func moment(_ name: String) throws(Refusal) -> UInt64? {
             guard let value = claims[name] else { return nil }
             guard let seconds = value.double, seconds >= 0, seconds < 1e11 else {
                 throw Refusal(message: "\(name): expected seconds since 1970")

@@ -1,5 +1,6 @@
-import Engine
+import Client
 import Commands
+import Engine
 
 /// `hypha data check`: one line for each file, and a verdict.
 struct DataCheckCommand: Command {

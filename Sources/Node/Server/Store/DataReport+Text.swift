@@ -1,9 +1,10 @@
 import CRDT
+import Client
+import Commands
 import Engine
 import Glibc
 import Gossip
 import JSON
-import Commands
 
 extension DataReport {
     /// Reads a data directory and those of its tenants without locking them. Returns the purpose from its lock file, too.

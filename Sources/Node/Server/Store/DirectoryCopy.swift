@@ -1,7 +1,7 @@
+import Client
 import Engine
 import Glibc
 import Gossip
-import Commands
 
 /// Copies data directories, to back them up and to restore them.
 enum DirectoryCopy {

@@ -1,7 +1,8 @@
 import CEpoll
+import Client
+import Commands
 import Engine
 import Glibc
-import Commands
 import Transport
 
 /// A data directory that only this process may write to, as long as this object lives.

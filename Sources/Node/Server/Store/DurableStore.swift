@@ -1,10 +1,10 @@
 import CEpoll
 import CRDT
+import Client
 import Engine
 import Glibc
 import Gossip
 import NodeCore
-import Commands
 import Transport
 
 /// The data directory of a durable node, and the thread that writes to it.

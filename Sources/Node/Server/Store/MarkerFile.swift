@@ -1,8 +1,8 @@
 import CEpoll
 import CRDT
+import Client
 import Engine
 import Glibc
-import Commands
 import Transport
 
 /// A `DecisionMarker` in a shared file mapping. A mark costs no system call, and the kernel keeps it when the process

@@ -1,7 +1,7 @@
+import Client
 import Engine
 import Glibc
 import Gossip
-import Commands
 import Transport
 
 /// The data directories of tenants, which are in `tenants` inside a node's directory. Each is named by `TenantIdentity.id`.

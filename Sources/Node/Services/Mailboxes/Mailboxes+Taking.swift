@@ -87,7 +87,7 @@ extension Mailboxes {
         read.advance(tx.cluster.myLog, to: tx.events.head(of: tx.cluster.myLog))
         for name in Self.names(of: index.waiting(for: agent, tx), tx) { read.advance(name.log, to: name.sequence) }
         context.dropped = tx.events.lastDropped
-        return Coordinator(node, of: subject, attachment: context.json, after: read)
+        return Coordinator(node, of: subject, attachment: context.json, after: read, guarantee: "nothing was taken")
     }
 
     /// Takes messages for a client of this node, or reserves them for a client of a peer.

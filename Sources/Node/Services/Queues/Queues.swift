@@ -37,7 +37,7 @@ package struct Queues: Service {
     var index = FilterIndex<String>()
     package internal(set) var followedEvents: EventKinds = []
     /// Groups named `PREFIX AGENT/…` belong to that agent, and are deleted after an hour without a consumer. An adapter
-    /// creates them for clients that come and go. It sets this before its first call of `advance`.
+    /// creates them for clients that come and go. It sets this in `configure`.
     package var temporaryPrefix: String?
     /// An adapter calls `advance`, so the core's own call does nothing.
     var hasAdapter = false

@@ -48,13 +48,15 @@ struct TracedEvent: Sendable {
 }
 
 /// The events of a trace, each below the event that led to it.
-struct TraceTree: Sendable {
+package struct TraceTree: JSONView {
     /// The most events of a trace that are shown.
     static let maximumEvents = 1_000
     /// Deeper ones stand beside their parents: each level takes two of JSON, of which many programs read no more than 128.
     private static let maximumDepth = 60
 
     private let id: String
+    /// The execution that the trace is about, if any.
+    private let execution: Name?
     /// In the order of their stamps, so that parents come first.
     private let events: [TracedEvent]
     /// The index of each event's parent; nil for those that nothing led to.
@@ -62,8 +64,8 @@ struct TraceTree: Sendable {
     /// When the last event below each was accepted.
     private let endsMs: [UInt64]
 
-    init(_ id: String, _ events: [TracedEvent]) {
-        (self.id, self.events) = (id, events)
+    init(_ id: String, _ events: [TracedEvent], execution: Name? = nil) {
+        (self.id, self.events, self.execution) = (id, events, execution)
         var (known, parents, depths): ([String: Int], [Int?], [Int]) = ([:], [], [])
         for (index, event) in events.enumerated() {
             // Clients choose the parents, so only earlier events can be some: no event is below itself.
@@ -82,77 +84,71 @@ struct TraceTree: Sendable {
 
     // MARK: - As a tree
 
-    /// `execution` is the execution that the trace is about.
-    func json(of execution: String? = nil) -> JSONValue {
+    package static let schemaName: String? = "Trace"
+    package static let fields: [JSONField<Self>] = [
+        .computed("id", \.id, .text),
+        .computed("executionId", \.execution, .optional(.anyName), "The execution that it belongs to, if any."),
+        .computed("createdAt", \.startMs, .time), .computed("rootNode", \.root, .record),
+    ]
+
+    private var startMs: UInt64 { events.first?.atMs ?? 0 }
+
+    private var root: Node {
         let below = Dictionary(grouping: events.indices) { parents[$0] }
-        func node(_ index: Int) -> JSONValue {
+        func node(_ index: Int) -> Node {
             let event = events[index]
-            return Self.node(
-                event.id, event.type, event.kind, from: event.atMs, to: event.isOpen ? nil : endsMs[index],
-                input: event.payload,
-                output: event.output,
-                [("agent", .string(event.agent)), ("address", .string(event.address))]
-                    + (event.error.map { [("error", .string($0))] } ?? [])
-                    + (event.usage.map { [("tokenUsage", $0.json)] } ?? []),
-                (below[index] ?? []).map(node))
+            return Node(
+                id: event.id, name: event.type, event: event, startMs: event.atMs,
+                endMs: event.isOpen ? nil : endsMs[index], children: (below[index] ?? []).map(node))
         }
-        let roots = below[nil] ?? []
-        let startMs = events.first?.atMs ?? 0
-        let root =
-            roots.count == 1
-            ? node(roots[0])
-            : Self.node(
-                id, id, "trace", from: startMs, to: endsMs.max() ?? startMs, input: .null, [], roots.map(node))
-        return .object([
-            ("id", .string(id)), ("executionId", .optional(execution)),
-            ("createdAt", .string(ISOTime.text(milliseconds: startMs))),
-            ("rootNode", root),
-        ])
+        let roots = (below[nil] ?? []).map(node)
+        if roots.count == 1 { return roots[0] }
+        return Node(id: id, name: id, event: nil, startMs: startMs, endMs: endsMs.max() ?? startMs, children: roots)
     }
 
-    private static func node(
-        _ id: String, _ name: String, _ type: String, from startMs: UInt64, to endMs: UInt64?, input: JSONValue,
-        output: JSONValue = .null, _ more: [(key: String, value: JSONValue)], _ children: [JSONValue]
-    ) -> JSONValue {
-        .object(
-            [("id", .string(id)), ("name", .string(name)), ("type", .string(type))] + more + [
-                ("startedAt", .string(ISOTime.text(milliseconds: startMs))),
-                ("completedAt", endMs.map { .time($0) } ?? .null),
-                ("duration", endMs.map { .number(Int($0 - min($0, startMs))) } ?? .null), ("input", input),
-                ("output", output),
-                ("children", .array(children)),
-            ])
+    private struct Node: JSONView {
+        let id: String, name: String
+        /// Nil for the common root of several events without a parent.
+        let event: TracedEvent?
+        let startMs: UInt64, endMs: UInt64?
+        let children: [Node]
+
+        var durationMs: UInt64? { endMs.map { $0 - min($0, startMs) } }
+
+        static let schemaName: String? = "TraceNode"
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .text, "The id of the event."),
+            .computed("name", \.name, .text, "The type of the event, or the step."),
+            .computed(
+                "type", { $0.event?.kind ?? "trace" }, .text,
+                "`workflow`, `agent`, `llm` or `event`; `trace` if several events have no parent."),
+            .computed("agent", { $0.event?.agent }, .optional(.text)).omittingNull,
+            .computed("address", { $0.event?.address }, .optional(.text), "The event's scope or topic.").omittingNull,
+            .computed("error", { $0.event?.error }, .optional(.text)).omittingNull,
+            .computed("tokenUsage", { $0.event?.usage }, .optional(.record)).omittingNull,
+            .computed("startedAt", \.startMs, .time),
+            .computed(
+                "completedAt", \.endMs, .optional(.time),
+                "When it ended; for an event, when its last descendant was accepted."),
+            .computed("duration", \.durationMs, .optional(.count), "In milliseconds."),
+            .computed("input", { $0.event?.payload ?? .null }, .json, "The event's payload or data."),
+            .computed("output", { $0.event?.output ?? .null }, .json), .computed("children", \.children, .record),
+        ]
     }
 
     // MARK: - For OpenTelemetry
 
-    /// `TracesData` in OTLP's JSON encoding: ids in hexadecimal digits, times in nanoseconds as text. Each agent is a service.
-    var otlp: JSONValue {
+    /// The content of `TracesData` in OTLP's JSON encoding: ids in hexadecimal digits, times in nanoseconds as text. Each agent is a service.
+    package var resourceSpans: [JSONValue] {
         var agents: [String] = []
         for event in events where !agents.contains(event.agent) { agents.append(event.agent) }
-        return .object([
-            (
-                "resourceSpans",
-                .array(
-                    agents.map { agent in
-                        .object([
-                            ("resource", .object([("attributes", .array([Self.attribute("service.name", agent)]))])),
-                            (
-                                "scopeSpans",
-                                .array([
-                                    .object([
-                                        ("scope", .object([("name", .string("hypha"))])),
-                                        (
-                                            "spans",
-                                            .array(events.indices.filter { events[$0].agent == agent }.map(span))
-                                        ),
-                                    ])
-                                ])
-                            ),
-                        ])
-                    })
-            )
-        ])
+        return agents.map { agent in
+            let spans = events.indices.filter { events[$0].agent == agent }.map(span)
+            return [
+                "resource": ["attributes": [Self.attribute("service.name", agent)]],
+                "scopeSpans": [["scope": ["name": "hypha"], "spans": .array(spans)]],
+            ]
+        }
     }
 
     private func span(_ index: Int) -> JSONValue {

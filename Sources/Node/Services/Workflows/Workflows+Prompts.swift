@@ -44,6 +44,17 @@ extension Workflows {
         return name
     }
 
+    /// Whether an agent is working on a step.
+    package func isBusy(_ agent: Name) -> Bool { workers.isBusy(agent) }
+
+    /// The URL of a model gateway, preferably one that is connected to this node.
+    package func gatewayURL(_ tx: borrowing Transaction) -> String? {
+        guard let (_, agent) = workers.find(Workers.Need(skills: [AgentDirectory.gatewaySkill]), tx) else { return nil }
+        return tx.documents.fields(of: DocumentKind.agent.name(agent)).lazy.compactMap { field in
+            field.name.hasSuffix("url") ? (try? JSONValue(field.value))?.string : nil
+        }.first
+    }
+
     static func definition(running agent: Name) -> WorkflowDefinition {
         WorkflowDefinition(steps: [["id": "answer", "agent": .name(agent), "input": "{{input}}"]])
     }

@@ -8,14 +8,16 @@ import Spending
 /// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
 /// `correlation_id`.
 extension Workflows {
-    mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> (
-        tree: TraceTree, execution: Name?
-    ) {
+    /// The traces of the newest executions that the caller may read.
+    package mutating func traces(limit: Int, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TraceTree]> {
+        let found = index.all.newest(limit, before: nil) { tx.may(.read, .task, $0.workflow) }
+        return try page(found, tx) { service, id in try? service.trace(id, for: tx.caller, tx) }
+    }
+
+    package mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> TraceTree {
         if tx.documents.exists(DocumentKind.execution.name(id)) {
-            return (
-                TraceTree(id.text, try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)),
-                id
-            )
+            let parts = try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)
+            return TraceTree(id.text, parts, execution: id)
         }
         let text = id.canonical
         let found = tx.events.page(
@@ -40,7 +42,7 @@ extension Workflows {
         guard !events.isEmpty else {
             throw .notFound("no event of trace \(id.shown) is stored here; it may be older than what is kept")
         }
-        return (TraceTree(id.text, events), nil)
+        return TraceTree(id.text, events)
     }
 
     /// An execution, its parts, and what models were asked for them; also those of executions within it.
@@ -85,11 +87,4 @@ extension Workflows {
         }
         return events
     }
-}
-
-/// How a trace is written.
-package enum TraceFormat: String, CaseIterable, Sendable {
-    case tree
-    /// OpenTelemetry Protocol 1.x, the JSON encoding of `TracesData`.
-    case otlp
 }

@@ -6,17 +6,15 @@ import Kit
 
 /// Logs of agents, and clients that watch executions and logs as they happen.
 extension Workflows {
-    static let logTopic = "Logs."
+    package static let logTopic = "Logs."
     static let executionTopic = "Executions."
     /// The workflow under whose name agents are run that nobody made a workflow for.
     package static let unnamed: Name = "agents"
-    /// The most log lines that are looked through for a page.
-    private static let searchedLogs = 10_000
 
     // MARK: - Writing
 
     /// Publishes a line without the secrets in it.
-    package func log(
+    func log(
         _ line: LogLine, _ execution: Execution?, postedTask: Name? = nil, by agent: Name?, _ tx: inout Transaction
     ) throws(NodeError) {
         if let execution { try tx.check(.write, .task, execution.terms.workflow) }
@@ -28,45 +26,12 @@ extension Workflows {
             JSONValue.object(fields))
     }
 
-    // MARK: - Reading
-
-    /// A line as clients read it.
-    private static func line(_ event: JSONValue) -> JSONValue {
-        let data = event["data"]
-        return .object([
-            ("id", event["id"] ?? .null), ("timestamp", data?["timestamp"] ?? .null), ("level", event["type"] ?? .null),
-            ("message", data?["message"] ?? .null), ("agentId", event["source"] ?? .null),
-            ("executionId", event["correlation_id"] ?? .null), ("metadata", data?["metadata"] ?? .null),
-        ])
-    }
-
-    func logs(_ wanted: LogPage, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue {
-        var topics = tx.keys(of: .workflow).map { Self.logTopic + $0.text }
-        topics.append(Self.logTopic + Self.unnamed.text)
-        let addresses = topics.map { JSONText.canonical($0) }
-        let candidates =
-            wanted.execution.map { tx.events.index.candidates(trace: $0.canonical.span.bytes) }
-            ?? addresses.flatMap { tx.events.index.candidates(.bus, address: $0.span.bytes) }.sorted()
-        let prefix = Array(Self.logTopic.utf8)
-        let (agent, level) = (wanted.agent?.canonical, wanted.level.map { JSONText.canonical($0) })
-        let execution = wanted.execution?.canonical
-        let found = tx.events.page(candidates, before: nil, most: Self.searchedLogs) { view, json in
-            let address = json.extracting(view.address)
-            return view.kind == .bus && address.byteCount > prefix.count
-                && address.extracting(0..<prefix.count).isEqual(to: prefix)
-                && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
-                && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
-                && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
-        }.positions
-        var page: [JSONValue] = []
-        let slice = tx.meter.slice(steps: Meter.stepsPerPage)
-        for position in found.dropFirst(wanted.offset).prefix(wanted.limit) where !tx.meter.isOver(slice) {
-            tx.meter.charge(steps: 20)
-            if let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse) {
-                page.append(Self.line(event))
-            }
-        }
-        return .object([("logs", .array(page)), ("total", .number(found.count))])
+    /// The same for a line that names its execution, if any.
+    package mutating func log(
+        _ line: LogLine, inExecution id: Name?, by agent: Name?, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let known = try id.map { id throws(NodeError) in try execution(id, for: tx.caller, tx) }
+        try log(line, known, by: agent, &tx)
     }
 
     // MARK: - Watching
@@ -111,7 +76,7 @@ extension Workflows {
             tx.meter.beginUnit()
             guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
             let isLog = event["topic"]?.string?.hasPrefix(Self.logTopic) ?? false
-            for (type, data) in isLog ? [("log", Self.line(event))] : frames(of: event, tx) {
+            for (type, data) in isLog ? [("log", LoggedLine(event).json)] : frames(of: event, tx) {
                 broadcast(type, data, at: event["data"]?["timestamp"] ?? .null, &tx)
             }
         }
@@ -165,25 +130,35 @@ extension Workflows {
             ]
         case "ended":
             guard case .object(var members) = view(of: execution, tx).json else { return [] }
-            if let trace = try? trace(Name(id), for: .node, tx) { members.append(("trace", trace.tree.json(of: id))) }
+            if let trace = try? trace(Name(id), for: .node, tx) { members.append(("trace", trace.json)) }
             return [(execution.status == .completed ? "workflow:completed" : "workflow:failed", .object(members))]
         default: return []
         }
     }
 }
 
-/// Which log lines a client wants.
-package struct LogPage: Sendable {
-    package var level: String?
-    package var agent: Name?
-    package var execution: Name?
-    package var limit = 100
-    package var offset = 0
+/// A published log line, as clients read it.
+package struct LoggedLine: JSONView {
+    private let event: JSONValue
+
+    package init(_ event: JSONValue) { self.event = event }
+
+    package static let schemaName: String? = "LogLine"
+    package static let fields: [JSONField<Self>] = [
+        .computed("id", { $0.event["id"]?.string ?? "" }, .text),
+        .computed(
+            "timestamp", { $0.event["data"]?["timestamp"]?.string ?? "" }, .text(bytes: 0...Int.max, format: "date-time")),
+        .computed("level", { $0.event["type"]?.string ?? "" }, .text),
+        .computed("message", { $0.event["data"]?["message"]?.string ?? "" }, .text),
+        .computed("agentId", { $0.event["source"]?.string ?? "" }, .text),
+        .computed("executionId", { $0.event["correlation_id"]?.string }, .optional(.text)),
+        .computed("metadata", { $0.event["data"]?["metadata"] ?? .null }, .json),
+    ]
 }
 
 /// A line of an agent's log.
 package struct LogLine: JSONRecord {
-    enum Level: String, CaseIterable, Sendable { case debug, info, warn, error }
+    package enum Level: String, CaseIterable, Sendable { case debug, info, warn, error }
 
     var level = Level.info
     var message = ""

@@ -329,7 +329,7 @@ package struct Workflows: Service {
 
     /// Responds with one item for each execution. If the meter ends the list early, `Hypha-More` has the value of
     /// `before` for the next page.
-    package mutating func page<Item>(
+    mutating func page<Item>(
         _ ids: [Name], _ tx: borrowing Transaction, item: (inout Workflows, _ id: Name) throws -> Item?
     ) throws(NodeError) -> Response<[Item]> {
         let all = index.all

@@ -1,29 +1,28 @@
 import Kit
 import Engine
 import Foundation
-import JSON
 import NodeCore
 import Testing
 
+@testable import JSON
 @testable import Server
 
 // Foundation has an `Operation`, too.
-private typealias Operation = API.Operation
+private typealias Operation = Kit.Operation
 
 /// The root of the repository.
-private let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
-    .deletingLastPathComponent().deletingLastPathComponent()
+private let root = URL(filePath: #filePath).appending(path: "../../../../..").standardized
 
 extension Schema {
     /// The names of the schemas that it refers to.
     fileprivate var named: [String] {
         switch self {
-        case .named(let name): [name]
+        case .named(let name, _): [name]
         case .array(let element, _): element.named
-        case .map(let value): value.named
-        case .optional(let schema): schema.named
+        case .map(let value, _): value.named
+        case .nullable(let schema): schema.named
         case .anyOf(let schemas): schemas.flatMap(\.named)
-        case .object(let properties, _, _): properties.flatMap(\.schema.named)
+        case .object(let properties, _): properties.flatMap(\.schema.named)
         case .text, .integer, .number, .boolean, .any: []
         }
     }
@@ -32,10 +31,10 @@ extension Schema {
     fileprivate var repeated: [String] {
         switch self {
         case .array(let element, _): element.repeated
-        case .map(let value): value.repeated
-        case .optional(let schema): schema.repeated
+        case .map(let value, _): value.repeated
+        case .nullable(let schema): schema.repeated
         case .anyOf(let schemas): schemas.flatMap(\.repeated)
-        case .object(let properties, _, _):
+        case .object(let properties, _):
             Dictionary(grouping: properties, by: \.name).filter { $0.value.count > 1 }.map(\.key)
                 + properties.flatMap(\.schema.repeated)
         case .text, .integer, .number, .boolean, .any, .named: []
@@ -47,12 +46,12 @@ extension Operation {
     fileprivate var title: String { "\(method.rawValue) \(path)" }
 
     fileprivate var schemas: [Schema] {
-        parameters.map(\.schema) + (body.map { [$0.schema] } ?? []) + answers.compactMap(\.schema)
+        parameters.map(\.schema) + (body.map { [$0.schema] } ?? []) + allStatuses.compactMap(\.schema)
     }
 }
 
-private let operations = Route.endpoints.map(\.operation)
-private let reference = Document.reference
+private let operations = reference.operations
+private let reference = Router.standard.reference
 
 @Suite("The reference says what is served")
 struct ReferenceTests {
@@ -63,7 +62,7 @@ struct ReferenceTests {
         #expect(!operation.summary.isEmpty && operation.summary.last != ".", title)
         #expect(operation.about.isEmpty || ".)`".contains(operation.about.last ?? "."), title)
         let inPath = operation.parameters.filter { $0.place == .path }
-        #expect(inPath.map(\.name) == operation.pathNames, title)
+        #expect(inPath.map(\.name) == Operation.names(in: operation.path), title)
         #expect(inPath.filter { !$0.isRequired }.isEmpty, title)
         let names = operation.parameters.map { "\($0.place) \($0.name)" }
         #expect(Set(names).count == names.count, title)
@@ -71,47 +70,38 @@ struct ReferenceTests {
             #expect(!parameter.about.isEmpty, "\(operation.title): \(parameter.name)")
         }
         #expect(operation.body == nil || operation.method != .get, title)
-        #expect(operation.answers.contains { $0.status < 400 }, title)
-        #expect(Set(operation.answers.map(\.status)).count == operation.answers.count, title)
-        for answer in operation.answers {
+        #expect(operation.statuses.contains { $0.code < 400 }, title)
+        #expect(Set(operation.statuses.map { "\($0.code) \($0.mediaType)" }).count == operation.statuses.count, title)
+        for answer in operation.statuses {
             #expect(!answer.about.isEmpty, title)
-            let isEmpty = [101, 204, 304].contains(answer.status)
+            let isEmpty = [101, 204, 304].contains(answer.code)
             #expect(
-                answer.schema == nil ? isEmpty || answer.status == 202 : !isEmpty,
-                "\(operation.title) \(answer.status)")
+                answer.schema == nil ? isEmpty || answer.code == 202 : !isEmpty,
+                "\(operation.title) \(answer.code)")
         }
         for name in operation.headers { #expect(Reference.headers.contains { $0.name == name }, title) }
         #expect(operation.schemas.flatMap(\.repeated).isEmpty, title)
     }
 
-    @Test("The core treats each request as its operation says", arguments: NodeCore.routes.indices)
+    @Test("The core treats each request as its operation says", arguments: operations.indices)
     func traits(at index: Int) throws {
-        let endpoint = NodeCore.routes[index]
-        let operation = endpoint.operation
-        let title = Comment(rawValue: operation.title)
-        var values: [Operation.Parameter.Place: [String: String]] = [:]
-        for parameter in operation.parameters where parameter.isRequired {
-            values[parameter.place, default: [:]][parameter.name] =
-                reference.shown(parameter.schema, parameter.name).plain
-        }
-        let head = RequestHead(agent: "ada", tenant: "t", user: "u")
-        let traits = try endpoint.make(values[.path] ?? [:], Query(values[.query] ?? [:]), head).traits
+        let operation = operations[index]
+        let (title, traits) = (Comment(rawValue: operation.title), operation.traits)
         switch traits.kind {
         // A search may take its query as a body, and a redirect changes nothing.
         case .read:
             #expect(
                 operation.kind == .read || ["query", "estimate"].contains { operation.path.hasSuffix("/\($0)") }
-                    || operation.answers.contains { $0.status == 307 }, title)
+                    || operation.statuses.contains { $0.code == 307 }, title)
         case .write: #expect(operation.kind == .write, title)
-        case .status: #expect(operation.kind == .status && operation.tag.isStatus, title)
+        case .status: #expect(operation.kind == .status, title)
         case .stream: #expect(operation.isEndless, title)
         }
         if operation.method == .get {
             // With a list, this header says how much of the cluster the node sees.
-            let answer = try #require(operation.answers.first { $0.status < 400 })
+            let answer = try #require(operation.statuses.first { $0.code < 400 })
             #expect(traits.isList == operation.headers(of: answer).contains("Hypha-Reachable"), title)
         }
-        #expect(traits.isSoorma == operation.tag.isSoorma, title)
     }
 
     @Test("No two operations have one method and path, nor one name")
@@ -138,7 +128,7 @@ struct ReferenceTests {
         for match in text.matches(of: /"\$ref":"#\/components\/([a-z]+)\/([A-Za-z0-9-]+)"/) {
             #expect(document["components"]?[String(match.1)]?[String(match.2)] != nil, "\(match.0)")
         }
-        let page = String(decoding: Document.page.body, as: UTF8.self)
+        let page = String(decoding: Document.reference.body, as: UTF8.self)
         let anchors = Set(page.matches(of: /id="([^"]+)"/).map { String($0.1) })
         let wanted = Set(page.matches(of: /href="#([^"]+)"/).map { String($0.1) })
         #expect(wanted.subtracting(anchors).isEmpty)
@@ -149,7 +139,7 @@ struct ReferenceTests {
     @Test("Both documents contain every operation")
     func whole() throws {
         let document = try JSONValue(Document.openAPI.body)
-        let page = String(decoding: Document.page.body, as: UTF8.self)
+        let page = String(decoding: Document.reference.body, as: UTF8.self)
         for operation in operations {
             let shown = document["paths"]?[operation.template]?[operation.method.rawValue.lowercased()]
             #expect(shown?["summary"]?.string == operation.summary, "\(operation.title)")
@@ -161,16 +151,18 @@ struct ReferenceTests {
     func schema() {
         let schema = Schema.object(
             [
-                .required("id", .uuid, "Whose."), .maybe("n", .optional(.integer(0...3))),
-                .maybe("all", .array(.named("X"), length: 1...2)),
+                .init(name: "id", schema: .text(format: "uuid"), isRequired: true, about: "Whose."),
+                .init(name: "n", schema: .nullable(.integer(0...3)), isRequired: false, about: ""),
+                .init(name: "all", schema: .array(.named("X") { .any }, length: 1...2), isRequired: false, about: ""),
             ], isOpen: false)
+        let json = schema.json { name, _ in APIReference.reference("schemas", name) }
         let expected = """
             {"type":"object","properties":{"id":{"type":"string","format":"uuid","description":"Whose."},\
             "n":{"anyOf":[{"type":"integer","minimum":0,"maximum":3},{"type":"null"}]},\
             "all":{"type":"array","items":{"$ref":"#/components/schemas/X"},"minItems":1,"maxItems":2}},\
             "required":["id"],"additionalProperties":false}
             """
-        #expect(String(decoding: schema.json.encoded(), as: UTF8.self) == expected)
+        #expect(String(decoding: json.encoded(), as: UTF8.self) == expected)
     }
 
     @Test("Text on the page is escaped")
@@ -197,12 +189,15 @@ struct ReferenceTests {
                 // The polls are the example of docs/internals/services.md, with tests of their own.
                 guard named != "/api", named != "/docs", !named.hasPrefix("/api/polls") else { continue }
                 seen += 1
-                let bytes = Array(named.utf8)
-                let served = Router.whole.find(bytes.span.bytes, 0..<bytes.count)
+                // No route has the method OPTIONS, so the refusal lists all methods of the path.
+                var served: String?
+                if case .failure(let refusal) = Router.standard.request("OPTIONS", named, header: { _ in nil }).route {
+                    served = refusal.allow
+                }
                 #expect(served != nil, "\(path) names \(named), which no node serves")
                 if let method = Range(match.range(at: 1), in: text) {
                     #expect(
-                        served?.allow.contains(text[method]) ?? true, "\(path): \(text[method]) \(named) is not served")
+                        served?.contains(text[method]) ?? true, "\(path): \(text[method]) \(named) is not served")
                 }
             }
         }

@@ -1,11 +1,12 @@
 import CRDT
+import Client
 import Engine
 import Foundation
 import Glibc
 import Gossip
 import NodeCore
+import JSON
 import Testing
-import Commands
 import Transport
 
 @testable import Server
@@ -55,14 +56,14 @@ private final class NodeOnDisk {
             let body = """
                 {"type":"reward","scope":"s","trace_id":"t","agent_id":"a","payload":{"n":\(number),"value":0.1}}
                 """
-            feed(.request(RequestID(1), coreRequest("POST", "/api/events"), by: .local), Array(body.utf8))
+            feed(.request(RequestID(1), .postEvent, by: .local), Array(body.utf8))
             feed(.turnEnded)
         }
         return answers.last
     }
 
     func events() -> String? {
-        feed(.request(RequestID(1), coreRequest("GET", "/api/events?limit=10000"), by: .local))
+        feed(.request(RequestID(1), .get("/api/events?limit=10000"), by: .local))
         feed(.turnEnded)
         return answers.last
     }

@@ -1,8 +1,8 @@
+import Client
 import Engine
 import Foundation
 import Glibc
 import Testing
-import Commands
 
 @testable import Server
 

@@ -3,6 +3,7 @@ import Engine
 import Foundation
 import Gossip
 import NodeCore
+import JSON
 import Testing
 
 @testable import Server
@@ -131,7 +132,7 @@ struct DurableLife: ~Copyable {
         asked[nextRequest] = count
         nextRequest += 1
         let bytes = Array(event(count).utf8)
-        feed(.request(RequestID(nextRequest - 1), coreRequest("POST", "/api/events"), by: .local), bytes)
+        feed(.request(RequestID(nextRequest - 1), .postEvent, by: .local), bytes)
     }
 
     private mutating func workOnDisk() {
@@ -181,7 +182,7 @@ struct DurableLife: ~Copyable {
         guard isAlive else { return }
         let request = nextRequest
         nextRequest += 1
-        feed(.request(RequestID(request), coreRequest("GET", "/api/events?limit=100000"), by: .local))
+        feed(.request(RequestID(request), .get("/api/events?limit=100000"), by: .local))
         settle()
         guard isAlive else { return }
         let found = answers.removeValue(forKey: request)

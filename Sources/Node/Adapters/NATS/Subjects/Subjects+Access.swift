@@ -31,12 +31,12 @@ extension Subjects {
             }
         }
         guard !tx.caller.isOperator, !message.headers.isEmpty else { return }
-        if tx.may(.relay, .topic, Self.text(subject)) { return }
+        if tx.may(.relay, .topic, Name(Self.text(subject))) { return }
         for line in Self.text(bytes.extracting(message.headers)).split(whereSeparator: { $0.isNewline }) {
             guard let colon = line.firstIndex(of: ":"),
                 line[..<colon].lowercased().filter({ !$0.isWhitespace }) == "ce-source"
             else { continue }
-            try tx.check(.act, .agent, String(line[line.index(after: colon)...].drop { $0 == " " }))
+            try tx.check(.act, .agent, Name(String(line[line.index(after: colon)...].drop { $0 == " " })))
         }
     }
 
@@ -75,7 +75,7 @@ extension Subjects {
     {
         guard !tx.caller.isOperator else { return }
         // A member of a queue takes messages away from the other members.
-        if !interest.queue.isEmpty { try tx.check(.write, .group, String(decoding: interest.queue, as: UTF8.self)) }
+        if !interest.queue.isEmpty { try tx.check(.write, .group, Name(bytes: interest.queue)) }
         let (text, segments) = (interest.pattern, pattern.segments)
         guard InboxOwners.name(in: text.span.bytes) == nil else { return }
         if segments.count > 2, segments[0] == .text(Self.hypha), case .text(let second) = segments[1] {
@@ -91,7 +91,7 @@ extension Subjects {
         let topic = String(decoding: text, as: UTF8.self)
         // Watching a key-value bucket needs only the grant for its namespace.
         if pattern.address != nil, topic.hasPrefix("ContextEvents."),
-            tx.may(.read, .context, String(topic.dropFirst("ContextEvents.".count)))
+            tx.may(.read, .context, Name(String(topic.dropFirst("ContextEvents.".count))))
         {
             return
         }

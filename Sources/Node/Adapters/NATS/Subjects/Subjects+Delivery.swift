@@ -101,7 +101,7 @@ extension Subjects {
         guard !route.isEmpty else { return false }
         let silent = session.flatMap { clients[$0]?.settings.hasEcho == false ? $0 : nil }
         var written = WrittenMessage(message)
-        let isHeard = deliver(&written, bytes, to: route, except: silent)
+        let isHeard = deliver(&written, bytes, to: route, except: silent, &tx)
         guard !route.peers.isEmpty || !route.peerQueues.isEmpty else { return isHeard }
         let chosen = choose(route.peerQueues)
         for peer in route.peers {
@@ -115,12 +115,12 @@ extension Subjects {
 
     /// Gives a message of the node to the matching subscriptions of one client.
     mutating func respond(
-        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ meter: Meter, _ reaction: inout Reaction
+        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ tx: inout Transaction
     ) {
-        var found = route(bytes.extracting(message.subject), meter)
+        var found = route(bytes.extracting(message.subject), tx.meter)
         removeClients(from: &found) { $0 != session }
         var written = WrittenMessage(message)
-        _ = deliver(&written, bytes, to: found, except: nil)
+        _ = deliver(&written, bytes, to: found, except: nil, &tx)
     }
 
     private func removeClients(from route: inout Route, where isExcluded: (SessionID) -> Bool) {
@@ -141,16 +141,16 @@ extension Subjects {
     /// Gives a message to those here, and to one member of each queue. Returns whether somebody got it.
     private mutating func deliver(
         _ message: inout WrittenMessage, _ bytes: RawSpan, to route: Route, except silent: SessionID?,
-        _ reaction: inout Reaction
+        _ tx: inout Transaction
     ) -> Bool {
         var isHeard = !route.queues.isEmpty
         for id in route.everybody where receivers[Int(id)].session != silent {
-            give(&message, bytes, to: id)
+            give(&message, bytes, to: id, &tx)
             isHeard = true
         }
         for (_, members) in route.queues {
             turn &+= 1
-            give(&message, bytes, to: members[turn % members.count])
+            give(&message, bytes, to: members[turn % members.count], &tx)
         }
         return isHeard
     }
@@ -166,11 +166,11 @@ extension Subjects {
     }
 
     private mutating func give(
-        _ message: inout WrittenMessage, _ bytes: RawSpan, to id: Int32, _ reaction: inout Reaction
+        _ message: inout WrittenMessage, _ bytes: RawSpan, to id: Int32, _ tx: inout Transaction
     ) {
         let receiver = receivers[Int(id)]
-        let range = message.write(bytes, withHeaders: receiver.wantsHeaders)
-        reaction.effects.append(.message(receiver.session, subscription: receiver.number, range))
+        let frame = message.write(bytes, withHeaders: receiver.wantsHeaders, &tx)
+        tx.clients.send(frame, to: receiver.session, subscription: receiver.number)
         let reply = message.parts.reply
         if !reply.isEmpty { clients[receiver.session]?.noteRequest(reply: bytes.extracting(reply)) }
         counters.delivered += 1
@@ -180,7 +180,7 @@ extension Subjects {
 
     /// Tells a client that nobody wants its request.
     mutating func sayNobody(
-        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ meter: Meter, _ reaction: inout Reaction
+        _ message: SubjectMessage, _ bytes: RawSpan, to session: SessionID, _ tx: inout Transaction
     ) {
         counters.unheard += 1
         let subject = bytes.extracting(message.reply).withUnsafeBytes { Array($0) }
@@ -188,7 +188,7 @@ extension Subjects {
         let answer = SubjectMessage(
             subject: 0..<subject.count, reply: 0..<0, headers: subject.count..<all.count, payload: all.count..<all.count
         )
-        respond(answer, all.span.bytes, to: session, meter)
+        respond(answer, all.span.bytes, to: session, &tx)
     }
 
     // MARK: - Other nodes
@@ -233,7 +233,7 @@ extension Subjects {
         message.isDeadLetter = kind & 4 != 0
         if message.isDeadLetter { hide(message, bytes, from: &route, tx) }
         var written = WrittenMessage(message)
-        _ = deliver(&written, bytes, to: route, except: nil)
+        _ = deliver(&written, bytes, to: route, except: nil, &tx)
         guard kind & 2 == 0, !others.isEmpty else { return }
         for (peer, queues) in choose(others).sorted(by: { $0.key < $1.key }) {
             forward(message, bytes, to: peer, forEverybody: false, isSecond: true, queues, &tx)
@@ -270,7 +270,7 @@ extension Subjects {
         guard let event = tx.events.read(at: position, for: .node, { EventMessage($0) }) else { return }
         show(event, position, &tx)
         guard event.kind == .semp else { return }
-        for signal in tx.readSignals(at: position, atMs: tx.cluster.stampMs) {
+        for signal in tx.events.signals(changedAt: position) {
             guard let message = EventMessage(signal) else { continue }
             show(message, position, &tx)
         }
@@ -286,7 +286,7 @@ extension Subjects {
         guard !route.isEmpty else { return }
         if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, tx) }
         var written = WrittenMessage(event.parts)
-        _ = deliver(&written, bytes, to: route, except: silent[position])
+        _ = deliver(&written, bytes, to: route, except: silent[position], &tx)
         for (peer, queues) in choose(route.peerQueues).sorted(by: { $0.key < $1.key }) {
             forward(event.parts, bytes, to: peer, forEverybody: false, queues, &tx)
         }
@@ -297,48 +297,49 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
         _ tx: inout Transaction
     ) throws(NodeError) {
-        let event = EventMessage.event(of: message, bytes, source: settings.name ?? tx.caller.agent ?? "nats")
-        let before = tx.cluster.log.end
+        let event = EventMessage.event(of: message, bytes, source: settings.name ?? tx.caller.agent?.text ?? "nats")
+        let before = tx.events.positions.upperBound
         _ = try tx.posting.post(event.span.bytes)
         counters.stored += 1
-        if !settings.hasEcho { for position in before..<tx.cluster.log.end { silent[position] = session } }
+        if !settings.hasEcho { for position in before..<tx.events.positions.upperBound { silent[position] = session } }
     }
 }
 
-/// A message in the bytes of a reaction, in the form in which clients get it, written when somebody wants it.
+/// A message in the output buffer, in the form in which clients get it, written when somebody wants it.
 ///
 /// Two bytes say how long the part is that comes before the number of the subscription; then come that part and the rest.
 private struct WrittenMessage {
     let parts: SubjectMessage
-    private var plain: Range<Int>?
-    private var withHeaders: Range<Int>?
+    private var plain: Connections.Frame?
+    private var withHeaders: Connections.Frame?
 
     init(_ parts: SubjectMessage) { self.parts = parts }
 
-    mutating func write(_ bytes: RawSpan, withHeaders wanted: Bool, _ reaction: inout Reaction) -> Range<Int> {
+    mutating func write(_ bytes: RawSpan, withHeaders wanted: Bool, _ tx: inout Transaction) -> Connections.Frame {
         let hasHeaders = wanted && !parts.headers.isEmpty
         if let known = hasHeaders ? withHeaders : plain { return known }
-        let start = reaction.bytes.count
+        let parts = parts
+        let frame = tx.clients.frame { out, _ in
         let opening: StaticString = hasHeaders ? "HMSG " : "MSG "
-        reaction.bytes.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.shown.count + 1))
-        reaction.bytes.append(constant: opening)
-        reaction.bytes.append(copying: bytes.extracting(parts.shown))
-        reaction.bytes += [32, 32]
+        out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.shown.count + 1))
+        out.append(constant: opening)
+        out.append(copying: bytes.extracting(parts.shown))
+        out += [32, 32]
         if !parts.reply.isEmpty {
-            reaction.bytes.append(copying: bytes.extracting(parts.reply))
-            reaction.bytes.append(32)
+            out.append(copying: bytes.extracting(parts.reply))
+            out.append(32)
         }
         if hasHeaders {
-            reaction.bytes.append(json: parts.headers.count)
-            reaction.bytes.append(32)
+            out.append(json: parts.headers.count)
+            out.append(32)
         }
-        reaction.bytes.append(json: parts.payload.count + (hasHeaders ? parts.headers.count : 0))
-        reaction.bytes += [13, 10]
-        if hasHeaders { reaction.bytes.append(copying: bytes.extracting(parts.headers)) }
-        reaction.bytes.append(copying: bytes.extracting(parts.payload))
-        reaction.bytes += [13, 10]
-        let range = start..<reaction.bytes.count
-        if hasHeaders { withHeaders = range } else { plain = range }
-        return range
+        out.append(json: parts.payload.count + (hasHeaders ? parts.headers.count : 0))
+        out += [13, 10]
+        if hasHeaders { out.append(copying: bytes.extracting(parts.headers)) }
+        out.append(copying: bytes.extracting(parts.payload))
+        out += [13, 10]
+        }
+        if hasHeaders { withHeaders = frame } else { plain = frame }
+        return frame
     }
 }

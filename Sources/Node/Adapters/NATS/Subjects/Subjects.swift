@@ -9,11 +9,6 @@ import Kit
 ///
 /// Each node tells its peers what its clients want to hear. A message goes only to those that have somebody for it.
 package struct Subjects: Service {
-    package enum Request: ServiceRequest {
-        package var traits: RequestTraits { .read }
-        package var needs: [Need] { [] }
-    }
-
     static let maximumSubscriptions = 10_000
     static let maximumPeerInterests = 65_536
     /// A message to a peer names each queue group that is to get it there. With these limits the names take about 1 MiB.
@@ -93,7 +88,7 @@ package struct Subjects: Service {
 
     // MARK: - Clients
 
-    /// Takes what clients of NATS do. `engine.caller` is the client.
+    /// Takes what clients of NATS do. `tx.caller` is the client.
     package mutating func take(
         _ input: SubjectInput, _ bytes: RawSpan, _ tx: inout Transaction
     ) {
@@ -116,7 +111,7 @@ package struct Subjects: Service {
             guard case .publish(let subject, let reply, let headers, let payload, _) = command else { break }
             var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             if !shown.isEmpty { message.shown = shown }
-            respond(message, bytes, to: session, tx.meter)
+            respond(message, bytes, to: session, &tx)
         case .commands(let session, let commands):
             clients[session]?.caller = tx.caller
             guard let settings = clients[session]?.settings else { break }
@@ -127,10 +122,10 @@ package struct Subjects: Service {
     }
 
     /// Closes the connection of a client that is not authorised or has exceeded its limits.
-    package mutating func refuse(_ session: SessionID, _ error: NodeError, _ reaction: inout Reaction) {
+    package mutating func refuse(_ session: SessionID, _ error: NodeError, _ tx: inout Transaction) {
         counters.refused += 1
         let reason = error.status == 429 ? "Rate Limit Exceeded" : "Authorization Violation"
-        reaction.effects.append(.close(session, code: 1_008, reason: "-ERR '\(reason)'\r\n"))
+        tx.clients.disconnect(session, code: 1_008, "-ERR '\(reason)'\r\n")
         close(session)
     }
 
@@ -143,7 +138,7 @@ package struct Subjects: Service {
     package func caller(of session: SessionID) -> Caller? { clients[session]?.caller }
     package var sessions: [SessionID] { clients.keys.sorted() }
 
-    /// What a client may do has changed: ends its subscriptions to what `engine.caller` may not see any more.
+    /// What a client may do has changed: ends its subscriptions to what `tx.caller` may not see any more.
     package mutating func check(_ session: SessionID, _ tx: inout Transaction) {
         clients[session]?.caller = tx.caller
         for (_, id) in (clients[session]?.subscriptions ?? [:]).sorted(by: { $0.key < $1.key }) {
@@ -151,7 +146,7 @@ package struct Subjects: Service {
             else { continue }
             end(id)
             let subject = String(decoding: known.pattern.text, as: UTF8.self)
-            say("-ERR 'Permissions Violation for Subscription to \"\(subject)\"'", to: session)
+            say("-ERR 'Permissions Violation for Subscription to \"\(subject)\"'", to: session, &tx)
         }
         tellPeers(&tx)
     }
@@ -161,10 +156,8 @@ package struct Subjects: Service {
         for (_, id) in client.subscriptions.sorted(by: { $0.key < $1.key }) { end(id) }
     }
 
-    func say(_ line: String, to session: SessionID, _ reaction: inout Reaction) {
-        let start = reaction.bytes.count
-        reaction.bytes += Array("\(line)\r\n".utf8)
-        reaction.effects.append(.send(session, start..<reaction.bytes.count))
+    func say(_ line: String, to session: SessionID, _ tx: inout Transaction) {
+        tx.clients.send(tx.clients.frame { out, _ in out += "\(line)\r\n".utf8 }, to: session)
     }
 
     private mutating func perform(
@@ -175,7 +168,7 @@ package struct Subjects: Service {
             bytes.extracting(range).withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
         }
         switch command {
-        case .ping: return say("PONG", to: session)
+        case .ping: return say("PONG", to: session, &tx)
         case .subscribe(let number, let subject, let queue):
             do throws(NodeError) {
                 let pattern = bytes.extracting(subject).withUnsafeBytes { Array($0) }
@@ -191,7 +184,7 @@ package struct Subjects: Service {
                 refusals.append(error)
                 let isRight = error.status == 401 || error.status == 403
                 let words = isRight ? "Permissions Violation for Subscription to \"\(text(subject))\"" : error.message
-                return say("-ERR '\(words)'", to: session)
+                return say("-ERR '\(words)'", to: session, &tx)
             }
         case .unsubscribe(let number, let most): unsubscribe(session, number, after: most)
         case .publish(let subject, let reply, let headers, let payload, let isStored):
@@ -207,7 +200,7 @@ package struct Subjects: Service {
                     counters.published += 1
                     let isHeard = pass(message, bytes, from: session, &tx)
                     if !isHeard, !reply.isEmpty, settings.wantsNoResponders {
-                        sayNobody(message, bytes, to: session, tx.meter)
+                        sayNobody(message, bytes, to: session, &tx)
                     }
                 }
             } catch {
@@ -215,10 +208,10 @@ package struct Subjects: Service {
                 refusals.append(error)
                 let isRight = error.status == 401 || error.status == 403
                 let words = isRight ? "Permissions Violation for Publish to \"\(text(subject))\"" : error.message
-                return say("-ERR '\(words)'", to: session)
+                return say("-ERR '\(words)'", to: session, &tx)
             }
         }
-        if settings.isVerbose { say("+OK", to: session) }
+        if settings.isVerbose { say("+OK", to: session, &tx) }
     }
 
     // MARK: - Subscriptions
@@ -290,7 +283,7 @@ package struct Subjects: Service {
     /// Tells all peers what has changed. A message that follows comes behind that.
     mutating func tellPeers(_ tx: inout Transaction) {
         guard !changes.isEmpty else { return }
-        let address = tx.settings.natsAddress
+        let address = tx.settings.pubSubAddress
         let isWhole = tx.cluster.isWholeDue(SubjectFrame.type)
         let frames = isWhole ? everything(address) : Self.frames(changes, isWhole: false, address)
         tx.cluster.announce(SubjectFrame.type, frames, isWhole: isWhole)
@@ -319,7 +312,7 @@ package struct Subjects: Service {
         switch occurrence {
         case .linked(let peer, _):
             addresses[peer] = addresses[peer] ?? ""
-            let address = tx.settings.natsAddress
+            let address = tx.settings.pubSubAddress
             if !isKnown, !address.isEmpty {
                 isKnown = true
                 tx.cluster.announce(SubjectFrame.type, everything(address), isWhole: true)
@@ -336,7 +329,7 @@ package struct Subjects: Service {
             tellPeers(&tx)
         case .stopping:
             for session in clients.keys.sorted() {
-                reaction.effects.append(.close(session, code: 1_001, reason: ""))
+                tx.clients.disconnect(session, code: 1_001, "")
             }
         default: break
         }

@@ -22,7 +22,13 @@ extension SoormaEvents {
                 `disconnected` when the node leaves. Of all streams of one agent name in the cluster, one gets each \
                 event.
                 """, tag: tag, needs: []
-        ) { try $0.openStream($1, &$2) },
+        ) { try $0.openStream($1, &$2) }.with { operation in
+            let layout = RequestLayout<StreamQuery>(.get, operation.path)
+            operation.companion = { parameters in
+                let query = try? layout.read(parameters, body: RawSpan(), .ignoringUnknownFields)
+                return query.flatMap { $0.patterns.contains(SoormaWorker.topic) ? SoormaWorker.begin($0.agent.text) : nil }
+            }
+        },
     ]
 
     struct Published: JSONView {

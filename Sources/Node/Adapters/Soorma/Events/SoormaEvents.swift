@@ -184,8 +184,9 @@ package struct SoormaEvents: Service {
         try? tx.with(Queues.self) { advance(&$0, &$1) }
     }
 
+    package static func configure(_ services: ServiceDirectory) { services[Queues.self].service.temporaryPrefix = groupPrefix }
+
     private mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
-        if queues.temporaryPrefix == nil { queues.temporaryPrefix = Self.groupPrefix }
         areGroupsUsed = queues.count > 0
         if areGroupsUsed, !tx.cluster.isCatchingUp { taskContexts.refresh(tx.documents) }
         for publication in published { follow(publication, &queues, &tx) }

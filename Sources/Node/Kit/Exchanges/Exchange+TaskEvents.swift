@@ -1,16 +1,16 @@
 import JSON
 
-extension Step {
+extension ExchangeStep {
     /// The most values and bytes, in steps of the `Meter`, that are collected from several pages.
     private static let maximumCollected = Meter.stepsPerUnit / 2
 
     /// Reads `GET /api/tasks/{id}/events` to its last page, and continues with one response that has all wanted events.
     /// If these are too many, the response is a refusal with status 413.
-    static func events(
+    package static func events(
         ofTask id: String, after cursor: String? = nil, waitMs: Int = 0,
         where isWanted: @escaping @Sendable (JSONValue) -> Bool = { _ in true },
-        collected: (events: [JSONValue], steps: Int) = ([], 0), then: @escaping @Sendable (APIAnswer) -> Step
-    ) -> Step {
+        collected: (events: [JSONValue], steps: Int) = ([], 0), then: @escaping @Sendable (APIResponse) -> ExchangeStep
+    ) -> ExchangeStep {
         .ask(.get(URLText("/api/tasks/\(id)/events?wait_ms=\(waitMs)").adding("cursor", cursor))) { answer in
             guard answer.isGood else { return then(answer) }
             let wanted = (answer.body["events"]?.elements ?? []).filter(isWanted)
@@ -19,13 +19,13 @@ extension Step {
                 let body: JSONValue = [
                     "task": answer.body["task"] ?? .null, "events": .array(events), "cursor": cursor,
                 ]
-                return then(APIAnswer(status: answer.status, body: body, atMs: answer.atMs))
+                return then(APIResponse(status: answer.status, body: body, atMs: answer.atMs))
             }
             let steps = collected.steps + Meter.steps(toParse: JSONValue.array(wanted).encoded().span.bytes)
             guard steps <= maximumCollected else {
                 let message =
                     "the output of task \(id) is too long for one message; read GET /api/tasks/ID/events page by page"
-                return then(APIAnswer(status: 413, body: ["message": .string(message)], atMs: answer.atMs))
+                return then(APIResponse(status: 413, body: ["message": .string(message)], atMs: answer.atMs))
             }
             return .events(ofTask: id, after: cursor.string, where: isWanted, collected: (events, steps), then: then)
         }

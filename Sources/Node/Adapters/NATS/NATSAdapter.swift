@@ -4,7 +4,7 @@ import Kit
 
 /// What clients of NATS ask of the node itself (docs/guides/nats.md): its whole API, SEMP events, messages to agents, and shared context
 /// as key-value buckets. Besides that it lets those who speak Synadia's agent protocol and all other agents ask each other.
-package enum NATSDoor {
+package enum NATSAdapter {
     /// How the subjects begin that are for the node.
     package static let prefixes = [
         "$HYPHA.api", "$HYPHA.scope.", "$HYPHA.mail.", "$HYPHA.task.", "$HYPHA.answer.", "$KV.", "$JS.API.",
@@ -89,7 +89,7 @@ package enum NATSDoor {
         ["status": .number(status), "body": body]
     }
 
-    private static func emit(_ request: Request, in scope: String, by agent: String) -> Step {
+    private static func emit(_ request: Request, in scope: String, by agent: String) -> ExchangeStep {
         guard case .object(let members) = request.value else {
             return .end(["message": "expected a SEMP event without its scope, as an object"])
         }
@@ -101,7 +101,7 @@ package enum NATSDoor {
         return .ask(.post("/api/events", .object(event))) { .end($0.body) }
     }
 
-    private static func send(_ request: Request, to receiver: String, by agent: String) -> Step {
+    private static func send(_ request: Request, to receiver: String, by agent: String) -> ExchangeStep {
         let message: JSONValue = [
             "sender": .string(agent), "receiver": .string(receiver), "message_type": "notification",
             "content": request.value,

@@ -1,16 +1,15 @@
-import Kit
 import CRDT
-import Doors
 import Engine
 import JSON
-import NodeCore
+import Kit
 import NATS
+import NodeCore
 import Transport
 
-/// Carries out the steps of doors for other protocols: asks the core in the name of their clients, and sends what comes of it.
+/// Carries out the steps of adapters for other protocols: asks the core in the name of their clients, and sends what comes of it.
 ///
-/// A request of a door takes the same way as one that came over a socket, from the router on.
-final class DoorExchanges: LoopPart {
+/// A request of an adapter takes the same way as one that came over a socket, from the router on.
+final class AdapterExchanges: LoopPart {
     private final class Running {
         /// By this it is known: the connection of a request over HTTP, or a number of its own.
         let connection: ConnectionID
@@ -22,8 +21,8 @@ final class DoorExchanges: LoopPart {
         var ack = AckLevel.local
         /// The numbers of the requests that the core has not answered yet.
         var open: Set<RequestID> = []
-        var answers: [APIAnswer?] = []
-        var next: Step?
+        var answers: [APIResponse?] = []
+        var next: ExchangeStep?
         /// It is subscribed to a subject under its number, and these messages wait for it.
         var isListening = false
         var heard: [[UInt8]] = []
@@ -96,7 +95,7 @@ final class DoorExchanges: LoopPart {
         _ exchange: Exchange, _ connection: ConnectionID, _ credential: Credential, after clock: CompactVector?,
         ack: AckLevel
     ) {
-        let new = Running(connection, Claim(exchange.agent, credential), Client(clock))
+        let new = Running(connection, Claim(exchange.agent.map { Name($0) }, credential), Client(clock))
         new.ack = ack
         running[connection] = new
         go(on: new, exchange.first.guarded)
@@ -114,9 +113,9 @@ final class DoorExchanges: LoopPart {
                 "error": ["code": .number(503), "description": .string(text)],
             ]
             return side.nats.respond(
-                Step.Publication(subject: subject, payload: refusal.encoded()), to: client)
+                ExchangeStep.Publication(subject: subject, payload: refusal.encoded()), to: client)
         }
-        let new = Running(side.server.makeNumber(), Claim(exchange.agent, credential), asking)
+        let new = Running(side.server.makeNumber(), Claim(exchange.agent.map { Name($0) }, credential), asking)
         new.inbox = (client, subject)
         running[new.connection] = new
         asking.exchanges += 1
@@ -126,7 +125,7 @@ final class DoorExchanges: LoopPart {
         if asking.line.count == 1 { go(on: new, exchange.first) } else { new.next = exchange.first }
     }
 
-    private func go(on exchange: Running, _ step: Step) {
+    private func go(on exchange: Running, _ step: ExchangeStep) {
         exchange.next = step
         ready.append(exchange)
     }
@@ -195,26 +194,27 @@ final class DoorExchanges: LoopPart {
 
     private func ask(_ request: APIRequest, _ id: RequestID, _ exchange: Running) throws(Refusal) {
         let body = request.body?.encoded() ?? []
-        var head = "\(request.method.rawValue) \(request.url.text) HTTP/1.1\r\nHost: localhost\r\n"
-        for (name, value) in request.headers { head += "\(name): \(value)\r\n" }
-        if let agent = exchange.claim.agent { head += "Hypha-Agent: \(agent.percentEncoded)\r\n" }
-        if request.body != nil { head += "Content-Type: application/json\r\nContent-Length: \(body.count)\r\n" }
-        let text = Array("\(head)\r\n".utf8) + body
-        var parser = HTTPParser()
-        switch parser.read(text.span.bytes) {
-        case .request: break
-        case .refused(let why): throw Refusal(status: why.status, message: "\(why.message)")
-        case .needMore: throw Refusal(message: "the request is not whole")
-        }
-        let (route, agent, _) = try router.route(parser.head, text.span.bytes, body: body.span.bytes)
-        guard case .ask(let wanted) = route, wanted.traits.kind != .stream else {
+        let headers = Dictionary(request.headers.map { ($0.name, $0.value) }) { $1 }
+        let routed = router.request(request.method, request.url, headers: headers)
+        guard routed.traits.kind != .stream else {
             throw Refusal(status: 501, message: "\(request.url.text.prefix(64)) is served over HTTP alone")
         }
-        let claim = Claim(agent, exchange.claim.credential)
-        side.feed(.request(id, wanted, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
+        // The server's parser applies these limits to the requests of clients.
+        guard request.url.text.utf8.count <= 16 << 10 else { throw Refusal(status: 431, message: "the URL is too long") }
+        guard body.count <= 1 << 20 else { throw Refusal(status: 413, message: "the body is larger than 1 MiB") }
+        var claim = exchange.claim
+        if routed.endpoint?.operation.tag.readsAgent != true {
+            claim.agent = nil
+        } else if let agent = claim.agent ?? routed.parameters.query["agent"].map({ Name($0) }) {
+            guard (1...Name.maximumBytes).contains(agent.text.utf8.count), CombiningMarks.areFew(in: agent.text) else {
+                throw Refusal(message: "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
+            }
+            claim.agent = agent
+        }
+        side.feed(.request(id, routed, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
     }
 
-    /// Whether a reply of the core is for a door.
+    /// Whether a reply of the core is for an adapter.
     func take(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) -> Bool {
         guard !asked.isEmpty, let (exchange, index) = asked[request] else { return false }
         if !reply.tokens.clock.isEmpty, let seen = try? CompactVector(text: bytes.extracting(reply.tokens.clock)) {
@@ -249,7 +249,7 @@ final class DoorExchanges: LoopPart {
     ) {
         guard let (exchange, index) = asked.removeValue(forKey: request) else { return }
         exchange.open.remove(request)
-        var answer = APIAnswer(status: Int(status), body: body, atMs: loop.now / 1_000)
+        var answer = APIResponse(status: Int(status), body: body, atMs: loop.now / 1_000)
         (answer.tag, answer.stamp) = (tag, stamp)
         exchange.answers[index] = answer
         guard exchange.open.isEmpty, let step = exchange.next else { return }
@@ -257,7 +257,7 @@ final class DoorExchanges: LoopPart {
             // What the client brings as a proof is false, whatever it speaks. A stream just ends.
             let message = exchange.answers.first { $0?.status == 401 }??.body ?? .null
             let isOpen = exchange.isStream && exchange.inbox == nil
-            return go(on: exchange, .end(Step.Ending(status: 401, body: isOpen ? nil : message)))
+            return go(on: exchange, .end(ExchangeStep.Ending(status: 401, body: isOpen ? nil : message)))
         }
         guard case .ask(_, let then) = step else { return }
         go(on: exchange, then(exchange.answers.compactMap(\.self)))
@@ -269,7 +269,7 @@ final class DoorExchanges: LoopPart {
     func hear(_ connection: ConnectionID, _ message: RawSpan) -> Bool {
         guard listeners > 0, let exchange = running[connection], exchange.isListening else { return false }
         guard exchange.heard.count < Self.mostHeard else {
-            go(on: exchange, .end(Step.Ending(isSilent: true)))
+            go(on: exchange, .end(ExchangeStep.Ending(isSilent: true)))
             return true
         }
         // The payload stands behind the first line.
@@ -300,7 +300,7 @@ final class DoorExchanges: LoopPart {
             closings.removeFirst()
             guard running[connection] != nil else { continue }
             end(connection)
-            side.answer(connection, Step.Ending(status: 503, body: ["message": "the client has hung up"]), clock: nil)
+            side.answer(connection, ExchangeStep.Ending(status: 503, body: ["message": "the client has hung up"]), clock: nil)
         }
         if !pauses.isEmpty {
             let due = pauses.filter { $0.due <= now }
@@ -370,18 +370,18 @@ final class DoorExchanges: LoopPart {
     private func send(_ message: JSONValue, to exchange: Running) {
         if let inbox = exchange.inbox {
             return side.nats.respond(
-                Step.Publication(subject: inbox.subject, payload: message.encoded()), to: inbox.client)
+                ExchangeStep.Publication(subject: inbox.subject, payload: message.encoded()), to: inbox.client)
         }
         let text = Array("event: message\ndata: ".utf8) + message.encoded() + Array("\n\n".utf8)
         side.server.send(exchange.connection, .text, text.span.bytes)
     }
 
-    private func finish(_ exchange: Running, _ ending: Step.Ending) {
+    private func finish(_ exchange: Running, _ ending: ExchangeStep.Ending) {
         forget(exchange)
         if let inbox = exchange.inbox {
             guard !ending.isSilent else { return }
             return side.nats.respond(
-                Step.Publication(
+                ExchangeStep.Publication(
                     subject: inbox.subject, headers: ending.headers, payload: ending.body?.encoded() ?? []),
                 to: inbox.client)
         }

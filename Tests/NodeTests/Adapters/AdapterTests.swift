@@ -1,10 +1,11 @@
-import Kit
 import JSON
+import Kit
 import Testing
 
-@testable import Doors
+@testable import MCP
+@testable import NATS
 
-/// Carries out the steps of a door with a node of the test's own, and returns what the client and others get.
+/// Carries out the steps of an adapter with a node of the test's own, and returns what the client and others get.
 private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, body: JSONValue)) -> [String] {
     var (step, seen) = (exchange.first, [String]())
     while true {
@@ -14,7 +15,7 @@ private func run(_ exchange: Exchange, _ node: (APIRequest) -> (status: Int, bod
                 requests.map {
                     let (status, body) = node($0)
                     seen.append("\($0.method.rawValue) \($0.url.text) \($0.body?.text ?? "")")
-                    return APIAnswer(status: status, body: body, atMs: 0)
+                    return APIResponse(status: status, body: body, atMs: 0)
                 })
         case .send(let message, let then): (step, seen) = (then(), seen + ["-> \(message.text)"])
         case .publish(let message, let then):
@@ -33,10 +34,10 @@ extension JSONValue {
     fileprivate var text: String { String(decoding: encoded(), as: UTF8.self) }
 }
 
-@Suite("Doors for other protocols")
-struct DoorTests {
+@Suite("Adapters for other protocols")
+struct AdapterTests {
     private func nats(_ subject: String, _ payload: String = "", headers: String = "") -> Exchange {
-        NATSDoor.begin(
+        NATSAdapter.begin(
             .init(subject: subject, headers: headers, payload: Array(payload.utf8), name: "ada", isProven: false))
     }
 
@@ -83,7 +84,7 @@ struct DoorTests {
 
     @Test("What is no call is refused as each protocol wants it")
     func refusals() {
-        var call = DoorCall()
+        var call = AdapterCall()
         func mcp(_ body: String, _ headers: [String: String] = [:]) -> String {
             (call.body, call.headers) = (Array(body.utf8), headers)
             return run(MCP.begin(call, version: "1")) { _ in (200, .null) }.last!

@@ -3,7 +3,7 @@ import JSON
 
 /// A request to the node's own API, as any client could send it.
 ///
-/// Doors for other protocols do all their work with such requests. So they can do no more than their clients may, and a cluster
+/// Adapters for other protocols do all their work with such requests. So they can do no more than their clients may, and a cluster
 /// that another node has joined looks the same through each of them.
 package struct APIRequest: Sendable {
     package let method: Method
@@ -12,19 +12,19 @@ package struct APIRequest: Sendable {
     /// Such as `If-Match`.
     package var headers: [(name: String, value: String)] = []
 
-    init(_ method: Method, _ url: URLText, _ body: JSONValue?) {
+    package init(_ method: Method, _ url: URLText, _ body: JSONValue?) {
         (self.method, self.url, self.body) = (method, url, body)
     }
 
-    static func get(_ url: URLText) -> APIRequest { APIRequest(.get, url, nil) }
-    static func delete(_ url: URLText) -> APIRequest { APIRequest(.delete, url, nil) }
-    static func post(_ url: URLText, _ body: JSONValue? = nil) -> APIRequest { APIRequest(.post, url, body) }
-    static func put(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.put, url, body) }
-    static func patch(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.patch, url, body) }
+    package static func get(_ url: URLText) -> APIRequest { APIRequest(.get, url, nil) }
+    package static func delete(_ url: URLText) -> APIRequest { APIRequest(.delete, url, nil) }
+    package static func post(_ url: URLText, _ body: JSONValue? = nil) -> APIRequest { APIRequest(.post, url, body) }
+    package static func put(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.put, url, body) }
+    package static func patch(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.patch, url, body) }
 }
 
 /// What the node has answered.
-package struct APIAnswer: Sendable {
+package struct APIResponse: Sendable {
     package let status: Int
     /// Null if there is none.
     package let body: JSONValue
@@ -38,29 +38,29 @@ package struct APIAnswer: Sendable {
         (self.status, self.body, self.atMs) = (status, body, atMs)
     }
 
-    var isGood: Bool { status < 300 }
+    package var isGood: Bool { status < 300 }
     /// Why it was refused.
-    var message: String { body["message"]?.string ?? "the node answered with status \(status)" }
+    package var message: String { body["message"]?.string ?? "the node answered with status \(status)" }
 }
 
-/// What a door does next with the request of a client. A door is a value without a clock, sockets or threads: whoever carries out
+/// What an adapter does next with the request of a client. An adapter is a value without a clock, sockets or threads: whoever carries out
 /// its steps has those.
-package indirect enum Step: Sendable {
+package indirect enum ExchangeStep: Sendable {
     /// Ask the node, for all of these at once, and go on with the answers in the same order.
-    case ask([APIRequest], then: @Sendable ([APIAnswer]) -> Step)
+    case ask([APIRequest], then: @Sendable ([APIResponse]) -> ExchangeStep)
     /// Send the client a message. The first one makes its answer an event stream.
-    case send(JSONValue, then: @Sendable () -> Step)
-    /// Send the NATS client a message on one of its subscriptions. No other client gets it.
-    case publish(Publication, then: @Sendable () -> Step)
-    /// Wait for a message of NATS or an event on a subject, at most so long; nil if none came. From the first such step on, all are kept
+    case send(JSONValue, then: @Sendable () -> ExchangeStep)
+    /// Send a publish-subscribe client a message on one of its subscriptions. No other client gets it.
+    case publish(Publication, then: @Sendable () -> ExchangeStep)
+    /// Wait for a message or an event on a subject, at most so long; nil if none came. From the first such step on, all are kept
     /// until the exchange takes them.
-    case listen(String, milliseconds: Int, then: @Sendable ([UInt8]?) -> Step)
+    case listen(String, milliseconds: Int, then: @Sendable ([UInt8]?) -> ExchangeStep)
     /// Find out whether the client is subscribed to a subject of its own.
-    case isHeard(String, then: @Sendable (Bool) -> Step)
+    case isHeard(String, then: @Sendable (Bool) -> ExchangeStep)
     /// Let something else begin for the same client, and go on.
-    case beside(Step, then: @Sendable () -> Step)
+    case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
     /// Go on after so many milliseconds.
-    case pause(milliseconds: Int, then: @Sendable () -> Step)
+    case pause(milliseconds: Int, then: @Sendable () -> ExchangeStep)
     /// Send the last message, which is the whole answer if there was none before.
     case end(Ending)
 
@@ -70,7 +70,7 @@ package indirect enum Step: Sendable {
         package var reply = ""
         /// The subject that receivers see, if it is not the same.
         package var shown = ""
-        /// From `NATS/1.0` to an empty line; empty for none.
+        /// The header block of the protocol; empty for none.
         package var headers = ""
         package var payload: [UInt8]
 
@@ -87,9 +87,9 @@ package indirect enum Step: Sendable {
         package var status = 200
         /// Nil for an answer without a body.
         package var body: JSONValue?
-        /// What the client has to send with further requests (`Mcp-Session-Id`).
+        /// What the client has to send with further requests.
         package var session: String?
-        /// For clients of NATS: headers from `NATS/1.0` to an empty line; and whether nothing more is sent, not even an empty message.
+        /// For publish-subscribe clients: the header block, and whether nothing more is sent, not even an empty message.
         package var headers = ""
         package var isSilent = false
 
@@ -103,21 +103,21 @@ package indirect enum Step: Sendable {
     }
 
     /// The same, but nobody is told anything whom the node does not know.
-    package var guarded: Step {
+    package var guarded: ExchangeStep {
         guard case .end = self else { return self }
         return .ask(.get("/api/access/me")) { _ in self }
     }
 
-    static func ask(_ request: APIRequest, then: @escaping @Sendable (APIAnswer) -> Step) -> Step {
+    package static func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
         .ask([request]) { then($0[0]) }
     }
-    static func end(_ body: JSONValue?, status: Int = 200) -> Step { .end(Ending(status: status, body: body)) }
-    /// Ends without a word to a client of NATS.
-    static var silence: Step { .end(Ending(isSilent: true)) }
+    package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep { .end(Ending(status: status, body: body)) }
+    /// Ends without a message to a publish-subscribe client.
+    package static var silence: ExchangeStep { .end(Ending(isSilent: true)) }
 }
 
-/// The request of a client, as doors see it.
-package struct DoorCall: Sendable {
+/// The request of a client, as adapters see it.
+package struct AdapterCall: Sendable {
     package var body: [UInt8] = []
     /// The agent that the request names (`Hypha-Agent` or `?agent=`).
     package var agent: String?
@@ -129,15 +129,17 @@ package struct DoorCall: Sendable {
     package var acceptsStream = false
     /// The values of the headers that protocols add, by their names in lower case.
     package var headers: [String: String] = [:]
-    /// When it came, by the clock of `APIAnswer.atMs`.
+    /// When it came, by the clock of `APIResponse.atMs`.
     package var atMs: UInt64 = 0
+    /// The version of this node.
+    package var version = ""
 
     package init() {}
 
     /// Begins in the name of the agent that the request proves, unless it names another one; then, or without a proof, as `name`.
-    func begin(
-        as name: String, refuse: @escaping @Sendable (_ message: String) -> Step,
-        _ answer: @escaping @Sendable (_ agent: String) -> Step
+    package func begin(
+        as name: String, refuse: @escaping @Sendable (_ message: String) -> ExchangeStep,
+        _ answer: @escaping @Sendable (_ agent: String) -> ExchangeStep
     ) -> Exchange {
         guard agent == nil, isProven else { return Exchange(name, answer(name)) }
         return Exchange(
@@ -149,22 +151,22 @@ package struct DoorCall: Sendable {
     }
 }
 
-/// What a door makes of a request: who asks, and the first step.
+/// What an adapter makes of a request: who asks, and the first step.
 package struct Exchange: Sendable {
     /// The agent in whose name the node is asked; nil for whom the client's proof names, else an operator.
     package var agent: String?
     /// It begins when those of the same client before it that are in order, too, have ended or paused.
     package let isInOrder: Bool
-    package let first: Step
+    package let first: ExchangeStep
 
-    init(_ agent: String?, isInOrder: Bool = false, _ first: Step) {
+    package init(_ agent: String?, isInOrder: Bool = false, _ first: ExchangeStep) {
         (self.agent, self.isInOrder, self.first) = (agent, isInOrder, first)
     }
 }
 
 extension String {
     /// The text whose bytes stand in base64url or base64; nil if that is none.
-    init?(base64: some StringProtocol) {
+    package init?(base64: some StringProtocol) {
         guard let bytes = try? Base64URL.decode(any: String(base64)) else { return nil }
         self.init(validating: bytes, as: UTF8.self)
     }
@@ -172,5 +174,18 @@ extension String {
 
 extension JSONValue {
     /// The name of a capability, as agents describe them.
-    var skillName: String { self["name"]?.string ?? self["taskName"]?.string ?? plain }
+    package var skillName: String { self["name"]?.string ?? self["taskName"]?.string ?? plain }
+}
+
+/// A route of an adapter that is handled by an exchange of requests with the node's own API.
+package struct ExchangeRoute: Sendable {
+    package let operation: Operation
+    /// The headers of its protocol, in lower case. They are passed in `AdapterCall.headers`.
+    package let headers: [StaticString]
+    package let begin: @Sendable (AdapterCall, RequestParameters) -> Exchange
+
+    package init(
+        _ operation: Operation, headers: [StaticString] = [],
+        begin: @escaping @Sendable (AdapterCall, RequestParameters) -> Exchange
+    ) { (self.operation, self.headers, self.begin) = (operation, headers, begin) }
 }

@@ -1,0 +1,51 @@
+import Engine
+import JSON
+import Kit
+
+extension A2A {
+    private static let tag = Tag("Other protocols", label: "a2a")
+    private static let cardPath = "/.well-known/agent-card.json"
+
+    private struct Addressee: JSONRecord {
+        var agent: Name = ""
+        static let fields: [JSONField<Self>] = [.required("agent", \.agent, .name, "The agent's name.")]
+    }
+
+    /// An agent card. The A2A specification defines its other fields.
+    private struct Card: JSONView {
+        let name: Name
+        static let fields: [JSONField<Self>] = [.computed("name", \.name, .anyName)]
+    }
+
+    private struct Cards: JSONView {
+        let agents: [Card]
+        static let fields: [JSONField<Self>] = [.computed("agents", \.agents, .record, "The cluster's card is the first.")]
+    }
+
+    package static let exchanges = [
+        ExchangeRoute(Operation(.get, "/a2a", "The cards of all agents", tag: tag, output: Cards.self)) { call, _ in
+            cards(call, version: call.version)
+        },
+        ExchangeRoute(
+            RemoteCall.operation(
+                "/a2a", "Agent2Agent, to any agent with a skill", about: "`metadata.skill` names the skill.", tag: tag,
+                input: NoInput.self), headers: headers
+        ) { call, _ in begin(call, to: nil) },
+        ExchangeRoute(
+            RemoteCall.operation(
+                "/a2a/{agent}", "Agent2Agent, to one agent",
+                about: "Versions 1.x and 0.3. The agent need not know the protocol: it gets a task.", tag: tag,
+                input: Addressee.self), headers: headers
+        ) { begin($0, to: $1.path["agent"]) },
+        card("/a2a/{agent}" + cardPath, "An agent's card", Addressee.self, [404: "There is no such agent."]),
+        card(cardPath, "The cluster's card", NoInput.self),
+        card("/a2a" + cardPath, "The cluster's card, below its endpoint", NoInput.self),
+    ]
+
+    private static func card(
+        _ path: String, _ summary: String, _ input: (some JSONRecord).Type, _ statuses: KeyValuePairs<Int, String> = [:]
+    ) -> ExchangeRoute {
+        let operation = Operation(.get, path, summary, tag: tag, statuses: statuses, input: input, output: Card.self)
+        return ExchangeRoute(operation, headers: headers) { card(of: $1.path["agent"], $0, version: $0.version) }
+    }
+}

@@ -1,0 +1,190 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The fields of `/health` that the engine knows.
+package struct EngineHealth: JSONView {
+    let problem: HealthProblem?
+    let settings: NodeSettings
+    let cluster: Cluster
+    let nowMs: UInt64, uptimeSeconds: Int, hasJoined: Bool, unsyncedBytes: Int?
+    let events: Int, signals: Int, sessions: Int, remoteSessions: Int
+    let quarantined: [String]
+
+    /// `problem` is one that only the server knows of.
+    package init(_ engine: borrowing Engine, now: Instant, problem: HealthProblem?) {
+        (self.problem, settings, cluster) = (engine.problem ?? problem, engine.settings, engine.cluster)
+        (nowMs, uptimeSeconds) = (cluster.nowMs(now), Int(now.milliseconds(since: engine.startedAt) / 1_000))
+        (hasJoined, unsyncedBytes) = (engine.hasJoined, engine.journal?.unsyncedBytes)
+        (events, signals, quarantined) = (engine.index.eventCount, engine.signals.count, engine.quarantinedNames)
+        (sessions, remoteSessions) = (engine.sessions.count, engine.presence.remoteCount)
+    }
+
+    package var isHealthy: Bool { problem == nil }
+
+    private var peersAlive: Int {
+        cluster.membership.members.count { $0.state == .alive && $0.replica != settings.replica }
+    }
+
+    private struct Skew: JSONView {
+        let skew: ClockSkew
+
+        static let fields: [JSONField<Self>] = [
+            .computed("name", \.skew.name, .text), .computed("replica", \.skew.peer, .replica),
+            .computed("ahead_ms", \.skew.aheadMs, .integer), .computed("message", \.skew.description, .text),
+        ]
+    }
+
+    package static let fields: [JSONField<Self>] = [
+        .computed(
+            "status", { $0.problem?.rawValue ?? "ok" }, .text,
+            "`ok`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
+        .computed("reason", \.problem?.reason, .optional(.text), "The problem, and what to do about it.").omittingNull,
+        .computed("version", { _ in Engine.version }, .text), .computed("name", \.settings.name, .text),
+        .computed("replica", \.settings.replica, .replica), .computed("cluster", \.settings.cluster, .text),
+        .computed("uptime_s", \.uptimeSeconds, .count),
+        .computed("joined", \.hasJoined, .bool, "Whether it is in touch with the cluster that it is to join."),
+        .computed("insecure", \.settings.isInsecure, .bool, "Whether it serves other machines without authentication."),
+        .computed(
+            "sealed", { $0.cluster.secrets?.isOptional == false }, .bool, "Whether peers need a key of the cluster."),
+        .computed("peers_alive", \.peersAlive, .count),
+        .computed("peers_seen", { $0.cluster.membership.members.count - 1 }, .count),
+        .computed("peers_linked", \.cluster.mesh.linkedPeers.count, .count),
+        .computed("repairing", \.cluster.replication.isRepairing, .bool),
+        .computed("durable", { $0.unsyncedBytes != nil }, .bool),
+        .computed("unsynced_bytes", \.unsyncedBytes, .optional(.count)).omittingNull,
+        .computed("events", \.events, .count), .computed("log_bytes", \.cluster.log.heldBytes, .count),
+        .computed("waiting_bytes", \.cluster.replication.waitingBytes, .count), .computed("signals", \.signals, .count),
+        .computed("sessions", \.sessions, .count), .computed("sessions_elsewhere", \.remoteSessions, .count),
+        .computed("local_health", \.cluster.membership.localHealth.multiplier, .count),
+        .computed("clock_behind_peers_ms", \.cluster.clock.medianAheadMs, .integer),
+        .computed("clock_corrections", \.cluster.clock.corrections, .count),
+        .computed(
+            "clock_skews", { $0.cluster.skews.map(Skew.init) }, JSONType<[Skew]>.record,
+            "Linked peers whose clocks differ by more than `--max-skew`."),
+        .computed("timestamp", \.nowMs, .time),
+        .computed("safe_mode", \.settings.isSafeMode, .bool, "Whether it runs with `--safe-mode`, and decides nothing."),
+        .computed(
+            "quarantined", \.quarantined, .list(of: .text), "Documents that are set aside because they crashed nodes."),
+    ]
+}
+
+/// The members of the cluster, as this node sees them.
+package struct MemberList: JSONView {
+    private let settings: NodeSettings
+    private let members: [Entry]
+    private let reachable: Int
+
+    private struct Entry: JSONView {
+        enum Role: String, CaseIterable { case voter, pending, nonvoter, none }
+
+        let member: Member
+        let role: Role
+        let finding: String?
+        let read: [(key: Name, value: UInt64)]
+
+        static let schemaName: String? = "Member"
+        static let fields: [JSONField<Self>] = [
+            .computed("name", \.member.name, .text), .computed("replica", \.member.replica, .replica),
+            .computed("state", { "\($0.member.state)" }, .oneOf(["alive", "suspect", "dead", "left"])),
+            .computed(
+                "roster", \.role, .choice,
+                "Whether majorities count it. A new node is `pending` until it has met a majority. A node without a disk is "
+                    + "a `nonvoter` if another has one. A node that was removed or replaced has `none`."),
+            .computed(
+                "impaired", { $0.member.isImpaired && $0.member.isPresent }, .bool,
+                "It cannot write or is far behind, so it coordinates nothing."
+            ).omitting(json: "false"),
+            .computed("url", \.member.url, .optional(.text), "Where clients on other machines reach it.").omittingNull,
+            .computed("gossip", \.member.gossip.description, .text),
+            .computed("incarnation", \.member.incarnation.description, .text),
+            .computed(
+                "found", \.finding, .optional(.oneOf(["join", "discovery", "itself", "gossip", "memory"])),
+                "How this node learned of it: by `--join`, by multicast, because it introduced itself, from another member, "
+                    + "or from an earlier start."
+            ).omittingNull,
+            .computed("read", \.read, .entries(of: .count), "How far it has read each log, as it last reported."),
+        ]
+    }
+
+    package static let fields: [JSONField<Self>] = [
+        .computed("name", \.settings.name, .text), .computed("replica", \.settings.replica, .replica),
+        .computed("members", \.members, .record), .computed("reachable", \.reachable, .count, "Members that are alive."),
+        .computed("cluster", \.settings.cluster, .text),
+    ]
+
+    package init(_ engine: borrowing Engine) {
+        let (cluster, me) = (engine.cluster, engine.replica)
+        let roster = cluster.roster
+        var roles: [ReplicaID: Entry.Role] = [:]
+        for member in roster.members { roles[member.replica] = .nonvoter }
+        for member in roster.electorate { roles[member.replica] = .pending }
+        for member in roster.voters { roles[member.replica] = .voter }
+        members = engine.listedMembers.map { member in
+            let read = member.replica == me ? cluster.log.vector : cluster.replication.vector(of: member.replica)
+            return Entry(
+                member: member, role: roles[member.replica] ?? Entry.Role.none,
+                finding: cluster.membership.finding(member.replica)?.rawValue,
+                read: read?.entries.map { (Name($0.replica.description), $0.sequence) } ?? [])
+        }
+        (settings, reachable) = (engine.settings, cluster.membership.aliveCount)
+    }
+}
+
+/// The cluster's keys, the newest first.
+package struct KeyList: JSONView {
+    struct Entry: JSONView {
+        let key: ClusterKey, isInUse: Bool, holders: [String], missing: [String]
+
+        static let fields: [JSONField<Self>] = [
+            .computed("id", { "\($0.key.id)" }, .text),
+            .computed(
+                "created_at", { $0.key.createdMs == 0 ? nil : $0.key.createdMs }, .optional(.time),
+                "Null for a key that was given to every node by hand."),
+            .computed("in_use", \.isInUse, .bool, "This node encrypts with it."),
+            .computed("members", \.holders, .list(of: .text), "Linked members that have it."),
+            .computed("missing", \.missing, .list(of: .text), "Members that have not reported it."),
+        ]
+    }
+
+    let keys: [Entry]
+
+    package static let schemaName: String? = "Keys"
+    package static let fields: [JSONField<Self>] = [.computed("keys", \.keys, .record)]
+}
+
+/// An agent that is connected, and its sessions at all nodes.
+package struct AgentPresence: JSONView {
+    private struct Session: JSONView {
+        let node: String, consumer: ConsumerID, session: Presence.Session, isGone: Bool
+
+        static let schemaName: String? = "Session"
+        static let fields: [JSONField<Self>] = [
+            .computed("node", \.node, .text), .computed("replica", \.consumer.node, .replica),
+            .computed("session", \.consumer.session.rawValue, .count),
+            .computed("form", { $0.session.isStream ? "stream" : "websocket" }, .oneOf(["websocket", "stream"])),
+            .computed("since", \.session.sinceMs, .time),
+            .computed("node_gone", \.isGone, .bool, "Its node is dead or has left; it is listed for a while."),
+            .computed("groups", { $0.session.groups.keys.map { "\($0)" }.sorted() }, .list(of: .text)),
+        ]
+    }
+
+    package let agent: Name
+    private let sessions: [Session]
+
+    package static let schemaName: String? = "Presence"
+    package static let fields: [JSONField<Self>] = [
+        .computed("agent", \.agent, .anyName), .computed("sessions", \.sessions, .record),
+    ]
+
+    /// All agents that are connected, ordered by name.
+    package static func all(_ engine: borrowing Engine, now: Instant) -> [AgentPresence] {
+        var found: [Name: [Session]] = [:]
+        for (consumer, session, isGone) in engine.presence.sessions(now: now) {
+            guard let agent = session.agent else { continue }
+            let node = engine.cluster.membership.member(consumer.node)?.name ?? ""
+            found[agent, default: []].append(Session(node: node, consumer: consumer, session: session, isGone: isGone))
+        }
+        return found.sorted { $0.key < $1.key }.map { AgentPresence(agent: $0.key, sessions: $0.value) }
+    }
+}

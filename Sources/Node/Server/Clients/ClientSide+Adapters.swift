@@ -1,0 +1,47 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Transport
+
+/// Requests in the protocols of others.
+extension ClientSide {
+    func call(
+        of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan, _ claim: Claim
+    ) -> AdapterCall {
+        var call = AdapterCall()
+        call.body = body.withUnsafeBytes { Array($0) }
+        call.agent = claim.agent?.text
+        call.isProven = !claim.credential.isAnonymous
+        call.base = base(of: connection, head, bytes)
+        call.atMs = loop.now / 1_000
+        call.acceptsStream =
+            head.header("accept", in: bytes).map { bytes.text($0).contains("text/event-stream") } ?? false
+        for name in route.headers {
+            if let value = head.header(name, in: bytes) { call.headers["\(name)"] = bytes.text(value) }
+        }
+        call.version = Engine.version
+        return call
+    }
+
+    /// How a client reaches this node: as it has just done.
+    func base(of connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan) -> String {
+        "\(server.isSecured(connection) ? "https" : "http")://\(bytes.text(head.host.range))"
+    }
+
+    /// Sends the answer of an adapter that is no stream.
+    func answer(_ connection: ConnectionID, _ ending: ExchangeStep.Ending, clock: CompactVector?) {
+        var lines = HTTPHeaderLines()
+        if let clock {
+            var text: [UInt8] = []
+            clock.encode(into: &text)
+            if !text.isEmpty { lines.add("Hypha-Clock", text.span.bytes) }
+        }
+        if let session = ending.session { lines.add("Mcp-Session-Id", session) }
+        if ending.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
+        noteAnswer(connection, status: UInt16(ending.status))
+        answer(
+            connection, UInt16(ending.status), ending.body == nil ? nil : "application/json", lines,
+            ending.body?.encoded() ?? [])
+    }
+}

@@ -1,0 +1,26 @@
+import Client
+import Console
+import JSON
+import Kit
+import NodeCore
+import Transport
+
+/// A file that the server has in memory. Each is built when it is first requested.
+struct Document: Sendable {
+    let contentType: StaticString
+    var headers = HTTPHeaderLines()
+    let body: [UInt8]
+
+    static let python = Document(contentType: "text/x-python", body: ClientLibraries.python)
+    static let javaScript = Document(contentType: "text/javascript", body: ClientLibraries.javaScript)
+    static let openAPI = Document(contentType: "application/json", body: Router.standard.reference.openAPI.encoded())
+    static let reference = page(
+        Array(Router.standard.reference.page.utf8), policy: "default-src 'none'; style-src 'unsafe-inline'")
+    static let console = page(ConsolePage.html, policy: ConsolePage.securityPolicy)
+
+    private static func page(_ html: [UInt8], policy: String) -> Document {
+        var page = Document(contentType: "text/html; charset=utf-8", body: html)
+        page.headers.add("Content-Security-Policy", policy)
+        return page
+    }
+}

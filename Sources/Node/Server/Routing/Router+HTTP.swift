@@ -1,0 +1,86 @@
+import Engine
+import JSON
+import Kit
+import NodeCore
+import Transport
+
+/// The reason why the server refuses a request before the core sees it.
+struct Refusal: Error {
+    var status: UInt16 = 400
+    let message: String
+    /// A header that says what would be accepted, such as `Allow`.
+    var header: (name: StaticString, value: String)?
+    var dialect = Dialect.standard
+
+    /// The status and the body of the response.
+    var response: (status: UInt16, body: [UInt8]) {
+        let (head, body) = dialect.response(to: NodeError(status: status, message: message))
+        return (head.status, body)
+    }
+}
+
+extension Router {
+    /// A request with its route, and the agent that it names.
+    typealias Destination = (request: Request, endpoint: Endpoint, agent: Name?)
+
+    /// Routes a request, and checks the parts of HTTP that the core does not see.
+    func route(_ head: HTTPHead, _ bytes: RawSpan) throws(Refusal) -> Destination {
+        var isCoded = false
+        head.eachListItem(of: "content-encoding", in: bytes) {
+            isCoded = isCoded || bytes.text($0).lowercased() != "identity"
+        }
+        if isCoded {
+            throw Refusal(
+                status: 415, message: "Content-Encoding: bodies are read as they are; send this one without a coding",
+                header: ("Accept-Encoding", "identity"))
+        }
+        let type = bytes.extracting(head.contentType.range)
+        if head.method == .post, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
+            head.header("if-match", in: bytes) == nil, head.header("if-none-match", in: bytes) == nil,
+            Self.isType(type, Self.json), let endpoint = Request.postEvent.endpoint
+        {
+            return (.postEvent, endpoint, nil)
+        }
+        let target = bytes.text(head.path.range) + (head.query.isEmpty ? "" : "?" + bytes.text(head.query.range))
+        let request = request(bytes.text(head.methodName.range), target) { head.values(of: $0, in: bytes) }
+        let endpoint: Endpoint
+        do throws(Request.Unroutable) { endpoint = try request.route.get() } catch {
+            throw Refusal(
+                status: error.error.status, message: error.error.message, header: error.allow.map { ("Allow", $0) },
+                dialect: error.dialect)
+        }
+        let operation = endpoint.operation
+        // A request without its optional body needs no type either.
+        if let body = operation.body, body.isRequired || !head.contentType.isEmpty, !Self.isType(type, Self.json),
+            !operation.otherTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
+        {
+            let found = head.contentType.isEmpty ? "none" : "\"\(bytes.text(head.contentType.range).prefix(64))\""
+            throw Refusal(
+                status: 415, message: "the body must be JSON: send Content-Type: application/json (found \(found))",
+                dialect: operation.tag.dialect)
+        }
+        return (request, endpoint, operation.tag.readsAgent ? try head.agent(bytes, request.parameters) : nil)
+    }
+
+    private static let json = Array("application/json".utf8)
+
+    /// Whether a `Content-Type` has this name, with any parameters.
+    private static func isType(_ type: RawSpan, _ expected: [UInt8]) -> Bool {
+        type.withUnsafeBytes { type in
+            guard type.count >= expected.count else { return false }
+            for i in 0..<expected.count where type[i] | 0x20 != expected[i] | 0x20 { return false }
+            return type.count == expected.count || [0x3b, 0x20, 0x09].contains(type[expected.count])
+        }
+    }
+}
+
+extension Request {
+    /// Reads the query of a route that the server handles itself.
+    func query<Query: JSONRecord>() throws(Refusal) -> Query {
+        do throws(NodeError) {
+            return try RequestLayout(pathNames: [], hasBody: false).read(parameters, body: RawSpan(), .strict)
+        } catch {
+            throw Refusal(message: error.message)
+        }
+    }
+}

@@ -1,0 +1,68 @@
+import JSON
+import Kit
+import NodeCore
+import Testing
+import Transport
+
+@testable import Server
+
+private func route(_ method: String, _ target: String, headers: String) throws(Refusal) -> Router.Destination {
+    let text = Array("\(method) \(target) HTTP/1.1\r\nHost: a\r\n\(headers)\r\n".utf8)
+    var parser = HTTPParser()
+    guard case .request = parser.read(text.span.bytes) else { throw Refusal(message: "the request cannot be read") }
+    return try Router.standard.route(parser.head, text.span.bytes)
+}
+
+/// Why a request is refused.
+private func refusal(_ method: String, _ target: String, headers: String = "") -> Refusal? {
+    do throws(Refusal) {
+        _ = try route(method, target, headers: headers)
+        return nil
+    } catch {
+        return error
+    }
+}
+
+@Suite("Routing of HTTP requests")
+struct HTTPRoutingTests {
+    @Test("A 405 lists the served methods in the header Allow")
+    func allow() {
+        let refusal = refusal("PUT", "/api/nodes")
+        #expect(refusal?.status == 405 && refusal?.header?.value == "GET, HEAD, POST, OPTIONS")
+    }
+
+    @Test("The caller is the agent of Hypha-Agent, or else of ?agent=; a malformed one is refused")
+    func callers() throws {
+        #expect(try route("GET", "/api/tasks", headers: "").agent == nil)
+        #expect(try route("GET", "/api/tasks?agent=bob", headers: "").agent == "bob")
+        #expect(
+            try route("GET", "/api/tasks?agent=bob", headers: "Hypha-Agent: team%2Fada\r\n").agent == "team/ada")
+        for header in ["", "%", "%ff", String(repeating: "a", count: 1_025)] {
+            let refusal = refusal("GET", "/api/tasks", headers: "Hypha-Agent: \(header)\r\n")
+            #expect(refusal?.status == 400 && refusal?.message.hasPrefix("Hypha-Agent: expected") == true, "\(header)")
+        }
+    }
+
+    @Test("Bodies must be JSON, unless there is none where it is optional")
+    func contentTypes() throws {
+        for type in ["application/json", "Application/JSON; charset=utf-8", "application/json\t;x=y"] {
+            #expect(refusal("POST", "/api/events", headers: "Content-Type: \(type)\r\n") == nil, "\(type)")
+        }
+        #expect(refusal("PATCH", "/api/nodes/a", headers: "Content-Type: application/merge-patch+json\r\n") == nil)
+        for headers in ["", "Content-Type: text/plain\r\n", "Content-Type: application/jsonp\r\n"] {
+            #expect(refusal("POST", "/api/events", headers: headers)?.status == 415, "\(headers)")
+            #expect(refusal("POST", "/api/nodes", headers: headers)?.status == 415, "\(headers)")
+        }
+    }
+
+    @Test("Conditions and codings that are not served are refused")
+    func conditionsAndCodings() {
+        let json = "Content-Type: application/json\r\n"
+        #expect(refusal("PUT", "/api/manifests/a", headers: json + "If-Match: *\r\n")?.status == 501)
+        #expect(refusal("POST", "/api/events", headers: json + "If-None-Match: *\r\n")?.status == 501)
+        #expect(refusal("PUT", "/api/context/a/b", headers: json + "If-Match: *\r\n") == nil)
+        let coded = refusal("POST", "/api/events", headers: json + "Content-Encoding: gzip\r\n")
+        #expect(coded?.status == 415 && coded?.header?.value == "identity")
+        #expect(refusal("POST", "/api/events", headers: json + "Content-Encoding: identity\r\n") == nil)
+    }
+}
