@@ -1,0 +1,42 @@
+/// Leaves the cluster in good order.
+extension Cluster {
+    /// The progress of leaving.
+    ///
+    ///     running ── Input.leave ──► sayingGoodbye ── goodbyes sent ──► draining ── Effect.left ──► left
+    enum Phase: Equatable, Sendable {
+        case running
+        /// Membership sends its goodbyes. From here on, the node writes no surveys and no retirements.
+        case sayingGoodbye(since: Instant)
+        /// The node waits for its peers to read its last entries.
+        case draining(until: Instant)
+        case left
+    }
+
+    /// A leaving node waits this long for its peers to read its last entries, in milliseconds.
+    private static let leaveGraceMs: UInt64 = 4_000
+
+    /// Handles `Input.leave`. A repeated one restarts the grace period only while the goodbyes are being sent.
+    mutating func beginLeaving(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        switch phase {
+        case .running, .sayingGoodbye: phase = .sayingGoodbye(since: now)
+        case .draining, .left: break
+        }
+        mesh.leave()
+        replication.askAll(clock: stampFloor(now), into: &replicationEffects, &out)
+        tellMembership(.leave, RawSpan(), now: now, into: &effects, &out)
+    }
+
+    /// Membership has sent its last goodbye.
+    mutating func beginDraining(now: Instant) {
+        membershipWake = nil
+        let since = if case .sayingGoodbye(let since) = phase { since } else { now }
+        phase = .draining(until: since.advanced(milliseconds: Self.leaveGraceMs))
+    }
+
+    /// Leaves when every linked peer has read all entries of this node, or when the grace period is over.
+    mutating func finishLeaving(now: Instant, into effects: inout [Effect]) {
+        guard case .draining(let until) = phase, now >= until || replication.isReadByAll else { return }
+        phase = .left
+        effects.append(.left)
+    }
+}

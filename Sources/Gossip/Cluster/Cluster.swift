@@ -1,0 +1,673 @@
+import CRDT
+
+/// Everything between peers as one value: membership, links, replication and the clock.
+///
+/// `Membership` knows which members are alive, `Mesh` keeps a link to each of them, `Replication` moves the logs over
+/// the links. The engine writes its entries with `write`. After each call it reads new entries of all nodes from
+/// `log`, from the previous `log.end` on.
+public struct Cluster: Sendable {
+    /// Something that happened. Bytes that belong to an input are passed beside it.
+    public enum Input: Sendable {
+        /// The time asked for by `Effect.wake` has come.
+        case tick
+        /// A datagram has arrived.
+        case datagram(from: Address)
+        /// A TCP connection to a peer is open. `dialled` is the address that this node dialled; nil if the peer
+        /// dialled.
+        /// `key` is the cluster key that the peer has proven to have; nil if anybody can read the link.
+        case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
+        /// Peers reach this node at this address; needed while it listens on all addresses and knows none of its own.
+        case reached(at: Address)
+        /// A dial has failed. `isRefused`: somebody listens there who has none of this node's keys.
+        case dialFailed(Address, isRefused: Bool = false)
+        /// One whole frame has arrived.
+        case linkFrame(LinkID)
+        /// The transport has sent all bytes written to this link.
+        case linkDrained(LinkID)
+        /// The link is closed.
+        case linkClosed(LinkID)
+        /// The seeds have other addresses now.
+        case seeds([Address])
+        /// An operator says that this dead member will not come back.
+        case remove(ReplicaID)
+        /// This node has become a voter, or its health has changed.
+        case declare(isPending: Bool, isImpaired: Bool)
+        /// This node leaves the cluster in good order.
+        case leave
+    }
+
+    /// Something the caller has to do or to know. Ranges point into the byte buffer passed along, unless they are said
+    /// to point into the input's bytes.
+    public enum Effect: Sendable {
+        /// Send one datagram.
+        case datagram(to: Address, Range<Int>)
+        /// Open a TCP connection.
+        case dial(Address)
+        /// This node looks for its seeds. Resolve their names again, and pass what has changed with `Input.seeds`.
+        case seek
+        /// Write one frame to a link.
+        case write(LinkID, Range<Int>)
+        /// Close a link.
+        case hangUp(LinkID, flush: Bool)
+        /// A peer needs the whole state. Freeze it, and send one chunk for each `chunkDue`.
+        case snapshotBegins(LinkID)
+        /// The link can take another chunk.
+        case chunkDue(LinkID)
+        /// The snapshot for this link has ended or was given up.
+        case snapshotEnded(LinkID)
+        /// A frame about the state of the engine has arrived. The range points into the input's bytes.
+        case state(LinkID, Frame.FrameType, Range<Int>)
+        /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
+        /// `endMerge`.
+        indirect case snapshotArrived(LinkID, Heads)
+        /// A repair over this link made no progress for too long. Another peer may be asked.
+        case gaveUp(LinkID)
+        /// A link that carried entries is closed.
+        case linkLost(LinkID)
+        /// Frames reach this peer; `nonce` names the start of its process. In a small cluster, a link to it is open. Repeated for
+        /// each further link to it. What was sent before may be lost.
+        case linked(ReplicaID, nonce: UInt64)
+        /// Frames do not reach this peer any more.
+        case unlinked(ReplicaID)
+        /// A peer has told all members this about itself (`announce`).
+        case told(ReplicaID, Frame.FrameType, [UInt8])
+        /// A frame for the engine has arrived from this peer. The range is its body in the input's bytes.
+        case frame(ReplicaID, Frame.FrameType, Range<Int>)
+        /// This peer's logs equal the logs here, so its state should, too. Compare them.
+        case compare(LinkID)
+        /// This log was found to be forked. If it is this node's own, call `beginLog`.
+        case forked(ReplicaID)
+        /// This process was suspended for so long that it may be the clone of one. Call `beginLog`.
+        case resumed
+        /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
+        case cloned(Address)
+        /// Call `handle` with `tick` at this time or earlier.
+        case wake(at: Instant)
+        /// Use these keys for links from now on, and keep them for the next start. Links under dropped keys end after what was
+        /// written to them.
+        indirect case keys(Secrets)
+        /// One line for the log.
+        case log(Severity, String)
+        /// This node has left the cluster.
+        case left
+    }
+
+    /// What a cluster needs to start.
+    public struct Settings: Sendable {
+        /// This node.
+        public var me: Member
+        /// The cluster's name.
+        public var name: String
+        /// Addresses at which this node looks for other members.
+        public var seeds: [Address]
+        /// Timing of the gossip layer.
+        public var profile: Profile
+        /// Retention of the logs, clock skew, and the ages at which data is collected.
+        public var replication: Replication.Settings
+        /// Bounds on the memory about other members.
+        public var limits: Membership.Limits
+        /// The roster of an earlier start.
+        public var remembered: [Member] = []
+        /// The cluster's keys; nil for a cluster without.
+        public var secrets: Secrets?
+        /// While this node is alone, it asks by multicast who is there.
+        public var searchesNetwork = false
+        /// The most members that are all linked to each other. In larger clusters, each node has a few neighbours (`Mesh.Purpose`).
+        public var meshLimit = 128
+
+        /// Settings from their parts.
+        public init(
+            me: Member, name: String, seeds: [Address], profile: Profile, replication: Replication.Settings = .init(),
+            limits: Membership.Limits = .init()
+        ) {
+            self.me = me
+            self.name = name
+            self.seeds = seeds
+            self.profile = profile
+            self.replication = replication
+            self.limits = limits
+        }
+    }
+
+    /// After a pause of this length, in milliseconds, a node writes a new log.
+    private static let longPauseMs: UInt64 = 30_000
+
+    /// The members and their states.
+    public internal(set) var membership: Membership
+    /// The links to peers.
+    public internal(set) var mesh: Mesh
+    /// The logs, and what each peer has read of them.
+    public internal(set) var replication: Replication
+    /// The cluster's keys; nil without.
+    public internal(set) var secrets: Secrets?
+    var holders = KeyHolders()
+    /// Whether the cluster has keys. Comparing `secrets` with nil would copy them.
+    public let hasKeys: Bool
+    /// Seals datagrams; nil without keys.
+    public internal(set) var seal: DatagramSeal?
+    /// Whether peers have dropped every key of this node. It is stored, because every write asks.
+    public internal(set) var isLockedOut = false
+    /// The wall clock.
+    public private(set) var clock: DisciplinedClock
+    /// The hybrid clock that gives out stamps.
+    public internal(set) var hybrid = HybridClock()
+    /// The digest of the logs as they are on the disk. Datagrams carry this one, because they do not wait for the disk.
+    /// Nil for a node in memory.
+    public var syncedDigest: UInt64?
+    /// The same for `rosterHash`.
+    public var syncedRoster: UInt64?
+    /// Rises whenever the table of members changes, so that the caller knows when to store it.
+    public internal(set) var memberChanges = 0
+    /// The last `rosterHash`, and `memberChanges` at that time.
+    var hashedRoster: (changes: Int, hash: UInt64)?
+    var rollCall = RollCall()
+    /// The peers whose member tables this node has read while it was pending.
+    var tableSenders: Set<ReplicaID> = []
+    /// The members that this pending node has met before there was any voter.
+    var cofounders: Set<ReplicaID> = []
+    /// The nodes that an operator has removed from the roster. The caller replicates them.
+    public var removed: Set<ReplicaID> = [] {
+        didSet { if removed != oldValue { memberChanges += 1 } }
+    }
+    /// Frames ignored because this build does not know their type.
+    public private(set) var unknownFrames = 0
+    /// Frames refused before they reached replication, because they were damaged or out of turn. Each closed its link.
+    public private(set) var badFrames = 0
+
+    let meshLimit: Int
+    /// Until then, this node counts on more members than it knows, because a peer does.
+    var expectsManyUntil = Instant(microseconds: 0)
+    /// Frames for members without a link.
+    var outbox = Outbox()
+    /// What all nodes have told about themselves.
+    var notices = Notices()
+
+    /// What `send` has written to each link since that last said that all was sent.
+    var sentBytes: [LinkID: Int] = [:]
+    private var memberEffects = Membership.Effects()
+    var meshEffects: [Mesh.Effect] = []
+    var replicationEffects: [Replication.Effect] = []
+    private var spareEffects: [Replication.Effect] = []
+    var membershipWake: Instant?
+    var phase = Phase.running
+    private var lastWake: Instant?
+    private var lastInput: Instant?
+    /// When this node started, by its wall clock, in milliseconds.
+    private let startedMs: UInt64
+    let maxSkewMs: UInt64
+    /// Whether the next entry must be preceded by one that names this node and its lead.
+    var owesWriterEntry = false
+    /// Peers about whose clock the log has a line.
+    private var skewComplaints = Complaints<ReplicaID>()
+
+    /// A node that starts now and knows nobody but the seeds and the remembered members.
+    public init(_ settings: Settings, wallMs: UInt64, now: Instant, dice: Dice) {
+        (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, dice: dice)
+        replication = Replication(
+            log: ReplicatedLog(me: settings.me.replica, retention: settings.replication.retention),
+            settings: settings.replication, profile: settings.profile, now: now)
+        secrets = settings.secrets
+        hasKeys = settings.secrets != nil
+        if let secrets {
+            seal = DatagramSeal(
+                secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing, profile: settings.profile)
+        }
+        maxSkewMs = settings.replication.maxSkewMs
+        meshLimit = settings.meshLimit
+        clock = DisciplinedClock(wallMs: wallMs, monotonicMs: now.milliseconds, maxSkewMs: maxSkewMs)
+        startedMs = clock.milliseconds(monotonicMs: now.milliseconds)
+        membershipWake = now
+    }
+
+    /// Membership and mesh of a node with these settings.
+    static func membershipAndMesh(of settings: Settings, now: Instant, dice: Dice) -> (Membership, Mesh) {
+        var dice = dice
+        let (first, second, cookie) = (Dice(seed: dice.next()), Dice(seed: dice.next()), dice.next() | 1)
+        var membership = Membership(
+            me: settings.me, seeds: settings.seeds, remembered: settings.remembered, cluster: settings.name,
+            cookie: cookie, profile: settings.profile, limits: settings.limits, dice: first, now: now)
+        if settings.secrets != nil { membership.datagramBytes -= DatagramSeal.overhead }
+        membership.searchesNetwork = settings.searchesNetwork
+        let mesh = Mesh(
+            me: settings.me.replica, protocols: settings.me.protocols, cluster: settings.name,
+            profile: settings.profile, dice: second)
+        return (membership, mesh)
+    }
+
+    /// The logs of all nodes, in the order in which this node applied them.
+    public var log: ReplicatedLog {
+        @inline(__always) _read { yield replication.log }
+    }
+
+    /// Writes an entry of this node's log under a stamp from `nextStamp`, and sends it to every linked peer. Within a
+    /// request it is sent when the request ends. `by` names the writer, in at most 255 bytes. Returns the entry's
+    /// position.
+    public mutating func write(
+        _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", now: Instant, into effects: inout [Effect],
+        _ out: inout [UInt8]
+    ) -> Int {
+        if !replication.postponesRetention { replication.log.makeRoom() }
+        let position = replication.write(kind, time: time, body: body, by: by, into: &replicationEffects, &out)
+        // Within a request, its end does the rest once.
+        if replication.openRequests == 0 {
+            flushReplication(now: now, into: &effects, &out)
+            schedule(into: &effects)
+        }
+        return position
+    }
+
+    /// The most bytes of entries in one request. Peers may apply a larger request in parts, because it does not fit
+    /// into a frame (`Frame.maximumBytes`).
+    public static let maximumRequestBytes = 12 << 20
+
+    /// Begins a request: every peer applies all entries written until `endRequest`, or none of them. Requests can be
+    /// nested; the outermost one counts. Until it ends, call `handle` for nothing but closed links.
+    public mutating func beginRequest() { replication.beginRequest() }
+
+    /// Whether a request is open that has written something.
+    public var hasWrittenInRequest: Bool { replication.hasWrittenInRequest }
+
+    /// Ends a request, and sends its entries in one frame.
+    public mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard replication.endRequest(now: now, into: &replicationEffects, &out) else { return }
+        flushReplication(now: now, into: &effects, &out)
+        schedule(into: &effects)
+    }
+
+    /// Begins a burst: several requests whose entries share frames. Each request stays all or nothing by itself. Applies the
+    /// retention first, so the oldest entries may be gone afterwards.
+    public mutating func beginBurst() {
+        replication.log.makeRoom()
+        replication.beginBurst()
+    }
+
+    /// Ends a burst, and sends its entries.
+    public mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        replication.endBurst(now: now, into: &replicationEffects, &out)
+        flushReplication(now: now, into: &effects, &out)
+        schedule(into: &effects)
+    }
+
+    /// Handles one input. `bytes` belong to the input; effects and the bytes that they point to are appended.
+    public mutating func handle(
+        _ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        if let lastInput, now.milliseconds(since: lastInput) > Self.longPauseMs { effects.append(.resumed) }
+        lastInput = now
+        // The caller may close a link before it has read the entries that came with the last input.
+        if case .linkClosed = input {} else { replication.log.makeRoom() }
+        switch input {
+        case .tick:
+            // This process stood still. It may be a copy of one that goes on, too.
+            if let lastWake, now.milliseconds(since: lastWake) > Self.stallMs {
+                renewSalt(now: now, into: &effects, &out)
+            }
+            lastWake = nil
+            tellMembership(.tick, bytes, now: now, into: &effects, &out)
+            keepNeighbours(now: now, into: &effects, &out)
+            callRoll(now: now, into: &effects, &out)
+            mesh.tick(now: now, into: &meshEffects)
+            let others = replication.isChoreDue(now) ? self.others : nil
+            if others != nil {
+                (replication.needsSurveys, replication.log.expiresByAge) = (mesh.isPartialSomewhere, trustsClock)
+            }
+            replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
+            reportSkew(now: now, into: &effects)
+            dropOldKeys(now: now, into: &effects, &out)
+        case .datagram(let from): receiveDatagram(bytes, from: from, now: now, into: &effects, &out)
+        case .reached(let address):
+            tellMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
+        case .linkOpened(let link, let dialled, let key) where isDropped(key):
+            // A durable node tells its transport of a dropped key only after the next commit.
+            if let dialled { mesh.dialFailed(dialled, now: now, into: &meshEffects) }
+            effects.append(.hangUp(link, flush: false))
+        case .linkOpened(let link, let dialled, let key):
+            holders.linkKeys[link] = key
+            mesh.opened(
+                link, dialled: dialled, greeting: greeting(now), log: replication.log, now: now, into: &meshEffects,
+                &out)
+        case .dialFailed(let address, let isRefused):
+            mesh.dialFailed(address, isRefused: isRefused, now: now, into: &meshEffects)
+        case .linkFrame(let link):
+            receiveFrame(link, bytes, now: now, into: &effects, &out)
+        case .linkDrained(let link):
+            sentBytes[link] = 0
+            replication.linkDrained(link, now: now, into: &replicationEffects, &out)
+        case .linkClosed(let link):
+            holders.linkKeys[link] = nil
+            sentBytes[link] = nil
+            mesh.closed(link, now: now, into: &meshEffects)
+        case .seeds(let addresses):
+            tellMembership(.seeds(addresses), bytes, now: now, into: &effects, &out)
+        case .remove(let replica):
+            tellMembership(.remove(replica), bytes, now: now, into: &effects, &out)
+        case .declare(let isPending, let isImpaired):
+            if !isPending, membership.me.isPending { endRollCall(now: now, into: &effects, &out) }
+            tellMembership(
+                .declare(isPending: isPending, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
+        case .leave: beginLeaving(now: now, into: &effects, &out)
+        }
+        flush(now: now, into: &effects, &out)
+        finishLeaving(now: now, into: &effects)
+        schedule(into: &effects)
+    }
+
+    mutating func flush(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        flushReplication(now: now, into: &effects, &out)
+        flushMesh(now: now, into: &effects, &out)
+        flushReplication(now: now, into: &effects, &out)
+    }
+
+    private func greeting(_ now: Instant) -> Mesh.Greeting {
+        // After a partition, membership knows members of the other side before the first link to them. So the links
+        // define the side.
+        Mesh.Greeting(
+            member: membership.me, cookie: membership.cookie,
+            clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
+            members: mesh.isFull ? replication.links.count + 1 : membership.presentCount)
+    }
+
+    // MARK: - Frames
+
+    private mutating func receiveFrame(
+        _ link: LinkID, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard mesh.isOpen(link) else { return }
+        do throws(DecodeError) {
+            var (type, cursor) = try Frame.open(bytes)
+            guard let peer = mesh.peer(on: link) else {
+                guard type == .hello else { throw .badValue(field: "first frame") }
+                let hello = try Hello(&cursor, bytes, speaking: membership.me.protocols)
+                mesh.greeted(link, hello, now: now, into: &meshEffects)
+                return
+            }
+            tellMembership(.frame(from: peer), bytes, now: now, into: &effects, &out)
+            switch type {
+            case .hello: throw .badValue(field: "second hello")
+            case .table:
+                let away = membership.awayCount
+                tellMembership(
+                    .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
+                // No rumor names a member that has been away for a while, so news of one spreads over the links.
+                if !mesh.isFull, membership.awayCount > away {
+                    for other in mesh.linkIDs where other != link && mesh.peer(on: other) != nil {
+                        sendTable(other, onlyAway: true, now: now, into: &effects, &out)
+                    }
+                }
+                if membership.me.isPending {
+                    noteTable(from: peer)
+                    memberChanges += 1
+                }
+            case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
+            case .purpose: try receivePurpose(cursor, bytes, on: link)
+            case .notice: try receiveNotice(cursor, bytes, on: link, into: &effects, &out)
+            case .noticeCounts: try receiveNoticeCounts(cursor, bytes, on: link, into: &effects, &out)
+            case .ping: effects.append(.write(link, Self.emptyFrame(.pong, into: &out)))
+            case .pong: break
+            case .entries, .have, .want, .done, .heads, .confirm, .prune, .answers:
+                replication.receive(
+                    type, cursor, bytes, on: link, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
+            case .snapshot, .stateHashes:
+                replication.noteProgress(link, now: now)
+                effects.append(.state(link, type, cursor.offset..<cursor.end))
+            case _ where Frame.FrameType.ofNode.contains(type.rawValue):
+                effects.append(.frame(peer, type, cursor.offset..<cursor.end))
+            default: unknownFrames += 1
+            }
+        } catch {
+            badFrames += 1
+            effects.append(.log(.warning, "link \(link.rawValue): bad frame (\(error)); closing the link"))
+            mesh.closed(link, now: now, into: &meshEffects)
+            effects.append(.hangUp(link, flush: false))
+        }
+    }
+
+    private static func emptyFrame(_ type: Frame.FrameType, into out: inout [UInt8]) -> Range<Int> {
+        Frame.end(Frame.begin(type, into: &out), into: &out)
+    }
+
+    // MARK: - Wiring
+
+    mutating func tellMembership(
+        _ input: Membership.Input, _ bytes: RawSpan, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        let summary = Membership.Summary(
+            digest: syncedDigest ?? log.digest, clockMs: clock.announced(monotonicMs: now.milliseconds))
+        membership.handle(input, bytes, summary: summary, now: now, into: &memberEffects)
+        guard !memberEffects.list.isEmpty else { return }
+        var hasNewMembers = false
+        var roll: (peer: ReplicaID, roster: UInt64, isAnswer: Bool)?
+        for effect in memberEffects.list {
+            switch effect {
+            case .datagram(let to, let range):
+                let (datagram, start) = (Array(memberEffects.bytes[range]), out.count)
+                append(datagram: datagram.span.bytes, to: to, now: now, into: &out)
+                effects.append(.datagram(to: to, start..<out.count))
+            case .askLink(let peer):
+                guard let link = mesh.link(to: peer) else { break }
+                effects.append(.write(link, Self.emptyFrame(.ping, into: &out)))
+            case .changed(let member, let was):
+                memberChanges += 1
+                hasNewMembers = true
+                if member.replica == membership.me.replica { renewNotices(into: &effects, &out) }
+                followMember(member, was: was, into: &effects)
+                mesh.changed(member, isProven: membership.isProven(member.replica), now: now, into: &meshEffects)
+                if !member.isPresent { clock.forget(member.replica) }
+            case .roll(let peer, let roster, let isAnswer): roll = (peer, roster, isAnswer)
+            case .proven(let peer): mesh.prove(peer, now: now)
+            case .seek: effects.append(.seek)
+            case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
+            case .meet(let address): meet(address, now: now)
+            case .rosterChanged: memberChanges += 1
+            case .forgotten(let member):
+                memberChanges += 1
+                notices.forget(member.replica)
+                effects.append(.log(.debug, "member \(member.name) (\(member.replica)) is forgotten"))
+            case .summary(let peer, let summary, let ageMs):
+                receiveSummary(summary, of: peer, ageMs: ageMs, now: now, into: &effects, &out)
+            case .cloned(let epoch, let nonce, let address):
+                effects.append(
+                    .log(
+                        .error,
+                        "\(address) runs under this node's id (epoch \(epoch), nonce \(nonce)): a copied data directory; "
+                            + "the one that started later takes a new id"))
+                mesh.visit(address, isSeed: false, now: now, into: &meshEffects)
+            case .wake(let at): membershipWake = at
+            case .log(let severity, let text): effects.append(.log(severity, text))
+            case .left: beginDraining(now: now)
+            }
+        }
+        memberEffects.removeAll()
+        if hasNewMembers { followSize(now: now, into: &effects, &out) }
+        guard let roll else { return }
+        receiveRoll(from: roll.peer, roster: roll.roster, isAnswer: roll.isAnswer, now: now, into: &effects, &out)
+    }
+
+    /// Opens a link to the sender of a datagram. A failed dial during a partition must not delay the healing.
+    mutating func meet(_ address: Address, now: Instant) {
+        mesh.visit(address, isSeed: false, isExpected: membership.expects(address), now: now, into: &meshEffects)
+    }
+
+    private mutating func receiveSummary(
+        _ summary: Membership.Summary, of peer: ReplicaID, ageMs: UInt64?, now: Instant,
+        into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        // Who has no link may be anybody, and so may the sender of a datagram that answers no probe.
+        if ageMs != nil, mesh.link(to: peer) != nil {
+            discipline(peer, clockMs: summary.clockMs, ageMs: ageMs, now: now, into: &effects)
+        }
+        replication.receiveDigest(
+            digest: summary.digest, clockMs: DisciplinedClock.milliseconds(announced: summary.clockMs), of: peer,
+            clock: stampFloor(now), now: now,
+            into: &replicationEffects, &out)
+    }
+
+    private mutating func discipline(
+        _ peer: ReplicaID, clockMs: UInt64, ageMs: UInt64?, now: Instant, into effects: inout [Effect]
+    ) {
+        guard let correction = clock.observe(peer, clockMs: clockMs, ageMs: ageMs, monotonicMs: now.milliseconds)
+        else { return }
+        setLead(log.leadMs - min(log.leadMs, UInt64(clamping: correction)))
+        observe(hybrid.last, now: now)
+        effects.append(
+            .log(
+                .warning,
+                clock.isFollowing
+                    ? "this machine's clock is off by \(-correction) ms against most peers; this node follows theirs"
+                    : "most peers no longer contradict this machine's clock; this node returns to it"))
+    }
+
+    private mutating func reportSkew(now: Instant, into effects: inout [Effect]) {
+        for skew in skews where skewComplaints.isDue(skew.peer, now: now) {
+            effects.append(.log(.warning, skew.description))
+        }
+    }
+
+    private mutating func flushMesh(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard !meshEffects.isEmpty else { return }
+        let list = meshEffects
+        meshEffects.removeAll(keepingCapacity: true)
+        for effect in list {
+            switch effect {
+            case .dial(let address): effects.append(.dial(address))
+            case .write(let link, let range): effects.append(.write(link, range))
+            case .hangUp(let link): effects.append(.hangUp(link, flush: true))
+            case .up(let link, let hello, let sent):
+                discipline(hello.member.replica, clockMs: hello.clockMs, ageMs: nil, now: now, into: &effects)
+                // A peer's clock alone gives this node no lead; only its writes do.
+                if hello.lastTime >> 16 <= stampFloor(now).clockMs + maxSkewMs { hybrid.observe(hello.lastTime) }
+                noteName(of: hello.member)
+                tellMembership(.linked(hello.member, cookie: hello.cookie), RawSpan(), now: now, into: &effects, &out)
+                replication.linkUp(
+                    link, hello: hello, sent: sent, clockMs: stampFloor(now).clockMs, now: now,
+                    into: &replicationEffects,
+                    &out)
+                if hello.members > meshLimit {
+                    expectsManyUntil = now.advanced(milliseconds: membership.profile.dialIntervalMs * 5)
+                    followSize(now: now, into: &effects, &out)
+                }
+                // A peer that is taken for another process under its id learns that from the table.
+                let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
+                if mesh.isFull || isMistaken || hello.member.isPending
+                    || hello.members < membership.presentCount * 15 / 16
+                {
+                    sendTable(link, onlyAway: false, now: now, into: &effects, &out)
+                } else if membership.awayCount > 0 {
+                    sendTable(link, onlyAway: true, now: now, into: &effects, &out)
+                }
+                tellKeys(to: hello.member.replica, on: link, now: now, into: &effects, &out)
+                linkUp(link, to: hello.member, into: &effects, &out)
+                effects.append(.log(.info, "linked to \(hello.member.name) (\(hello.member.replica))"))
+            case .clone(let other): resolveClone(other, now: now, into: &effects, &out)
+            case .own(let address): tellMembership(.own(address), RawSpan(), now: now, into: &effects, &out)
+            case .down(let link, let peer):
+                replication.linkDown(link, into: &replicationEffects)
+                effects.append(.linkLost(link))
+                // Both ends may have dialled, and another link has taken its place.
+                guard mesh.link(to: peer) == nil else { break }
+                clock.forget(peer)
+                holders.keys[peer] = nil
+                // The others may all have the newest one.
+                chooseKey(into: &effects)
+                unlinked(peer, into: &effects)
+                effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") is gone"))
+            case .log(let severity, let text): effects.append(.log(severity, text))
+            }
+        }
+        // Meeting a member may open or close links.
+        if !meshEffects.isEmpty { flushMesh(now: now, into: &effects, &out) }
+    }
+
+    /// Two processes run under one id: the one that started later takes a new id.
+    private mutating func resolveClone(
+        _ other: Hello, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        let mine = (startedMs, membership.me.nonce)
+        guard (other.startedMs, other.member.nonce) < mine else {
+            let epoch = other.member.incarnation.epoch
+            return tellMembership(.outlived(epoch: epoch), RawSpan(), now: now, into: &effects, &out)
+        }
+        effects.append(.cloned(other.member.gossip))
+    }
+
+    private func sendTable(
+        _ link: LinkID, onlyAway: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        var after: ReplicaID?
+        repeat {
+            let start = Frame.begin(.table, into: &out)
+            after = membership.encodeTable(after: after, onlyAway: onlyAway, now: now, into: &out)
+            effects.append(.write(link, Frame.end(start, into: &out)))
+        } while after != nil
+    }
+
+    mutating func flushReplication(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard !replicationEffects.isEmpty else { return }
+        // Two buffers take turns, so that no input allocates one.
+        var list = spareEffects
+        spareEffects = []
+        swap(&list, &replicationEffects)
+        for effect in list {
+            switch effect {
+            case .write(let link, let range): effects.append(.write(link, range))
+            case .hangUp(let link):
+                mesh.closed(link, now: now, into: &meshEffects)
+                effects.append(.hangUp(link, flush: false))
+            case .snapshotBegins(let link): effects.append(.snapshotBegins(link))
+            case .chunkDue(let link): effects.append(.chunkDue(link))
+            case .snapshotEnded(let link): effects.append(.snapshotEnded(link))
+            case .snapshotArrived(let link, let heads): effects.append(.snapshotArrived(link, heads))
+            case .gaveUp(let link): effects.append(.gaveUp(link))
+            case .compare(let link): effects.append(.compare(link))
+            case .survey(let result, let known): ask(result, of: known, now: now, into: &effects, &out)
+            case .retire(let replica, let last): retire(replica, last: last, now: now, into: &effects, &out)
+            case .forked(let replica): effects.append(.forked(replica))
+            case .log(let severity, let text): effects.append(.log(severity, text))
+            }
+        }
+        list.removeAll(keepingCapacity: true)
+        spareEffects = list
+    }
+
+    /// Writes an entry that says that a log has ended.
+    private mutating func retire(
+        _ replica: ReplicaID, last: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard phase == .running else { return }
+        let time = nextStamp(now: now).time
+        replication.write(own: .retirement, time: time, body: Retirement.body(replica, last: last))
+        push(now: now, into: &effects, &out)
+    }
+
+    /// Writes a survey.
+    private mutating func ask(
+        _ result: Survey.Result, of known: [ReplicaID], now: Instant, into effects: inout [Effect],
+        _ out: inout [UInt8]
+    ) {
+        guard phase == .running else { return }
+        var body: [UInt8] = []
+        result.encode(into: &body)
+        let time = nextStamp(now: now).time
+        replication.write(own: .survey, time: time, body: body)
+        replication.survey.asked(log.head(of: log.mine), time: time, known, log: log)
+        push(now: now, into: &effects, &out)
+    }
+
+    private mutating func push(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        for i in replication.links.indices { replication.push(i, into: &replicationEffects, &out) }
+        flushReplication(now: now, into: &effects, &out)
+    }
+
+    mutating func schedule(into effects: inout [Effect]) {
+        // Runs for every write, so it builds no array.
+        var due = membershipWake
+        func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
+        consider(mesh.wake)
+        consider(replication.wake)
+        if case .draining(let until) = phase { consider(until) }
+        consider(rollCall.nextRound)
+        guard let due, due != lastWake else { return }
+        lastWake = due
+        effects.append(.wake(at: due))
+    }
+}

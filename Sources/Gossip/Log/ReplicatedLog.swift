@@ -1,0 +1,629 @@
+import CRDT
+
+/// The logs of all nodes, in the order in which this node applied their entries.
+///
+/// The *position* of an entry is its number in that order, and differs from node to node. Entries lie back to back in
+/// slabs, so storing one allocates nothing. When the retention reaches a bound, the oldest slab is dropped as a whole.
+/// Each log has a running hash, `hash(entry, seed: hash so far)`: an equal sequence with another hash means a fork. A
+/// log uses a *slot*. The slot becomes free when the log is retired and none of its entries is remembered; its
+/// `Tip` stays for ever, as a part of the causal context (ReplicatedLog+Context.swift).
+public struct ReplicatedLog: Sendable {
+    /// The log, the number and the location of one entry.
+    public struct Record: BitwiseCopyable, Sendable {
+        /// The slot of its log.
+        public let slot: Int32
+        /// Bytes of the whole entry; zero if only number and stamp are remembered.
+        public let length: UInt32
+        /// The entry's number in its log, from 1.
+        public let sequence: UInt64
+        /// The stamp's packed time.
+        public let time: UInt64
+        let slab: UInt32
+        let offset: UInt32
+    }
+
+    /// Bounds for the entries that are kept. Slabs are dropped whole, and only between inputs, so the logs may hold a
+    /// little more. The newest slab always stays.
+    public struct Retention: Equatable, Sendable {
+        /// The most bytes of entries.
+        public var bytes: Int
+        /// The most entries.
+        public var entries: Int
+        /// The highest age of an entry, in milliseconds.
+        public var ageMs: UInt64
+        /// The time for which numbers and stamps of dropped entries are remembered, in milliseconds. An event posted
+        /// again under its id is recognised for so long. Clients are promised 10 minutes.
+        public var memoryMs: UInt64 = 600_000
+        /// The most dropped entries that are remembered.
+        public var remembered = 1 << 20
+
+        /// Bounds from their parts; by default 1 GiB, with any number and age.
+        public init(bytes: Int = 1 << 30, entries: Int = .max, ageMs: UInt64 = .max) {
+            self.bytes = bytes
+            self.entries = entries
+            self.ageMs = ageMs
+        }
+    }
+
+    @usableFromInline struct Log: Sendable {
+        @usableFromInline var replica: ReplicaID
+        /// Positions by sequence number; `positions.end` is the next sequence number.
+        @usableFromInline var positions = ChunkedQueue<Int>(start: 1)
+        /// The running hash at the last entry.
+        var hash = RunningHash.empty
+        /// The running hash just before the oldest entry held.
+        var floorHash = RunningHash.empty
+        /// The packed time up to which the state includes every entry (`Tip.time`).
+        var time: UInt64 = 0
+        /// The running hash at every 32nd number.
+        var marks = ChunkedQueue<UInt64>(start: 1)
+        /// The approximate times of its entries.
+        var timeline = Timeline()
+        /// The numbers of its placeholders for lost entries, in rising order.
+        var holes: [ClosedRange<UInt64>] = []
+        /// The number of its records, including those of dropped entries.
+        var records = 0
+        /// The number at which it was retired; zero if it was not.
+        var retiredAt: UInt64 = 0
+        /// Its contribution to the digest.
+        var share: UInt64 = 0
+
+        @inlinable var head: UInt64 { UInt64(positions.end - 1) }
+        /// Whether vectors name this log. They do not if it ends where it was retired, because every node has read it.
+        var isNamed: Bool { head > 0 && head != retiredAt }
+    }
+
+    private struct Slab: Sendable {
+        var bytes: [UInt8] = []
+        var entries = 0
+        /// The packed time of the first entry.
+        var opened: UInt64 = 0
+        /// The wall time of the youngest entry, in milliseconds since the Unix epoch.
+        var youngestMs: UInt64 = 0
+        /// Where the last request begins.
+        var requestStart = 0
+    }
+
+    private static let slabBytes = 1 << 20
+    private static let markEvery: UInt64 = 32
+
+    // The small accessors are inlinable, because a call from another module copies this whole struct first.
+    @usableFromInline var logs: ContiguousArray<Log> = []
+    private var slots: [ReplicaID: Int] = [:]
+    private var freeSlots: [Int] = []
+    @usableFromInline var records = ChunkedQueue<Record>()
+    private var slabs: ContiguousArray<Slab> = []
+    private var firstSlab = 0
+    private var changed: [Int] = []
+    private var isChanged: ContiguousArray<Bool> = []
+    var retirements = Retirements()
+    /// The logs without a slot.
+    var ended: [ReplicaID: Tip] = [:]
+    /// The logs of which the state includes entries that were not appended yet, because it came as a snapshot.
+    var covered: [ReplicaID: Tip] = [:]
+    /// The node of each log whose id is not that of its node.
+    var nodes: [ReplicaID: ReplicaID] = [:]
+    /// The leads of all logs.
+    public internal(set) var leads = Leads()
+    /// This node's lead, in milliseconds.
+    var leadMs: UInt64 { leads.own.leadMs }
+    /// Whether entries are dropped for their age. They are not while the wall clock may be ahead.
+    var expiresByAge = true
+    /// A packed time up to which every member of the roster has read the logs. Dropped entries after it are remembered, as
+    /// far as there is room, because a member may still bring another copy of their events.
+    var stableTime = UInt64.max
+
+    /// The id of this node's own log.
+    public private(set) var me: ReplicaID
+    /// The slot of this node's own log.
+    public private(set) var mine = 0
+    /// Bounds for the entries that are kept.
+    public let retention: Retention
+    /// The position of the oldest entry held.
+    public private(set) var start = 0
+    /// Bytes of entries held.
+    public private(set) var heldBytes = 0
+    /// Rises when a log gets or loses its slot, or its first entry.
+    public private(set) var logChanges = 0
+    /// Entries held.
+    public private(set) var heldEntries = 0
+    /// Entries dropped by the retention.
+    public private(set) var dropped = 0
+    /// Records of dropped entries forgotten before their time, because there were too many.
+    public private(set) var forgottenEarly = 0
+    /// How far this node has read each log, without retired logs. Peers receive this vector.
+    public private(set) var vector = VersionVector()
+    /// A hash over all logs: how far each was read, and its content. Does not depend on their order. Equal digests mean
+    /// equal logs.
+    public private(set) var digest: UInt64 = 0
+    /// When the newest slab was opened, in milliseconds; nil after `makeRoom`.
+    private var roomDue: UInt64?
+    /// The dependencies of the entry being written. Kept for its memory.
+    private var dependencies: [VersionVector.Entry] = []
+
+    /// Empty logs for the node `me`.
+    public init(me: ReplicaID, retention: Retention) {
+        self.me = me
+        self.retention = retention
+        mine = slot(of: me)
+    }
+
+    /// The position of the oldest entry whose number and stamp are remembered.
+    @inlinable public var remembered: Int { records.start }
+    /// One past the position of the newest entry.
+    @inlinable public var end: Int { records.end }
+    /// The number of slots, free ones included.
+    public var slotCount: Int { logs.count }
+    /// The number of slots in use.
+    public var logCount: Int { slots.count }
+
+    /// The record at a position from `remembered` on.
+    @inlinable @inline(__always) public func record(at position: Int) -> Record { records[position] }
+    /// Whether the logs hold the entry at a position, and not only its number and stamp.
+    @inlinable @inline(__always) public func holds(_ position: Int) -> Bool {
+        position >= start && records[position].length > 0
+    }
+    /// Whether the entry at a position is sent to peers that read its log: it is held, and not below the floor. Entries
+    /// below the floor may be held if a snapshot closed a gap behind them.
+    public func isServed(_ position: Int) -> Bool {
+        holds(position) && records[position].sequence >= floor(of: Int(records[position].slot))
+    }
+    /// Whether the entry at a position belongs to the same request as the one before it in its log. The entry must be
+    /// held.
+    public func joinsPrevious(_ position: Int) -> Bool { read(position) { LogEntry.joinsPrevious($0) } }
+    /// The replica whose log uses a slot.
+    @inlinable public func replica(in slot: Int) -> ReplicaID { logs[slot].replica }
+    /// The last number read of the log in a slot.
+    @inlinable public func head(of slot: Int) -> UInt64 { logs[slot].head }
+    /// The last number read of a log; zero if it is unknown.
+    public func head(of replica: ReplicaID) -> UInt64 {
+        slots[replica].map { logs[$0].head } ?? ended[replica]?.sequence ?? 0
+    }
+    /// Whether vectors name the log in a slot.
+    func isNamed(_ slot: Int) -> Bool { logs[slot].isNamed }
+    /// The running hash at the head of the log in a slot.
+    public func hash(of slot: Int) -> UInt64 { logs[slot].hash }
+    /// The oldest number still held of the log in a slot; one past the head if there is none.
+    public func floor(of slot: Int) -> UInt64 { UInt64(logs[slot].positions.start) }
+    /// The first number from which the log in a slot is held without a hole. A peer that has read less needs a snapshot.
+    func firstUnbroken(of slot: Int) -> UInt64 { max(floor(of: slot), (logs[slot].holes.last?.upperBound ?? 0) + 1) }
+    /// The running hash just before `floor(of:)`.
+    public func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
+    /// The position of an entry; nil if it is not held.
+    public func position(slot: Int, sequence: UInt64) -> Int? {
+        let positions = logs[slot].positions
+        return sequence >= UInt64(positions.start) && sequence < UInt64(positions.end) ? positions[Int(sequence)] : nil
+    }
+
+    /// The running hash of a log at one of its entries; nil below the floor and beyond the head.
+    public func hash(of slot: Int, at sequence: UInt64) -> UInt64? {
+        let log = logs[slot]
+        if sequence == log.head || log.hash == RunningHash.forked { return log.hash }
+        let floor = UInt64(log.positions.start)
+        guard sequence < log.head, sequence + 1 >= floor else { return nil }
+        var (at, hash) = (floor - 1, log.floorHash)
+        let mark = Int(sequence / Self.markEvery)
+        if mark >= log.marks.start, mark < log.marks.end {
+            (at, hash) = (UInt64(mark) * Self.markEvery, log.marks[mark])
+        }
+        while at < sequence {
+            at += 1
+            hash = read(log.positions[Int(at)]) { RunningHash.next(hash, $0) }
+        }
+        return hash
+    }
+
+    /// A lower bound for the packed times of all entries of a log after `sequence`. Exact if that entry is still
+    /// remembered. Searches the records of all dropped entries.
+    public func time(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
+        guard let slot = slots[replica] else {
+            return ended[replica].map { $0.sequence <= sequence ? $0.time : 0 } ?? 0
+        }
+        return rememberedTime(slot, sequence) ?? logs[slot].timeline.time(at: sequence)
+    }
+
+    /// An upper bound for the packed time of an entry that was read. Exact if the entry is still remembered.
+    func latestTime(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
+        guard let slot = slots[replica] else { return ended[replica]?.time ?? 0 }
+        return rememberedTime(slot, sequence) ?? logs[slot].time
+    }
+
+    private func rememberedTime(_ slot: Int, _ sequence: UInt64) -> UInt64? {
+        if let position = position(slot: slot, sequence: sequence) { return records[position].time }
+        for position in records.start..<start {
+            let record = records[position]
+            if record.slot == Int32(slot), record.sequence == sequence { return record.time }
+        }
+        return nil
+    }
+
+    /// The first held entry of a log that is stamped at `time`, packed, or later; one past its head if there is none.
+    public func first(of replica: ReplicaID, from time: UInt64) -> UInt64 {
+        guard let slot = slots[replica] else { return 1 }
+        let positions = logs[slot].positions
+        var (low, high) = (positions.start, positions.end)
+        while low < high {
+            let middle = (low + high) / 2
+            if records[positions[middle]].time < time { low = middle + 1 } else { high = middle }
+        }
+        return UInt64(low)
+    }
+
+    /// The slot of a log; nil if it has none.
+    public func knownSlot(of replica: ReplicaID) -> Int? { slots[replica] }
+
+    /// The slot of a log, which is created if it has none.
+    mutating func slot(of replica: ReplicaID) -> Int {
+        if let slot = slots[replica] { return slot }
+        logChanges += 1
+        var log = Log(replica: replica)
+        log.retiredAt = retirements.last(of: replica)
+        if let tip = ended.removeValue(forKey: replica) {
+            log.positions = ChunkedQueue(start: Int(tip.sequence) + 1)
+            log.marks = ChunkedQueue(start: Int(tip.sequence / Self.markEvery) + 1)
+            (log.hash, log.floorHash, log.time) = (tip.hash, tip.hash, tip.time)
+        }
+        if let slot = freeSlots.popLast() {
+            slots[replica] = slot
+            logs[slot] = log
+            return slot
+        }
+        slots[replica] = logs.count
+        logs.append(log)
+        isChanged.append(false)
+        return logs.count - 1
+    }
+
+    /// Passes the bytes of an entry, which must be held, to a closure.
+    @inline(__always)
+    public func read<R, E: Error>(_ position: Int, _ body: (RawSpan) throws(E) -> R) throws(E) -> R {
+        let record = records[position]
+        let slab = slabs[Int(record.slab) - firstSlab].bytes
+        let from = Int(record.offset)
+        return try body(slab.span.bytes.extracting(from..<from + Int(record.length)))
+    }
+
+    // MARK: - Appending
+
+    /// Appends an entry to this node's own log and returns its position. Its dependencies are the logs that this node
+    /// has read on in since its previous own entry.
+    mutating func write(
+        _ kind: EntryKind, joinsPrevious: Bool = false, time: UInt64, body: RawSpan, by: String = ""
+    ) -> Int {
+        precondition(kind.rawValue < 64, "kind \(kind.rawValue) does not fit into 6 bits")
+        precondition(
+            body.byteCount <= LogEntry.maximumBodyBytes,
+            "a body of \(body.byteCount) bytes would be refused by every peer")
+        precondition(
+            by.utf8.count <= LogEntry.maximumByBytes, "a name of \(by.utf8.count) bytes would be refused by every peer")
+        let joinsPrevious = joinsPrevious && logs[mine].head > 0
+        let start = beginEntry(
+            atMost: body.byteCount + by.utf8.count + 32 + changed.count * 18, time: time, joinsPrevious: joinsPrevious)
+        if changed.count > 1 { changed.sort() }
+        // Retired logs need no dependency: this entry depends on their retirements.
+        if !dependencies.isEmpty { dependencies.removeAll(keepingCapacity: true) }
+        for slot in changed where logs[slot].isNamed {
+            dependencies.append(VersionVector.Entry(replica: logs[slot].replica, sequence: logs[slot].head))
+        }
+        let last = slabs.count - 1
+        LogEntry.encodeHeader(
+            kind: kind, joinsPrevious: joinsPrevious, time: time, dependencies: dependencies, by: by,
+            into: &slabs[last].bytes)
+        forgetChanges()
+        slabs[last].bytes.append(copying: body)
+        return endEntry(slot: mine, start: start, time: time)
+    }
+
+    /// Appends the next entry of a log, written by another node or in an earlier start of this one. Returns its
+    /// position.
+    mutating func append(slot: Int, time: UInt64, entry: RawSpan) -> Int {
+        let start = beginEntry(
+            atMost: entry.byteCount, time: time, joinsPrevious: LogEntry.joinsPrevious(entry))
+        slabs[slabs.count - 1].bytes.append(copying: entry)
+        noteChange(slot)
+        return endEntry(slot: slot, start: start, time: time)
+    }
+
+    /// Adds a log to the dependencies of the next own entry.
+    private mutating func noteChange(_ slot: Int) {
+        guard slot != mine, !isChanged[slot] else { return }
+        isChanged[slot] = true
+        changed.append(slot)
+    }
+
+    private mutating func forgetChanges() {
+        guard !changed.isEmpty else { return }
+        for slot in changed { isChanged[slot] = false }
+        changed.removeAll(keepingCapacity: true)
+    }
+
+    /// Starts a new log for this node. The old one becomes a log like any other.
+    mutating func beginLog(_ replica: ReplicaID) {
+        if logs[mine].head == 0 {
+            slots[me] = nil
+            logs[mine].replica = replica
+            slots[replica] = mine
+        } else {
+            mine = slot(of: replica)
+        }
+        me = replica
+        logChanges += 1
+        // The first entry of the new log depends on all that was read, including the old log.
+        for slot in logs.indices where logs[slot].isNamed { noteChange(slot) }
+    }
+
+    /// Remembers number and stamp of an entry that the sender of a snapshot no longer holds. Returns its position.
+    mutating func remember(slot: Int, sequence: UInt64, time: UInt64) -> Int {
+        logs[slot].records += 1
+        return records.append(
+            Record(
+                slot: Int32(slot), length: 0, sequence: sequence, time: time,
+                slab: UInt32(firstSlab + max(0, slabs.count - 1)), offset: 0))
+    }
+
+    /// Counts a log as read up to just before `floor`, and serves none of its earlier entries any more. `hash` is the
+    /// running hash there. Does nothing if the log was read further.
+    mutating func skip(slot: Int, to floor: UInt64, hash: UInt64) {
+        guard logs[slot].head < floor else { return }
+        let hash = logs[slot].hash == RunningHash.forked ? RunningHash.forked : hash
+        logs[slot].positions = ChunkedQueue(start: Int(floor))
+        logs[slot].marks = ChunkedQueue(start: Int((floor - 1) / Self.markEvery) + 1)
+        logs[slot].hash = hash
+        logs[slot].floorHash = hash
+        noteChange(slot)
+        updateVector(slot)
+    }
+
+    /// Returns the offset for the next entry in the last slab, and opens a new slab if needed.
+    ///
+    /// All entries of a request lie in one slab. Slabs are dropped whole, so the retention never keeps a part of a
+    /// request, and every floor lies between two requests. For that, a slab may outgrow its size by
+    /// `Cluster.maximumRequestBytes`.
+    private mutating func beginEntry(atMost bytes: Int, time: UInt64, joinsPrevious: Bool) -> Int {
+        if let last = slabs.indices.last {
+            let used = slabs[last].bytes.count
+            if joinsPrevious, used < Self.slabBytes + Cluster.maximumRequestBytes { return used }
+            // A slab that outgrows its size is copied. So a request begins only where one like the last would fit.
+            let expected = max(bytes, min(used - slabs[last].requestStart, used / 4))
+            if slabs[last].bytes.capacity - used >= expected, !isFull(slabs[last], time) {
+                slabs[last].requestStart = used
+                return used
+            }
+        }
+        var slab = Slab()
+        slab.bytes.reserveCapacity(max(min(Self.slabBytes, retention.bytes / 16), bytes))
+        slab.opened = time
+        slabs.append(slab)
+        askForRoom(clockMs: time >> 16)
+        return 0
+    }
+
+    /// Whether a slab spans so much time or so many entries that dropping it would overshoot the retention.
+    private func isFull(_ slab: Slab, _ time: UInt64) -> Bool {
+        slab.entries >= max(1, retention.entries / 8) || (time >> 16) > (slab.opened >> 16) + retention.ageMs / 8
+    }
+
+    private mutating func endEntry(slot: Int, start: Int, time: UInt64) -> Int {
+        let last = slabs.count - 1
+        let length = slabs[last].bytes.count - start
+        let before = logs[slot].head
+        let hash = slabs[last].bytes.withUnsafeBytes {
+            RunningHash.next(logs[slot].hash, RawSpan(_unsafeBytes: UnsafeRawBufferPointer(rebasing: $0[start...])))
+        }
+        logs[slot].hash = hash
+        if RunningHash.isIntact(hash) { logs[slot].time = time }
+        slabs[last].entries += 1
+        let wallMs = leads.wallMs(of: HybridTimestamp(time: time, replica: logs[slot].replica))
+        slabs[last].youngestMs = max(slabs[last].youngestMs, wallMs)
+        heldBytes += length
+        heldEntries += 1
+        let position = records.append(
+            Record(
+                slot: Int32(slot), length: UInt32(length), sequence: before + 1, time: time,
+                slab: UInt32(firstSlab + last), offset: UInt32(start)))
+        logs[slot].positions.append(position)
+        logs[slot].records += 1
+        if before == 0 { logChanges += 1 }
+        if (before + 1) % Self.markEvery == 0 {
+            logs[slot].marks.append(hash)
+            logs[slot].timeline.note(before + 1, time: time)
+        }
+        updateVector(slot)
+        return position
+    }
+
+    /// Updates vector and digest after a log changed.
+    mutating func updateVector(_ slot: Int) {
+        // Reads field by field, because copying a log retains all its parts.
+        let replica = logs[slot].replica
+        var share: UInt64 = 0
+        if logs[slot].isNamed {
+            let head = logs[slot].head
+            share = XXH64.avalanche(replica.rawValue ^ XXH64.avalanche(head ^ logs[slot].hash))
+            vector.advance(replica, to: head)
+        } else {
+            vector.remove(replica)
+        }
+        digest = digest &- logs[slot].share &+ share
+        logs[slot].share = share
+    }
+
+    // MARK: - Retention
+
+    /// Lets the next `makeRoom` apply the retention at this stamp time, in milliseconds.
+    mutating func askForRoom(clockMs: UInt64) { roomDue = max(roomDue ?? 0, clockMs) }
+
+    /// Applies the retention if a slab was opened since the last call, or somebody asked. Call it between two inputs
+    /// only: the caller still reads the entries of the last one.
+    mutating func makeRoom() {
+        guard let clockMs = roomDue else { return }
+        roomDue = nil
+        trim(clockMs: clockMs)
+    }
+
+    /// Applies the retention at this stamp time, in milliseconds.
+    mutating func trim(clockMs: UInt64) {
+        while slabs.count > 1, isOverdue(slabs[0], clockMs) { dropOldestSlab() }
+        forget(clockMs: clockMs)
+    }
+
+    private func isOverdue(_ slab: Slab, _ clockMs: UInt64) -> Bool {
+        if heldBytes > retention.bytes || heldEntries > retention.entries { return true }
+        // A writer's clock may be behind, or may have pushed the stamps ahead, so both ages count.
+        return expiresByAge && retention.ageMs < .max
+            && max(slab.youngestMs + leadMs, slab.opened >> 16) + retention.ageMs < clockMs
+    }
+
+    private func firstPosition(after slab: Int) -> Int {
+        var (low, high) = (start, records.end)
+        while low < high {
+            let middle = (low + high) / 2
+            if Int(records[middle].slab) <= slab { low = middle + 1 } else { high = middle }
+        }
+        return low
+    }
+
+    private mutating func dropOldestSlab() {
+        let end = firstPosition(after: firstSlab)
+        // From the newest entry backwards, so that the floor of each log moves once and few entries are hashed again.
+        for position in (start..<end).reversed() {
+            let record = records[position]
+            let slot = Int(record.slot)
+            if record.length == 0 { continue }
+            if record.sequence >= floor(of: slot), let hash = hash(of: slot, at: record.sequence) {
+                logs[slot].floorHash = hash
+                logs[slot].positions.drop(before: Int(record.sequence) + 1)
+                logs[slot].marks.drop(before: Int(record.sequence / Self.markEvery) + 1)
+            }
+            heldBytes -= Int(record.length)
+            heldEntries -= 1
+            dropped += 1
+        }
+        slabs.removeFirst()
+        start = end
+        firstSlab += 1
+    }
+
+    /// Forgets records of dropped entries that are too old or too many.
+    private mutating func forget(clockMs: UInt64) {
+        var position = records.start
+        while position < start {
+            let record = records[position]
+            // A clock that is ahead moves the stamps of all nodes, so the record must be old by the wall clock, too.
+            let stamp = HybridTimestamp(time: record.time, replica: logs[Int(record.slot)].replica)
+            let isOld =
+                expiresByAge && max(leads.wallMs(of: stamp) + leadMs, stamp.milliseconds) + retention.memoryMs < clockMs
+            guard isOld && record.time <= stableTime || start - position > retention.remembered else { break }
+            if !isOld { forgottenEarly += 1 }
+            logs[Int(record.slot)].records -= 1
+            if logs[Int(record.slot)].records == 0 { free(Int(record.slot)) }
+            position += 1
+        }
+        records.drop(before: position)
+    }
+
+    // MARK: - Retirement
+
+    /// Notes that a log has ended at a number.
+    mutating func retire(_ retirement: Retirement) {
+        guard retirements.insert(retirement), let slot = slots[retirement.log] else { return }
+        logs[slot].retiredAt = retirements.last(of: retirement.log)
+        updateVector(slot)
+    }
+
+    /// Frees the slot of a retired log when none of its entries is remembered.
+    mutating func free(_ slot: Int) {
+        let log = logs[slot]
+        guard slot != mine, log.records == 0, log.head > 0, !log.isNamed, covered[log.replica] == nil else { return }
+        ended[log.replica] = Tip(sequence: log.head, time: log.time, hash: log.hash)
+        slots[log.replica] = nil
+        logChanges += 1
+        if isChanged[slot] {
+            isChanged[slot] = false
+            changed.removeAll { $0 == slot }
+        }
+        logs[slot] = Log(replica: ReplicaID(0))
+        freeSlots.append(slot)
+    }
+}
+
+/// The hash of a log up to an entry. Two values are no hashes but states, which later entries do not change.
+enum RunningHash {
+    /// Entries are missing, so the state may lack their effects.
+    static let unknown: UInt64 = 0
+    /// Two processes have written different entries under the same numbers.
+    static let forked: UInt64 = 1
+    /// The hash of a log without entries.
+    static let empty: UInt64 = 2
+
+    static func isIntact(_ hash: UInt64) -> Bool { hash >= empty }
+
+    @inline(__always) static func next(_ hash: UInt64, _ entry: RawSpan) -> UInt64 {
+        guard isIntact(hash) else { return hash }
+        return entry.unsafeLoad(as: UInt8.self) == EntryKind.lost.rawValue
+            ? unknown : max(empty, XXH64.hash(entry, seed: hash))
+    }
+}
+
+extension ReplicatedLog {
+    /// Traps if the slots, the records, the vector and the digest contradict each other (`Cluster.checkInvariants`).
+    func checkInvariants() {
+        precondition(remembered <= start && start <= end, "remembered \(remembered), start \(start), end \(end)")
+        precondition(
+            heldEntries >= 0 && heldEntries <= end - start && (heldEntries == 0) == (heldBytes == 0),
+            "\(heldEntries) entries with \(heldBytes) bytes are held at positions \(start)..<\(end)")
+        precondition(logs[mine].replica == me, "slot \(mine) holds \(logs[mine].replica), not the own log \(me)")
+        precondition(!isChanged[mine], "the own log \(me) depends on itself")
+        var (used, named, flagged, recordCount, shares) = (0, 0, 0, 0, UInt64(0))
+        for slot in logs.indices {
+            recordCount += logs[slot].records
+            shares &+= logs[slot].share
+            if isChanged[slot] { flagged += 1 }
+            // Free slots have the id 0, which a hostile peer can give to a log, too.
+            guard logs[slot].replica.rawValue != 0 || slots[logs[slot].replica] == slot else { continue }
+            used += 1
+            if vector[logs[slot].replica] > 0 { named += 1 }
+            checkInvariants(of: slot)
+        }
+        precondition(
+            used == slots.count && used + freeSlots.count == logs.count,
+            "\(used) of \(logs.count) slots are used, \(slots.count) are indexed, \(freeSlots.count) are free")
+        precondition(
+            named == vector.entries.count, "the vector names \(vector.entries.count) logs, \(named) with a slot")
+        precondition(flagged == changed.count, "\(flagged) logs are flagged as changed, \(changed.count) are listed")
+        precondition(recordCount == records.count, "the logs count \(recordCount) of \(records.count) records")
+        precondition(shares == digest, "the digest is \(digest), the shares add up to \(shares)")
+        for replica in covered.keys { precondition(slots[replica] != nil, "\(replica) has history, but no slot") }
+    }
+
+    private func checkInvariants(of slot: Int) {
+        let (replica, floor, head) = (logs[slot].replica, floor(of: slot), logs[slot].head)
+        precondition(slots[replica] == slot, "\(replica) is in slot \(slot), but indexed at \(slots[replica] ?? -1)")
+        precondition(ended[replica] == nil, "\(replica) is in slot \(slot) and among the logs without a slot")
+        precondition(floor >= 1 && floor <= head + 1, "\(replica) has floor \(floor) and head \(head)")
+        precondition(
+            logs[slot].marks.end == Int(head / Self.markEvery) + 1,
+            "the hash marks of \(replica) end at \(logs[slot].marks.end), its head is \(head)")
+        let lastHole = logs[slot].holes.last?.upperBound ?? 0
+        precondition(lastHole <= head, "\(replica) has a hole at \(lastHole), after its head \(head)")
+        // A freed log that gets a slot again enters the vector only with its next entry.
+        let listed = vector[replica]
+        precondition(
+            listed == (logs[slot].isNamed ? head : 0) || listed == 0 && floor > head,
+            "the vector has \(listed) for \(replica), with head \(head), retired at \(logs[slot].retiredAt)")
+        guard floor <= head else { return }
+        checkPosition(of: floor, in: slot)
+        checkPosition(of: head, in: slot)
+    }
+
+    private func checkPosition(of sequence: UInt64, in slot: Int) {
+        let position = logs[slot].positions[Int(sequence)]
+        precondition(
+            position >= start && position < end,
+            "entry \(sequence) of slot \(slot) is at position \(position), outside \(start)..<\(end)")
+        let record = records[position]
+        precondition(
+            Int(record.slot) == slot && record.sequence == sequence && record.length > 0,
+            "position \(position) should hold entry \(sequence) of slot \(slot), but has \(record)")
+    }
+}

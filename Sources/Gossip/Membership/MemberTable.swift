@@ -1,0 +1,184 @@
+import CRDT
+
+/// The other members as this node knows them, ordered by replica. What a datagram needs of it does not take longer with more
+/// members: counts are kept up to date, and members are found by id, address and name.
+struct MemberTable: RandomAccessCollection, Sendable {
+    /// What this node knows of another member.
+    struct Record: Sendable {
+        var member: Member
+        var finding = Membership.Finding.gossip
+        /// The member that reported the state; this node itself if the member is alive.
+        var accuser: ReplicaID
+        /// When a dead or left member is removed.
+        var forgetAt: Instant
+        /// Whether the member answered its last probe over the link only.
+        var isDeafToDatagrams = false
+        /// What the member expects in datagrams; 0 before this node, or a member that told it, was linked to its present
+        /// process.
+        var cookie: UInt64 = 0
+        /// Whether the member has answered at its address: over a link, or with the number of a ping that was sent there.
+        /// Datagrams may come from anybody, so until then this node does not send it more than it got.
+        var isProven = false
+    }
+
+    /// Counts of the other members by state, and a hash of those present.
+    struct Census: Equatable, Sendable {
+        var alive = 0
+        var present = 0
+        /// The sum of `lifeHash` over all present members. It does not depend on their order.
+        var lives: UInt64 = 0
+        /// Members that speak other versions than this node.
+        var foreign = 0
+    }
+
+    /// The part of a record that differs from node to node.
+    struct Belief: Sendable {
+        let incarnation: Incarnation
+        let state: MemberState
+        let finding: Membership.Finding
+        let isDeafToDatagrams: Bool
+        let isProven: Bool
+        let isPending: Bool
+        let isImpaired: Bool
+        let since: Instant
+        let accuser: ReplicaID
+        let forgetAt: Instant
+
+        init(_ record: Record) {
+            (incarnation, state, since) = (record.member.incarnation, record.member.state, record.member.since)
+            (finding, isDeafToDatagrams, isProven) = (record.finding, record.isDeafToDatagrams, record.isProven)
+            (accuser, forgetAt) = (record.accuser, record.forgetAt)
+            (isPending, isImpaired) = (record.member.isPending, record.member.isImpaired)
+        }
+
+        var isPresent: Bool { state <= .suspect }
+    }
+
+    /// Lists this node, too, at `mine`.
+    private var directory = MemberDirectory()
+    private var mine = 0
+    private(set) var beliefs: [Belief] = []
+    private(set) var census = Census()
+
+    /// A table without other members.
+    init(me: Member) { directory.add(me, cookie: 0) }
+
+    /// A table in which all members of a directory are alive, in the incarnation of `me`, who is one of them.
+    init(me: Member, among directory: MemberDirectory, now: Instant) {
+        (self.directory, mine) = (directory, directory.position(of: me.replica))
+        precondition(directory.ids[mine] == me.replica, "\(me.replica) is not in the directory")
+        beliefs = Array(
+            repeating: Belief(Record(member: me, accuser: me.replica, forgetAt: now)), count: directory.ids.count - 1)
+        for at in indices { tally(at, 1) }
+    }
+
+    var startIndex: Int { 0 }
+    var endIndex: Int { beliefs.count }
+
+    subscript(at: Int) -> Record {
+        get {
+            let (entry, belief) = (directory.entries[listed(at)], beliefs[at])
+            var member = Member(
+                replica: replica(at), name: entry.name, gossip: entry.gossip, http: entry.http,
+                incarnation: belief.incarnation, state: belief.state, isDurable: entry.isDurable, nonce: entry.nonce,
+                since: belief.since, protocols: entry.protocols, extra: entry.extra)
+            (member.isPending, member.isImpaired) = (belief.isPending, belief.isImpaired)
+            return Record(
+                member: member, finding: belief.finding, accuser: belief.accuser, forgetAt: belief.forgetAt,
+                isDeafToDatagrams: belief.isDeafToDatagrams, cookie: entry.cookie, isProven: belief.isProven)
+        }
+        set {
+            tally(at, -1)
+            let entry = MemberDirectory.Entry(newValue.member, cookie: newValue.cookie)
+            if entry != directory.entries[listed(at)] { directory.replace(at: listed(at), with: entry) }
+            beliefs[at] = Belief(newValue)
+            tally(at, 1)
+        }
+    }
+
+    func replica(_ at: Int) -> ReplicaID { directory.ids[listed(at)] }
+
+    /// The index of a member, or where it would be inserted.
+    func position(of replica: ReplicaID) -> Int {
+        let at = directory.position(of: replica)
+        return at > mine ? at - 1 : at
+    }
+
+    func index(of replica: ReplicaID) -> Int? {
+        let at = position(of: replica)
+        return at < count && self.replica(at) == replica ? at : nil
+    }
+
+    /// The members at an address: one, and perhaps some that were there before it.
+    func all(at address: Address) -> [Record] { all(directory.byAddress[address]) }
+
+    func all(named name: String) -> [Record] { all(directory.byName[name]) }
+
+    private func all(_ ids: [ReplicaID]?) -> [Record] {
+        guard let ids else { return [] }
+        return (ids.count > 1 ? ids.sorted() : ids).compactMap { index(of: $0).map { self[$0] } }
+    }
+
+    /// Adds an unknown member.
+    mutating func insert(_ record: Record) {
+        let at = position(of: record.member.replica)
+        if record.member.replica < directory.ids[mine] { mine += 1 }
+        directory.add(record.member, cookie: record.cookie)
+        beliefs.insert(Belief(record), at: at)
+        tally(at, 1)
+    }
+
+    mutating func remove(at: Int) -> Record {
+        let record = self[at]
+        tally(at, -1)
+        directory.remove(at: listed(at))
+        beliefs.remove(at: at)
+        if at < mine { mine -= 1 }
+        return record
+    }
+
+    /// Draws the indices of at most `wanted` members at random, from those that fit.
+    func draw(_ wanted: Int, _ dice: inout Dice, where fits: (Int) -> Bool) -> [Int] {
+        var drawn: [Int] = []
+        // In a long table, guessing is faster than looking at all members, unless few of them fit.
+        if count > Self.guesses * wanted {
+            for _ in 0..<Self.guesses * wanted {
+                let at = Int(dice.below(UInt64(count)))
+                if fits(at), !drawn.contains(at) { drawn.append(at) }
+                if drawn.count == wanted { return drawn }
+            }
+        }
+        var left = indices.filter { fits($0) && !drawn.contains($0) }
+        while drawn.count < wanted, !left.isEmpty {
+            left.swapAt(Int(dice.below(UInt64(left.count))), left.count - 1)
+            drawn.append(left.removeLast())
+        }
+        return drawn
+    }
+
+    /// The most guesses for each member that is drawn.
+    private static let guesses = 16
+
+    /// The index of another member in the directory.
+    private func listed(_ at: Int) -> Int { at < mine ? at : at + 1 }
+
+    /// Adds a member to the census, or with -1 takes it out.
+    private mutating func tally(_ at: Int, _ sign: Int) {
+        if directory.entries[listed(at)].protocols != directory.entries[mine].protocols { census.foreign += sign }
+        guard beliefs[at].isPresent else { return }
+        census.present += sign
+        if beliefs[at].state == .alive { census.alive += sign }
+        census.lives &+= UInt64(truncatingIfNeeded: sign) &* beliefs[at].incarnation.lifeHash(of: replica(at))
+    }
+
+    /// Traps if the directory or the census contradicts the beliefs (`Cluster.checkInvariants`).
+    func checkInvariants(me: ReplicaID) {
+        directory.checkInvariants()
+        precondition(directory.ids.count == count + 1, "\(directory.ids.count) members are listed for \(count) beliefs")
+        precondition(directory.ids[mine] == me, "index \(mine) lists \(directory.ids[mine]), not this node, \(me)")
+        var recount = self
+        recount.census = Census()
+        for at in indices { recount.tally(at, 1) }
+        precondition(recount.census == census, "\(census) should be \(recount.census)")
+    }
+}

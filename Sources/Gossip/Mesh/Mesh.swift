@@ -1,0 +1,444 @@
+import CRDT
+
+/// The TCP links to peers: a full mesh, or in a large cluster those to some members (`Mesh.Purpose`). Decides when to dial which peer,
+/// and which of two links to one peer stays.
+///
+/// The peer with the lower id dials at once, the one with the higher id only after a dial interval without a link. Ids
+/// are learned in the handshake. Of two new links, the one that the lower id dialled stays; if one end dialled both, the later one. A link that is opened long
+/// after another one replaces it, because the peer must have lost the old one.
+public struct Mesh: Sendable {
+    /// Something the caller has to do. Ranges point into the byte buffer passed along.
+    public enum Effect: Sendable {
+        /// Open a TCP connection.
+        case dial(Address)
+        /// Write one frame to a link.
+        case write(LinkID, Range<Int>)
+        /// Close a link.
+        case hangUp(LinkID)
+        /// The handshake on a link has succeeded. `sent` is the hello that this node sent.
+        case up(LinkID, Hello, sent: Hello)
+        /// Another process runs under this node's id.
+        case clone(Hello)
+        /// This node itself answers at this address.
+        case own(Address)
+        /// A link is closed after its handshake had succeeded.
+        case down(LinkID, ReplicaID)
+        /// One line for the log.
+        case log(Severity, String)
+    }
+
+    /// What the caller contributes to a hello.
+    public struct Greeting: Sendable {
+        /// This node.
+        public var member: Member
+        /// What it expects in datagrams (`Membership.cookie`).
+        public var cookie: UInt64 = 0
+        /// Its wall clock, in milliseconds.
+        public var clockMs: UInt64
+        /// The highest packed time that it has given out or seen.
+        public var lastTime: UInt64
+        /// When its process started, by its wall clock, in milliseconds.
+        public var startedMs: UInt64
+        /// The number of members that exchange entries with it, itself included.
+        public var members: Int
+    }
+
+    /// The state of a connection. This node sends its own hello when the connection opens.
+    ///
+    ///     awaitingHello ── hello ──► greeted ── accepted ──► established
+    ///           │ timeout               │ refused, or the         │ replaced by a newer link,
+    ///           ▼                       ▼ older link stays        ▼ or the peer is dead
+    ///        (closed)                (closed)                  (closed, with `Effect.down`)
+    ///
+    /// The transport can close it in any state.
+    enum Handshake: Sendable {
+        case awaitingHello
+        /// The hello is being checked. No link stays in this state between two inputs.
+        case greeted
+        case established(Peer)
+    }
+
+    /// The other end of an established link.
+    struct Peer: Sendable {
+        let replica: ReplicaID
+        let address: Address
+        /// The protocol version on the link.
+        let version: UInt8
+        /// The start of the peer, and the serial of the link at the end that dialled it.
+        let nonce: UInt64
+        let serial: UInt64
+    }
+
+    struct Link: Sendable {
+        let id: LinkID
+        /// The address that this node dialled; nil if the peer dialled.
+        let dialled: Address?
+        let openedAt: Instant
+        let sent: Hello
+        var handshake = Handshake.awaitingHello
+        /// What the peer wants the link for; nil if it has not said so, as in a full mesh.
+        var theirs: Purpose?
+        /// Whether the peer has neighbours, and no links to all members.
+        var hasNeighbours = false
+
+        var established: Peer? { if case .established(let peer) = handshake { peer } else { nil } }
+        var peer: ReplicaID? { if case .established(let peer) = handshake { peer.replica } else { nil } }
+    }
+
+    /// A peer that should have a link.
+    struct Target: Sendable {
+        let replica: ReplicaID
+        var address: Address
+        var nextDial: Instant
+        /// The address that is being dialled or connected; nil once the link is up or closed.
+        var dialled: Address?
+        /// Whether the peer has answered at its address. The address of others may belong to a stranger.
+        var isProven = false
+        /// Why there should be a link in a large cluster: the peer was chosen as a neighbour, or the engine has frames for it.
+        var isNeighbour = false
+        var isNeeded = false
+        /// Or the link is temporary (`borrow`).
+        var isBorrowed = false
+
+        var purpose: Purpose { isNeighbour ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
+    }
+
+    /// An address that is dialled once, and why.
+    private struct Visit: Sendable {
+        let address: Address
+        let isSeed: Bool
+        let at: Instant
+    }
+
+    /// A connection without a hello is closed after so many dial intervals.
+    private static let helloPatience: UInt64 = 3
+    /// The most connections without a hello.
+    private static let maximumStrangers = 256
+
+    let me: ReplicaID
+    let protocols: Versions
+    private let cluster: String
+    let profile: Profile
+    private var dice: Dice
+    var links: [Link] = [] { didSet { due = nil } }
+    var targets: [Target] = [] { didSet { due = nil } }
+    /// Whether every present member should have a link. If not, only those that were chosen.
+    public internal(set) var isFull = true
+    /// When the next neighbours may be chosen.
+    var nextChoice = Instant(microseconds: 0)
+    /// When `tick` is due; nil after links or targets changed. Every input needs it, and they rarely change.
+    private var due: Due?
+
+    private struct Due: Sendable { var at: Instant? }
+    private(set) var isLeaving = false
+    /// Connections opened so far.
+    private var serial: UInt64 = 0
+
+    /// Handshakes refused.
+    public private(set) var refused = 0
+    /// Handshakes refused because the peer shares no protocol version with this node.
+    public private(set) var incompatible = 0
+    private var complaints = Complaints<ReplicaID>()
+    private var seedComplaints = Complaints<Address>()
+    /// Addresses that were visited lately.
+    private var visits: [Visit] = []
+    /// The most addresses visited in one `Profile.visitIntervalMs`.
+    private static let maximumVisits = 256
+
+    /// A mesh without links.
+    public init(
+        me: ReplicaID, protocols: Versions = Frame.protocols, cluster: String, profile: Profile, dice: Dice
+    ) {
+        self.me = me
+        self.protocols = protocols
+        self.cluster = cluster
+        self.profile = profile
+        self.dice = dice
+    }
+
+    /// The peers with an open link, by id.
+    public var linkedPeers: [ReplicaID] { links.compactMap(\.peer).sorted() }
+
+    /// All open connections, including those without a hello.
+    public var linkIDs: [LinkID] { links.map(\.id) }
+
+    /// The link to a peer; nil if there is none.
+    public func link(to peer: ReplicaID) -> LinkID? { links.first { $0.peer == peer }?.id }
+
+    /// Whether this node has a link open. Frames that still arrive on a link that it closed are ignored.
+    func isOpen(_ link: LinkID) -> Bool { links.contains { $0.id == link } }
+
+    /// The peer at the other end of a link; nil until its hello has arrived.
+    public func peer(on link: LinkID) -> ReplicaID? { links.first { $0.id == link }?.peer }
+
+    /// The protocol version on a link, the highest that both sides speak; nil until the peer's hello has arrived.
+    public func version(on link: LinkID) -> UInt8? { links.first { $0.id == link }?.established?.version }
+
+    /// When `tick` is due; nil if nothing is pending.
+    @inline(__always) public var wake: Instant? { (due ?? nextDue()).at }
+
+    private func nextDue() -> Due {
+        var due: Instant?
+        let linked = Set(links.compactMap(\.peer))
+        for target in targets where target.dialled == nil && !linked.contains(target.replica) {
+            due = min(due ?? target.nextDial, target.nextDial)
+        }
+        for link in links where link.peer == nil {
+            let limit = link.openedAt.advanced(milliseconds: profile.dialIntervalMs * Self.helloPatience)
+            due = min(due ?? limit, limit)
+        }
+        return Due(at: due)
+    }
+
+    /// A member's state or address has changed. `isProven` says whether it has answered at its address.
+    public mutating func changed(
+        _ member: Member, isProven: Bool = true, now: Instant, into effects: inout [Effect]
+    ) {
+        guard member.replica != me, !isLeaving else { return }
+        let at = targets.firstIndex { $0.replica == member.replica }
+        // The peer would refuse the link. Its entries arrive through other members.
+        guard member.isPresent, protocols.overlaps(member.protocols) else {
+            if let at { targets.remove(at: at) }
+            // A member that left closes its links itself, when its peers have read its last entries.
+            if member.state == .dead, let link = link(to: member.replica) { close(link, now: now, into: &effects) }
+            return
+        }
+        if let at {
+            targets[at].address = member.gossip
+        } else if isFull {
+            // A visit on its way is the first attempt.
+            let isVisited = visits.contains { $0.address == member.gossip }
+            let delay = me < member.replica && !isVisited ? 0 : profile.dialIntervalMs
+            targets.append(
+                Target(
+                    replica: member.replica, address: member.gossip, nextDial: now.advanced(milliseconds: delay),
+                    isProven: isProven))
+            targets.sort { $0.replica < $1.replica }
+        }
+    }
+
+    /// Dials an address once, to find out why a seed does not answer, or who speaks from there. An address that said no hello
+    /// is dialled again only after `Profile.visitIntervalMs`, or after a dial interval if it `isExpected`.
+    public mutating func visit(
+        _ address: Address, isSeed: Bool, isExpected: Bool = false, now: Instant, into effects: inout [Effect]
+    ) {
+        visits.removeAll {
+            now.milliseconds(since: $0.at)
+                >= (isExpected && $0.address == address ? profile.dialIntervalMs : profile.visitIntervalMs)
+        }
+        // A seed that was looked for in vain may have started since.
+        guard !isLeaving, visits.count < Self.maximumVisits,
+            !visits.contains(where: { $0.address == address && $0.isSeed == isSeed }),
+            !links.contains(where: { $0.dialled == address || $0.established?.address == address }),
+            !targets.contains(where: { $0.address == address && link(to: $0.replica) != nil })
+        else { return }
+        visits.append(Visit(address: address, isSeed: isSeed, at: now))
+        effects.append(.dial(address))
+    }
+
+    /// A seed cannot be joined. Says so once in a while.
+    private mutating func complain(_ seed: Address, _ why: String, now: Instant, into effects: inout [Effect]) {
+        guard visits.contains(where: { $0.address == seed && $0.isSeed }) else { return }
+        let isNews = seedComplaints.isDue(seed, now: now)
+        effects.append(.log(isNews ? .warning : .debug, "cannot join at \(seed), and keeps trying: \(why)"))
+    }
+
+    /// A peer has answered at its address.
+    public mutating func prove(_ replica: ReplicaID, now: Instant) {
+        guard let at = targets.firstIndex(where: { $0.replica == replica }), !targets[at].isProven else { return }
+        targets[at].isProven = true
+        targets[at].nextDial = min(targets[at].nextDial, now.advanced(milliseconds: delay(of: targets[at])))
+    }
+
+    /// This node leaves: it opens no new links.
+    public mutating func leave() {
+        isLeaving = true
+        targets = []
+    }
+
+    /// A TCP connection is open. Sends the hello of this node.
+    public mutating func opened(
+        _ id: LinkID, dialled: Address?, greeting: Greeting, log: borrowing ReplicatedLog, now: Instant,
+        into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard !isLeaving, links.count(where: { $0.peer == nil }) < Self.maximumStrangers else {
+            refused += 1
+            if let dialled { backOff(now: now) { $0.dialled == dialled } }
+            effects.append(.hangUp(id))
+            return
+        }
+        serial += 1
+        var hello = Hello(cluster: cluster, greeting: greeting, log: log)
+        hello.serial = serial
+        let start = Frame.begin(.hello, into: &out)
+        hello.encode(into: &out)
+        effects.append(.write(id, Frame.end(start, into: &out)))
+        links.append(Link(id: id, dialled: dialled, openedAt: now, sent: hello))
+    }
+
+    /// A dial has failed.
+    public mutating func dialFailed(
+        _ address: Address, isRefused: Bool = false, now: Instant, into effects: inout [Effect]
+    ) {
+        giveUpNeighbours { $0.dialled == address }
+        backOff(now: now) { $0.dialled == address }
+        let why =
+            isRefused
+            ? "it has none of this node's keys; give this one the cluster's key (HYPHA_KEY or --key-file)"
+            : "no node listens there; start it, or correct --join"
+        complain(address, why, now: now, into: &effects)
+    }
+
+    /// A connection is closed, by either side.
+    public mutating func closed(_ id: LinkID, now: Instant, into effects: inout [Effect]) {
+        guard let at = links.firstIndex(where: { $0.id == id }) else { return }
+        let link = links.remove(at: at)
+        if let peer = link.peer {
+            effects.append(.down(id, peer))
+        } else if let dialled = link.dialled, case .awaitingHello = link.handshake {
+            let why =
+                "it says no hello; either its cluster has a key, which this node needs, too (HYPHA_KEY or --key-file), or this is "
+                + "the port for clients, and --join takes that for peers (--gossip)"
+            complain(dialled, why, now: now, into: &effects)
+        }
+        let isMeant = { (target: Target) in
+            target.replica == link.peer || (target.dialled != nil && target.dialled == link.dialled)
+        }
+        giveUpNeighbours(isMeant)
+        backOff(now: now, isMeant)
+    }
+
+    /// Postpones the next dial of some peers. The peer with the lower id dials first again, and both wait a little, so
+    /// that a peer that refuses links is not flooded.
+    private mutating func backOff(now: Instant, _ matches: (Target) -> Bool) {
+        for i in targets.indices where matches(targets[i]) {
+            targets[i].dialled = nil
+            let delayMs = targets[i].isProven ? delay(of: targets[i]) : profile.visitIntervalMs
+            targets[i].nextDial = now.advanced(milliseconds: delayMs + jitter())
+        }
+    }
+
+    private func delay(of target: Target) -> UInt64 {
+        me < target.replica ? profile.dialIntervalMs / 4 : profile.dialIntervalMs
+    }
+
+    /// The hello of a peer has arrived.
+    public mutating func greeted(
+        _ id: LinkID, _ hello: Hello, now: Instant, into effects: inout [Effect]
+    ) {
+        guard let at = links.firstIndex(where: { $0.id == id }), links[at].peer == nil else { return }
+        links[at].handshake = .greeted
+        if let address = links[at].dialled { visits.removeAll { $0.address == address } }
+        let peer = hello.member.replica
+        guard hello.cluster == cluster else {
+            let address = links[at].dialled ?? hello.member.gossip
+            return refuse(
+                id,
+                "\(address) belongs to cluster \"\(hello.cluster)\", this node to \"\(cluster)\"; give both the same "
+                    + "--cluster, or correct --join", complaints.isDue(peer, now: now) ? .warning : .debug, now: now,
+                into: &effects)
+        }
+        guard let version = protocols.highestCommon(with: hello.protocols) else {
+            incompatible += 1
+            let isNews = complaints.isDue(peer, now: now)
+            return refuse(
+                id, "\(peer) speaks protocol \(hello.protocols), this node \(protocols); upgrade the older one",
+                isNews ? .warning : .debug, now: now, into: &effects)
+        }
+        guard peer != me else {
+            // The seeds may include this node itself. Another nonce means a copied data directory.
+            if let address = links[at].dialled {
+                targets.removeAll { $0.address == address }
+                effects.append(.own(address))
+            }
+            if hello.member.nonce != links[at].sent.member.nonce { effects.append(.clone(hello)) }
+            return close(id, now: now, into: &effects)
+        }
+        let dialler = links[at].dialled != nil ? me : peer
+        let other = Peer(
+            replica: peer, address: hello.member.gossip, version: version, nonce: hello.member.nonce,
+            serial: dialler == me ? links[at].sent.serial : hello.serial)
+        let old = links.first { $0.peer == peer }
+        if let old, let known = old.established {
+            let isFresh = now.milliseconds(since: old.openedAt) < profile.dialIntervalMs * 2
+            let oldDialler = old.dialled != nil ? me : peer
+            // Both ends must choose alike, although the links may come up in another order there.
+            let staysOld =
+                dialler == oldDialler
+                ? known.nonce == other.nonce && known.serial > other.serial : oldDialler == min(me, peer)
+            if isFresh, staysOld { return close(id, now: now, into: &effects) }
+        }
+        // The new link is established first, so that closing the old one does not count as losing the peer.
+        links[at].handshake = .established(other)
+        if let old { close(old.id, now: now, into: &effects) }
+        guard let new = links.firstIndex(where: { $0.id == id }) else { return }
+        let dialled = links[new].dialled
+        for i in targets.indices where targets[i].replica == peer || (dialled != nil && targets[i].dialled == dialled) {
+            targets[i].dialled = nil
+            targets[i].isProven = true
+        }
+        effects.append(.up(id, hello, sent: links[new].sent))
+    }
+
+    /// Dials peers without a link, and closes connections without a hello.
+    public mutating func tick(now: Instant, into effects: inout [Effect]) {
+        let next = due ?? nextDue()
+        due = next
+        guard let at = next.at, at <= now else { return }
+        for i in targets.indices
+        where targets[i].dialled == nil && targets[i].nextDial <= now && link(to: targets[i].replica) == nil {
+            targets[i].dialled = targets[i].address
+            effects.append(.dial(targets[i].address))
+        }
+        for link in links
+        where link.peer == nil
+            && now.milliseconds(since: link.openedAt) >= profile.dialIntervalMs * Self.helloPatience
+        {
+            refuse(link.id, "it did not say hello", link.dialled == nil ? .warning : .debug, now: now, into: &effects)
+        }
+    }
+
+    private mutating func refuse(
+        _ id: LinkID, _ why: String, _ severity: Severity = .warning, now: Instant, into effects: inout [Effect]
+    ) {
+        refused += 1
+        effects.append(.log(severity, "link \(id.rawValue) refused: \(why)"))
+        close(id, now: now, into: &effects)
+    }
+
+    mutating func close(_ id: LinkID, now: Instant, into effects: inout [Effect]) {
+        closed(id, now: now, into: &effects)
+        effects.append(.hangUp(id))
+    }
+
+    private mutating func jitter() -> UInt64 { dice.below(max(1, profile.dialIntervalMs / 4)) }
+}
+
+extension Mesh {
+    /// Traps if the links or targets contradict each other (`Cluster.checkInvariants`).
+    func checkInvariants() {
+        var peers = Set<ReplicaID>(minimumCapacity: links.count)
+        for link in links {
+            switch link.handshake {
+            case .awaitingHello: break
+            case .greeted: preconditionFailure("link \(link.id.rawValue) is neither accepted nor refused")
+            case .established(let peer):
+                let isFirst = peers.insert(peer.replica).inserted
+                precondition(isFirst, "link \(link.id.rawValue) is the second one to \(peer.replica)")
+                precondition(peer.replica != me, "link \(link.id.rawValue) leads to this node, \(me)")
+            }
+        }
+        let strangers = links.count - peers.count
+        precondition(strangers <= Self.maximumStrangers, "\(strangers) connections without a hello")
+        precondition(visits.count <= Self.maximumVisits, "\(visits.count) visits")
+        precondition(!isLeaving || targets.isEmpty, "a leaving node has \(targets.count) targets")
+        var previous: ReplicaID?
+        for target in targets {
+            if let previous { precondition(previous < target.replica, "target \(target.replica) follows \(previous)") }
+            previous = target.replica
+            precondition(
+                isFull == (target.purpose == .nothing),
+                "target \(target.replica) has the purpose \(target.purpose) in a \(isFull ? "full" : "partial") mesh")
+        }
+    }
+}

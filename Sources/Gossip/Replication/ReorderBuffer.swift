@@ -1,0 +1,97 @@
+import CRDT
+
+/// Entries that arrived before the entries they depend on. Limited in bytes: entries beyond the limit are dropped and
+/// requested again.
+struct ReorderBuffer: Sendable {
+    /// The limit in bytes, for entries and overhead.
+    let limitBytes: Int
+    /// The memory that one entry takes besides its bytes, roughly.
+    private static let overheadBytes = 128
+
+    private var entries: [Int: [UInt64: [UInt8]]] = [:]
+    /// Per slot, the end of the run of waiting entries right after the log's head, as last found.
+    private var runs: [Int: UInt64] = [:]
+    /// Bytes of the waiting entries, with overhead.
+    private(set) var heldBytes = 0
+    /// Entries dropped because of the limit.
+    private(set) var dropped = 0
+
+    /// An empty buffer with this limit.
+    init(limitBytes: Int) { self.limitBytes = limitBytes }
+
+    /// Whether no entry waits.
+    var isEmpty: Bool { entries.isEmpty }
+
+    /// The slots with waiting entries, in order.
+    var slots: [Int] { entries.keys.sorted() }
+
+    /// Keeps the entries of one request, which lie in `frame`. If there is no room for all of them, keeps none.
+    mutating func keep(slot: Int, _ request: [ReceivedEntry], of frame: RawSpan) {
+        let missing = request.filter { entries[slot]?[$0.sequence] == nil }
+        let bytes = missing.reduce(0) { $0 + $1.range.count + Self.overheadBytes }
+        guard heldBytes + bytes <= limitBytes else {
+            dropped += missing.count
+            return
+        }
+        heldBytes += bytes
+        for entry in missing {
+            entries[slot, default: [:]][entry.sequence] = frame.extracting(entry.range).withUnsafeBytes { Array($0) }
+        }
+    }
+
+    /// The waiting entry with this number.
+    func entry(slot: Int, sequence: UInt64) -> [UInt8]? { entries[slot]?[sequence] }
+
+    /// The numbers of the waiting entries that make up the request right behind `head`. Empty if its first entry does
+    /// not wait here.
+    func request(slot: Int, after head: UInt64) -> Range<UInt64> {
+        guard let waiting = entries[slot], waiting[head + 1] != nil else { return head + 1..<head + 1 }
+        var end = head + 2
+        while let entry = waiting[end], LogEntry.joinsPrevious(entry.span.bytes) { end += 1 }
+        return head + 1..<end
+    }
+
+    /// The last number of the run of waiting entries right after `sequence`; `sequence` itself if there is none.
+    mutating func contiguous(slot: Int, after sequence: UInt64) -> UInt64 {
+        guard let waiting = entries[slot] else { return sequence }
+        // Entries leave only when they are applied, so the search can start at the end of the last run.
+        var last = max(sequence, runs[slot] ?? 0)
+        while waiting[last + 1] != nil { last += 1 }
+        runs[slot] = last
+        return last
+    }
+
+    /// Removes one entry after it was applied, whether from here or from a frame.
+    mutating func remove(slot: Int, sequence: UInt64) {
+        guard let bytes = entries[slot]?.removeValue(forKey: sequence) else { return }
+        heldBytes -= bytes.count + Self.overheadBytes
+        if entries[slot]?.isEmpty ?? false {
+            entries[slot] = nil
+            runs[slot] = nil
+        }
+    }
+
+    /// Removes a slot's entries up to a number, because a snapshot holds them.
+    mutating func remove(slot: Int, through sequence: UInt64) {
+        for number in (entries[slot] ?? [:]).keys where number <= sequence { remove(slot: slot, sequence: number) }
+    }
+
+    /// Removes all entries of a slot, because another log uses it now.
+    mutating func forget(slot: Int) { remove(slot: slot, through: .max) }
+
+    /// Traps if the byte count or the runs contradict the entries (`Cluster.checkInvariants`).
+    func checkInvariants(slotCount: Int) {
+        var count = 0
+        for (slot, waiting) in entries {
+            precondition(
+                slot < slotCount && !waiting.isEmpty, "\(waiting.count) entries wait in slot \(slot) of \(slotCount)")
+            count += waiting.count
+        }
+        precondition(
+            heldBytes >= count * Self.overheadBytes && heldBytes <= limitBytes && (count > 0 || heldBytes == 0),
+            "\(count) waiting entries take \(heldBytes) of \(limitBytes) bytes")
+        for (slot, last) in runs {
+            precondition(entries[slot] != nil, "the empty slot \(slot) has a run up to \(last)")
+        }
+    }
+}

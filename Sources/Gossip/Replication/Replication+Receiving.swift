@@ -1,0 +1,169 @@
+import CRDT
+
+/// An entry in a frame from a peer.
+struct ReceivedEntry: Sendable {
+    let sequence: UInt64
+    /// The range of the entry in the frame.
+    let range: Range<Int>
+    let header: LogEntry
+}
+
+/// Applies entries of peers, each request as a whole, and keeps entries that arrive too early.
+///
+/// The entries of a request lie in one frame, and bit 7 of their first bytes marks them. A node applies all of them, or
+/// lets all of them wait. So the vector of every node ends between two requests, and a repair begins with a whole one.
+/// A faulty peer may still cut a request in two. Then each part counts as a request, because the rest may never arrive.
+extension Replication {
+    mutating func receiveEntries(
+        _ cursor: inout ByteCursor, _ bytes: RawSpan, on i: Int, now: Instant, into effects: inout [Effect]
+    ) throws(DecodeError) {
+        var reader = EntryReader()
+        noteProgress(links[i].id, now: now)
+        var request = received
+        received = []
+        defer {
+            request.removeAll(keepingCapacity: true)
+            received = request
+        }
+        while let first = try reader.next(&cursor, bytes) {
+            let head = log.head(of: first.replica)
+            request.removeAll(keepingCapacity: true)
+            var entry = first
+            while true {
+                if entry.sequence > head {
+                    let header = try LogEntry(bytes.extracting(entry.range))
+                    if header.kind == .survey {
+                        let name = VersionVector.Entry(replica: entry.replica, sequence: entry.sequence)
+                        survey.arrived(name, over: links[i].id)
+                    }
+                    request.append(ReceivedEntry(sequence: entry.sequence, range: entry.range, header: header))
+                } else {
+                    counters.duplicates += 1
+                    if let slot = log.knownSlot(of: entry.replica) { noteDuplicate(slot, from: i) }
+                }
+                guard reader.isInRequest(cursor, bytes), let next = try reader.next(&cursor, bytes) else { break }
+                entry = next
+            }
+            if isRelaying { links[i].vector.advance(entry.replica, to: entry.sequence) }
+            // The sender's state may include the effects of a lost entry, so only a snapshot brings its placeholder.
+            guard let first = request.first, first.header.kind != .lost else { continue }
+            let slot = try slot(ofPeers: entry.replica)
+            // Only a clone of this process can have written more of its log.
+            guard slot != log.mine else { return fork(slot, seenAt: i, into: &effects) }
+            var canApply = first.sequence == head + 1 && !isMerging
+            for entry in request where canApply { canApply = hasCauses(entry.header, bytes.extracting(entry.range)) }
+            if canApply {
+                for entry in request {
+                    append(slot: slot, sequence: entry.sequence, entry.header, entry: bytes.extracting(entry.range))
+                }
+                if !reorderBuffer.isEmpty { drainReorderBuffer() }
+            } else {
+                counters.waited += request.count
+                if isRelaying, reorderBuffer.entry(slot: slot, sequence: first.sequence) != nil {
+                    noteDuplicate(slot, from: i)
+                }
+                reorderBuffer.keep(slot: slot, request, of: bytes)
+            }
+        }
+    }
+
+    /// The slot of a log that a peer names. Throws if there are more logs than a vector can name. Retired logs do
+    /// not count.
+    mutating func slot(ofPeers replica: ReplicaID) throws(DecodeError) -> Int {
+        if let slot = log.knownSlot(of: replica) { return slot }
+        guard log.logCount < VersionVector.maximumEntries + log.retirements.logCount - log.ended.count else {
+            throw .tooLong(limit: VersionVector.maximumEntries)
+        }
+        let slot = log.slot(of: replica)
+        // Another log may have used the slot before.
+        reorderBuffer.forget(slot: slot)
+        for i in links.indices {
+            if case .repairing(var next) = links[i].phase, slot < next.count {
+                next[slot] = log.floor(of: slot)
+                links[i].phase = .repairing(next: next)
+            }
+            links[i].lazy.remove(slot)
+        }
+        return slot
+    }
+
+    @discardableResult mutating func append(slot: Int, sequence: UInt64, _ header: LogEntry, entry: RawSpan) -> Int {
+        let position = log.append(slot: slot, time: header.time, entry: entry)
+        counters.applied += 1
+        isReportDue = true
+        if !reorderBuffer.isEmpty { reorderBuffer.remove(slot: slot, sequence: sequence) }
+        interpret(header.kind, entry.extracting(header.body), at: position)
+        if !log.covered.isEmpty { log.repairHash(slot) }
+        return position
+    }
+
+    /// Applies an entry that was just appended, if it is about the logs themselves.
+    mutating func interpret(_ kind: EntryKind, _ body: RawSpan, at position: Int) {
+        let record = log.record(at: position)
+        if kind != .survey { survey.lastWrite = max(survey.lastWrite, record.time) }
+        guard kind == .survey || kind == .retirement || kind == .writer || kind == .lost else { return }
+        let name = VersionVector.Entry(replica: log.replica(in: Int(record.slot)), sequence: record.sequence)
+        do throws(DecodeError) {
+            switch kind {
+            case .survey: noteSurvey(body, by: name)
+            case .retirement:
+                log.retire(try Retirement(body, by: name))
+                counters.retirements += 1
+            case .lost:
+                log.noteHole(in: Int(record.slot), at: record.sequence)
+                counters.lost += 1
+            default: try log.noteWriter(body, of: name.replica, from: record.time)
+            }
+        } catch {
+            counters.malformed += 1
+        }
+    }
+
+    /// Whether this node has read all entries that an entry depends on, apart from those of its own log.
+    func hasCauses(_ header: LogEntry, _ entry: RawSpan) -> Bool {
+        var cursor = ByteCursor(header.dependencies)
+        for _ in 0..<header.dependencyCount {
+            guard let replica = try? cursor.replica(entry), let sequence = try? cursor.varint(entry),
+                log.hasRead(replica, sequence)
+            else { return false }
+        }
+        return true
+    }
+
+    /// Applies all waiting requests that can be applied by now.
+    mutating func drainReorderBuffer() {
+        var moved = !reorderBuffer.isEmpty && !isMerging
+        while moved {
+            moved = false
+            for slot in reorderBuffer.slots {
+                while applyWaitingRequest(slot) { moved = true }
+            }
+        }
+    }
+
+    /// Applies the next request of a log if all of it waits here and can be applied. Returns whether it did.
+    private mutating func applyWaitingRequest(_ slot: Int) -> Bool {
+        guard log.replica(in: slot).rawValue != 0 else {
+            // The log was retired and has lost its slot. If the entries are still missing, a repair brings them again.
+            reorderBuffer.forget(slot: slot)
+            return false
+        }
+        let first = log.head(of: slot) + 1
+        var end = first
+        while let entry = reorderBuffer.entry(slot: slot, sequence: end),
+            end == first || LogEntry.joinsPrevious(entry.span.bytes)
+        {
+            guard let header = try? LogEntry(entry.span.bytes), hasCauses(header, entry.span.bytes) else {
+                return false
+            }
+            end += 1
+        }
+        for sequence in first..<end {
+            guard let entry = reorderBuffer.entry(slot: slot, sequence: sequence),
+                let header = try? LogEntry(entry.span.bytes)
+            else { return false }
+            append(slot: slot, sequence: sequence, header, entry: entry.span.bytes)
+        }
+        return end > first
+    }
+}

@@ -1,0 +1,92 @@
+import CRDT
+
+/// Limits for the snapshots that this node sends. The engine makes the chunks; this module paces and ends them.
+enum OutgoingSnapshot {
+    /// The next chunk waits while the transport holds more unsent bytes than this.
+    static let unsentLimitBytes = 1 << 20
+    /// Snapshots sent at once. Further peers wait, or ask another node.
+    static let maximum = 2
+}
+
+/// Sends a snapshot to a peer that lacks entries which the logs have dropped: the state and the entries still held
+/// in chunks, then the heads of the logs. New entries are pushed meanwhile, and wait at the peer.
+extension Replication {
+    mutating func beginSnapshot(
+        _ i: Int, for theirs: VersionVector, now: Instant, into effects: inout [Effect]
+    ) {
+        links[i].phase = .awaitingSnapshot(base: theirs)
+        if canActivateSnapshot { activateSnapshot(i, now: now, into: &effects) }
+    }
+
+    /// Whether another snapshot can begin. A node that is merging a snapshot sends none, because its state is
+    /// incomplete.
+    private var canActivateSnapshot: Bool {
+        !isMerging && links.indices.count(where: { links[$0].phase.isSnapshotting }) < OutgoingSnapshot.maximum
+    }
+
+    private mutating func activateSnapshot(_ i: Int, now: Instant, into effects: inout [Effect]) {
+        guard case .awaitingSnapshot(let base) = links[i].phase else { return }
+        counters.snapshots += 1
+        links[i].phase = .snapshotting(base: base, nextChunk: now)
+        effects.append(.log(.info, "sending a snapshot to peer \(links[i].peer)"))
+        effects.append(.snapshotBegins(links[i].id))
+    }
+
+    /// Asks for the next chunk if the link and the pace allow it.
+    mutating func advanceSnapshot(_ i: Int, now: Instant, into effects: inout [Effect]) {
+        guard case .snapshotting(_, let next) = links[i].phase, next <= now,
+            links[i].unsentBytes < OutgoingSnapshot.unsentLimitBytes
+        else { return }
+        effects.append(.chunkDue(links[i].id))
+    }
+
+    /// Sends a frame about the state of the engine: a chunk of a snapshot, or a part of a comparison.
+    public mutating func send(
+        _ type: Frame.FrameType, on id: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8],
+        _ body: (inout [UInt8]) -> Void
+    ) {
+        guard let i = index(of: id) else { return }
+        let start = Frame.begin(type, into: &out)
+        body(&out)
+        let bytes = out.count - start
+        finish(start, i, into: &effects, &out)
+        guard case .snapshotting(let base, _) = links[i].phase else { return }
+        let pauseMs = UInt64(max(1, bytes / max(1, settings.snapshotBytesPerMs)))
+        links[i].phase = .snapshotting(base: base, nextChunk: now.advanced(milliseconds: pauseMs))
+    }
+
+    /// Ends a snapshot after its last chunk.
+    mutating func finishSnapshot(_ id: LinkID, _ heads: Heads, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard let i = index(of: id), links[i].phase.needsSnapshot else { return }
+        let start = Frame.begin(.heads, into: &out)
+        heads.encode(into: &out)
+        finish(start, i, into: &effects, &out)
+        endSnapshot(i, into: &effects)
+    }
+
+    mutating func endSnapshot(_ i: Int, into effects: inout [Effect]) {
+        let wasActive = links[i].phase.isSnapshotting
+        links[i].phase = .streaming
+        if wasActive { effects.append(.snapshotEnded(links[i].id)) }
+    }
+
+    /// Begins waiting snapshots as others end.
+    mutating func startWaitingSnapshots(now: Instant, into effects: inout [Effect]) {
+        while let i = links.indices.first(where: { links[$0].phase.isAwaitingSnapshot }), canActivateSnapshot {
+            activateSnapshot(i, now: now, into: &effects)
+        }
+    }
+
+    /// Ends the merge of a snapshot: applies the entries that have waited, and compares states with all peers again.
+    mutating func endMerge(_ clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        isMerging = false
+        drainReorderBuffer()
+        relayNews(into: &effects, &out)
+        reportToAskers(clock, into: &effects, &out)
+        startWaitingSnapshots(now: now, into: &effects)
+        for i in links.indices {
+            links[i].mustCompare = true
+            noteAhead(i, now: now)
+        }
+    }
+}

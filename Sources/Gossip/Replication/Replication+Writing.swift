@@ -1,0 +1,91 @@
+import CRDT
+
+/// Writes the entries of this node, and pushes them to the linked peers.
+extension Replication {
+    /// Writes an entry of this node's log. Sends it to all linked peers, unless a request is open.
+    public mutating func write(
+        _ kind: EntryKind, time: UInt64, body: RawSpan, by: String = "", into effects: inout [Effect],
+        _ out: inout [UInt8]
+    ) -> Int {
+        let position = log.write(kind, joinsPrevious: hasWrittenInRequest, time: time, body: body, by: by)
+        if kind != .survey { survey.lastWrite = time }
+        isReportDue = true
+        if openRequests > 0 {
+            hasWrittenInRequest = true
+        } else {
+            for i in links.indices { push(i, into: &effects, &out) }
+        }
+        return position
+    }
+
+    /// Writes an entry about the logs themselves. It is sent with the next entry or the next `push`.
+    mutating func write(own kind: EntryKind, time: UInt64, body: [UInt8]) {
+        let position = log.write(kind, time: time, body: body.span.bytes)
+        isReportDue = true
+        interpret(kind, body.span.bytes, at: position)
+    }
+
+    /// Lets this node write a new log from now on.
+    mutating func beginLog(_ replica: ReplicaID) {
+        log.beginLog(replica)
+        for i in links.indices { links[i].pushed = 0 }
+    }
+
+    /// Begins a request, or a part of one that is open.
+    mutating func beginRequest() { openRequests += 1 }
+
+    /// Ends a request. Sends its entries if it is the outermost one. Returns whether anything came of it.
+    mutating func endRequest(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) -> Bool {
+        guard openRequests > 0 else { return false }
+        openRequests -= 1
+        guard openRequests == 0 else { return false }
+        let hasWritten = exchange(&hasWrittenInRequest, with: false)
+        guard burst == nil else { return false }
+        for i in links.indices where hasWritten || links[i].phase.isRepairing {
+            sendNews(i, now: now, into: &effects, &out)
+        }
+        return hasWritten || !effects.isEmpty
+    }
+
+    /// Requests whose entries are sent together.
+    struct Burst: Sendable {
+        /// The retention applies again once the logs hold this many bytes: 1 MiB more than when the burst began.
+        let mostHeldBytes: Int
+    }
+
+    mutating func beginBurst() { burst = Burst(mostHeldBytes: log.heldBytes + 1 << 20) }
+
+    /// Whether the retention waits, so that a short log keeps the entries of a burst until they are sent.
+    var postponesRetention: Bool { burst.map { log.heldBytes < $0.mostHeldBytes } ?? false }
+
+    /// Sends the entries of all requests of a burst.
+    mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        burst = nil
+        for i in links.indices { sendNews(i, now: now, into: &effects, &out) }
+    }
+
+    private mutating func sendNews(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        continueRepair(i, now: now, into: &effects, &out)
+        push(i, into: &effects, &out)
+    }
+
+    mutating func push(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
+        if isRelaying { return relay(i, into: &effects, &out) }
+        let head = log.head(of: log.mine)
+        guard openRequests == 0, !links[i].phase.isRepairing,
+            links[i].pushed < head, links[i].unsentBytes < Self.unsentLimitBytes
+        else { return }
+        if links[i].pushed + 1 < log.floor(of: log.mine) {
+            // The log has dropped the next entries for this slow peer. It will ask for them, and get a snapshot.
+            links[i].pushed = head
+            return
+        }
+        let start = Frame.begin(.entries, into: &out)
+        var writer = EntryWriter()
+        while links[i].pushed < head, out.count - start < Self.repairFrameBytes {
+            links[i].pushed = writer.append(requestAt: links[i].pushed + 1, slot: log.mine, of: log, into: &out)
+        }
+        finish(start, i, into: &effects, &out)
+        if links[i].pushed < head { push(i, into: &effects, &out) }
+    }
+}

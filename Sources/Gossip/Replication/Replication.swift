@@ -1,0 +1,607 @@
+import CRDT
+
+/// Moves the logs over the links, and knows what each peer has read.
+///
+/// - **Push.** Each entry of this node is sent to every linked peer at once. In a large cluster, neighbours pass it on
+///   (`relay`).
+/// - **Repair.** Two nodes compare their vectors when a link opens, when one reports more than the other has, and when
+///   probes carry different digests. A node asks one peer at a time for what it lacks, and gets it in that peer's order
+///   of application.
+/// - **Causal delivery.** A node applies an entry after everything that the writer had read. Until then the entry waits
+///   in the reorder buffer.
+/// - **Snapshot.** If a peer lacks entries that were dropped here, it gets a frozen copy of the state with its causal
+///   context, and joins that with its own state.
+/// - **Stability.** Data that every known member has read may be collected.
+///
+/// After each call, the caller reads new entries from `log`, from the previous `log.end` on. docs/internals/replication.md has
+/// diagrams, and docs/reference/limits.md has all bounds.
+public struct Replication: Sendable {
+    /// Something the caller has to do. Ranges point into the byte buffer passed along, unless they are said to point
+    /// into the input's bytes.
+    public enum Effect: Sendable {
+        /// Write one frame to a link.
+        case write(LinkID, Range<Int>)
+        /// Close a link that broke the protocol.
+        case hangUp(LinkID)
+        /// A peer needs the whole state. Freeze it, and send one chunk for each `chunkDue`.
+        case snapshotBegins(LinkID)
+        /// The link can take another chunk.
+        case chunkDue(LinkID)
+        /// The snapshot for this link has ended or was given up.
+        case snapshotEnded(LinkID)
+        /// The heads that end a peer's snapshot have arrived. Entries wait until the caller has merged it and calls
+        /// `endMerge`.
+        indirect case snapshotArrived(LinkID, Heads)
+        /// A repair over this link made no progress for too long. Another peer may be asked.
+        case gaveUp(LinkID)
+        /// This peer's logs equal the logs here, so its state should, too. Compare them.
+        case compare(LinkID)
+        /// Write a survey that says this, for these members.
+        case survey(Survey.Result, [ReplicaID])
+        /// Write an entry that says that this log has ended at this number.
+        case retire(ReplicaID, last: UInt64)
+        /// This log was found to be forked. If it is this node's own, the node must begin another one.
+        case forked(ReplicaID)
+        /// One line for the log.
+        case log(Severity, String)
+    }
+
+    /// Counts since the start, for metrics.
+    public struct Counters: Sendable {
+        /// Entries of peers applied.
+        public var applied = 0
+        /// Entries that arrived again.
+        public var duplicates = 0
+        /// Entries that had to wait for others.
+        public var waited = 0
+        /// Repairs requested.
+        public var repairs = 0
+        /// Frames refused.
+        public var badFrames = 0
+        /// Snapshots sent, complete or not.
+        public var snapshots = 0
+        /// Snapshots received to their end.
+        public var adoptions = 0
+        /// Forked logs found.
+        public var forks = 0
+        /// Entries that are lost here for good.
+        public var lost = 0
+        /// Logs retired.
+        public var retirements = 0
+        /// Malformed retirements.
+        public var malformed = 0
+        /// Frames of entries ignored because the disk took none.
+        public var unread = 0
+        /// Times that a neighbour was told to send no more of a log.
+        public var pruned = 0
+    }
+
+    /// A peer with an open link. Apart from `phase`, its flags and optionals are independent: each records a pending task
+    /// or a timer, and any of them can be set in any phase.
+    struct Link: Sendable {
+        let id: LinkID
+        let peer: ReplicaID
+        /// How far the peer has read, by its reports.
+        var vector: VersionVector
+        /// The last own entry that was sent, or that a repair will send.
+        var pushed: UInt64
+        /// Whether new entries of all logs go over this link (`relay`), up to which position they have, and the logs of which
+        /// none do.
+        var isNeighbour = false
+        var relayed = 0
+        var lazy = SlotSet()
+        /// The vector that this node last reported to the peer.
+        var reported: VersionVector
+        /// Bytes that the transport has not sent yet.
+        var unsentBytes = 0
+        var phase = LinkPhase.streaming
+        /// What the peer had read and this node had not, and since when.
+        var ahead: (vector: VersionVector, since: Instant)?
+        /// Since when the peer's probes carry another digest.
+        var differsSince: Instant?
+        /// The digest for which the two states were last compared.
+        var compared: UInt64 = 0
+        /// Entries for which the peer wants a report at once.
+        var asked = VersionVector()
+        /// When the unanswered poll was sent, and when the last answered one was (`poll`).
+        var openPoll: Instant?
+        var answeredPoll: Instant?
+        /// This node has merged a state since the last comparison.
+        var mustCompare = false
+        /// When to ask the peer for its whole state; nil if entries are enough.
+        var stateDue: Instant?
+        var wasAskedForHoles = false
+        let hello: Hello
+
+        init(id: LinkID, peer: ReplicaID, hello: Hello, sent: Hello, relayed: Int) {
+            self.id = id
+            self.relayed = relayed
+            self.peer = peer
+            self.hello = hello
+            vector = hello.vector
+            pushed = sent.head
+            reported = sent.vector
+        }
+
+        /// Whether nothing is pending for this link. Checked for every link at every input, so it must not copy large
+        /// fields.
+        var isQuiet: Bool {
+            guard case .none = ahead, !phase.needsSnapshot else { return false }
+            return stateDue == nil
+        }
+        /// Whether the peer wants reports at once.
+        var isAsked: Bool { !asked.entries.isEmpty }
+    }
+
+    /// Entries are sent while the transport holds fewer unsent bytes than this.
+    static let unsentLimitBytes = 4 << 20
+    /// The size of a frame of entries, about. Small frames let new entries through during a repair.
+    static let repairFrameBytes = 128 << 10
+    /// Chores are done once in a probe interval, and one interval later for each so many members.
+    private static let membersPerPause = 256
+    /// A repair is given up after so many repair delays without progress, and another peer is asked.
+    static let repairPatience: UInt64 = 5
+    /// The same once a snapshot has begun to arrive, because giving it up wastes all of it.
+    static let snapshotPatience: UInt64 = 30
+
+    /// This node's id as a member. Its log has the same id in its first start only.
+    var node: ReplicaID
+    /// The logs of all nodes.
+    public internal(set) var log: ReplicatedLog
+    /// Counts since the start.
+    public internal(set) var counters = Counters()
+    let profile: Profile
+    let settings: Settings
+    var links: [Link] = []
+    var reorderBuffer: ReorderBuffer
+    var stability: Stability
+    /// Whether entries of peers are read. Not while the disk takes none; they are requested again later.
+    public var isReading = true
+    /// Whether the caller is merging a state. Entries and snapshots for peers wait meanwhile.
+    public internal(set) var isMerging = false
+    /// Per slot, since when its waiting entries depend on entries that no known node has.
+    var orphanedSince: [Int: Instant] = [:]
+    /// Waiting entries are dropped after so many repair delays. Before that, the missing ones may still turn up in a
+    /// retired log, which no vector names.
+    static let orphanDelays: UInt64 = 10
+    var incoming = IncomingRepair.idle
+    /// Whether this node passes on entries of others, and up to which position it has.
+    public internal(set) var isRelaying = false
+    var relayed = 0
+    /// Logs of which the sender of the frame at hand need not send entries.
+    var pruned: [ReplicaID] = []
+    /// How far everybody has read, in a large cluster.
+    var survey = Survey()
+    /// Whether some node depends on surveys to learn that.
+    var needsSurveys = false
+    private var nextReport: Instant
+    private var nextChore: Instant
+    var isReportDue = false
+    /// Whether some peer wants reports at once.
+    var hasAskers = false
+    /// The entries that this node waits for.
+    var awaited = Awaited()
+    /// The last reports of durable peers without a link.
+    var lastReported: [ReplicaID: VersionVector] = [:]
+    /// The last reports of all peers without a link.
+    var lastSeen: [ReplicaID: VersionVector] = [:]
+    /// Rises when a peer reports more, and when a link opens or closes.
+    public internal(set) var reportCount: UInt64 = 0
+    /// The number of open requests. They are nested.
+    var openRequests = 0
+    /// Whether the outermost request has written an entry, which the next one joins.
+    var hasWrittenInRequest = false
+    /// Set while own entries wait for the end of a burst.
+    var burst: Burst?
+    /// The entries of the request that is being received. Empty between calls, and kept for its memory.
+    var received: [ReceivedEntry] = []
+    /// The first peer of this start, and how far it had read.
+    private var firstPeer: (id: ReplicaID, vector: VersionVector)?
+    /// Per log, since when its writer is not a known member.
+    var goneSince: [ReplicaID: Instant] = [:]
+
+    /// What replication needs to start.
+    public struct Settings: Sendable {
+        /// Bounds for the entries that are kept.
+        public var retention: ReplicatedLog.Retention
+        /// How far a stamp may be ahead of this node's clock before this node takes a lead, in milliseconds.
+        public var maxSkewMs: UInt64
+        /// The time for which late operations on signals are accepted, in milliseconds.
+        public var operationsMs: UInt64
+        /// The time for which tombstones are kept, in milliseconds.
+        public var tombstonesMs: UInt64
+        /// Of more tombstones than this, those go that are as old as the operations that are folded.
+        public var maximumTombstones = 10_000
+        /// The limit of the reorder buffer, in bytes.
+        public var waitingBytes = 32 << 20
+        /// The highest rate of a snapshot, in bytes per millisecond, so that it does not slow down other traffic.
+        public var snapshotBytesPerMs = 32 << 10
+
+        /// Settings from their parts. The defaults are a skew of 2 s, 10 minutes for operations and 24 hours for
+        /// tombstones.
+        public init(
+            retention: ReplicatedLog.Retention = .init(), maxSkewMs: UInt64 = 2_000, operationsMs: UInt64 = 600_000,
+            tombstonesMs: UInt64 = 24 * 3_600_000
+        ) {
+            self.retention = retention
+            self.maxSkewMs = maxSkewMs
+            self.operationsMs = operationsMs
+            self.tombstonesMs = tombstonesMs
+        }
+    }
+
+    /// Replication of existing logs, by the node that writes `log.me`.
+    public init(log: ReplicatedLog, settings: Settings, profile: Profile, now: Instant) {
+        (self.log, node) = (log, log.me)
+        self.log.stableTime = 0
+        reorderBuffer = ReorderBuffer(limitBytes: settings.waitingBytes)
+        stability = Stability(operationsMs: settings.operationsMs, tombstonesMs: settings.tombstonesMs)
+        self.profile = profile
+        self.settings = settings
+        nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
+        nextChore = now.advanced(milliseconds: profile.probeIntervalMs)
+    }
+
+    /// Bytes in the reorder buffer.
+    public var waitingBytes: Int { reorderBuffer.heldBytes }
+    /// Entries dropped because the reorder buffer was full.
+    public var waitingDropped: Int { reorderBuffer.dropped }
+    /// Whether a linked peer has reported entries that this node has not read.
+    public var isBehindPeer: Bool { links.contains { !log.hasRead($0.vector) } }
+
+    /// Whether this node has read all that its linked peers had when their links opened; nil without a link.
+    public var hasReadHandshakes: Bool? {
+        links.isEmpty ? nil : links.indices.allSatisfy { log.hasRead(links[$0].hello.vector) }
+    }
+
+    /// Whether this node has met a peer, and has not yet read as far as that peer had then.
+    public var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
+
+    /// The link over which this node gets a repair.
+    public var repairLink: LinkID? { incoming.link }
+    /// Whether this node gets a repair.
+    public var isRepairing: Bool { incoming.link != nil }
+    /// The number of retired logs.
+    public var retiredCount: Int { log.retirements.logCount }
+    /// How far a linked peer has read, by its reports; nil without a link.
+    public func vector(of peer: ReplicaID) -> VersionVector? { links.first { $0.peer == peer }?.vector }
+
+    /// The logs that these members may have written to: each one's first log, those in the vector, and the log that a
+    /// linked member has announced.
+    public func logs(of members: [Member]) -> [ReplicaID] {
+        let nodes = Set(members.map(\.replica))
+        return members.map(\.replica) + log.vector.entries.map(\.replica).filter { nodes.contains(log.node(of: $0)) }
+            + links.compactMap { nodes.contains($0.peer) ? $0.hello.ownLog : nil }
+    }
+
+    /// When `tick` is due; nil if nothing is pending.
+    @inline(__always) public var wake: Instant? {
+        var due: Instant? = isReportDue && !links.isEmpty ? nextReport : nil
+        func consider(_ moment: Instant) { due = min(due ?? moment, moment) }
+        if log.end > 0 { consider(nextChore) }
+        if let progress = incoming.progress { consider(progress.advanced(milliseconds: patienceMs)) }
+        for i in links.indices where !links[i].isQuiet {
+            if canAsk, let since = links[i].ahead?.since {
+                consider(since.advanced(milliseconds: profile.repairDelayMs))
+            }
+            if canAsk, let due = links[i].stateDue { consider(due) }
+            if case .snapshotting(_, let next) = links[i].phase,
+                links[i].unsentBytes < OutgoingSnapshot.unsentLimitBytes
+            {
+                consider(next)
+            }
+        }
+        return due
+    }
+
+    // MARK: - Links
+
+    /// The handshake on a link has succeeded. `sent` is the hello that this node sent.
+    public mutating func linkUp(
+        _ id: LinkID, hello: Hello, sent: Hello, clockMs: UInt64, now: Instant, into effects: inout [Effect],
+        _ out: inout [UInt8]
+    ) {
+        links.append(Link(id: id, peer: hello.member.replica, hello: hello, sent: sent, relayed: log.end))
+        links.sort { $0.id < $1.id }
+        if !isRelaying { stability.meet(hello.member.replica) }
+        guard let i = index(of: id) else { return }
+        // This node may have begun another log since its hello, which has the head of the old one.
+        if sent.ownLog != log.me { links[i].pushed = 0 }
+        // A peer without entries may be just as new.
+        if firstPeer == nil || firstPeer?.vector.entries.isEmpty == true && log.end == 0 {
+            firstPeer = (links[i].peer, hello.vector)
+        }
+        lastReported[links[i].peer] = nil
+        reportCount &+= 1
+        checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
+        claim(links[i].peer, hello.vector, time: believable(hello.lastTime, clockMs: clockMs))
+        push(i, into: &effects, &out)
+        askAgain(i, into: &effects, &out)
+        if canAsk, lacks(hello.vector) { want(i, now: now, into: &effects, &out) }
+        noteAhead(i, now: now)
+    }
+
+    /// Whether this node can ask a peer for a repair now.
+    var canAsk: Bool { !isRepairing && isReading && !isMerging }
+
+    /// Whether all linked peers have read all entries of this node.
+    public var isReadByAll: Bool {
+        let own = VersionVector(
+            log.vector.entries.reduce(into: [:]) {
+                if log.node(of: $1.replica) == node { $0[$1.replica] = $1.sequence }
+            })
+        return links.allSatisfy { log.covers($0.vector, own) }
+    }
+
+    /// Asks every linked peer how far it has read.
+    public mutating func askAll(clock: StampFloor, into effects: inout [Effect], _ out: inout [UInt8]) {
+        for i in links.indices { sendReport(i, whole: true, clock, into: &effects, &out) }
+    }
+
+    /// A link is closed.
+    public mutating func linkDown(_ id: LinkID, into effects: inout [Effect]) {
+        if let i = index(of: id) {
+            if links[i].phase.needsSnapshot { endSnapshot(i, into: &effects) }
+            keepLastReport(i)
+        }
+        links.removeAll { $0.id == id }
+        if incoming.link == id { incoming = .idle }
+    }
+
+    /// The transport has sent all bytes written to a link.
+    public mutating func linkDrained(
+        _ id: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard let i = index(of: id) else { return }
+        links[i].unsentBytes = 0
+        advanceSnapshot(i, now: now, into: &effects)
+        if links[i].phase.isRepairing {
+            continueRepair(i, now: now, into: &effects, &out)
+        } else {
+            push(i, into: &effects, &out)
+        }
+    }
+
+    /// A probe has brought the digest and the wall clock of a peer.
+    public mutating func receiveDigest(
+        digest: UInt64, clockMs theirs: UInt64, of peer: ReplicaID, clock: StampFloor, now: Instant,
+        into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard let i = links.indices.first(where: { links[$0].peer == peer }) else { return }
+        guard digest != log.digest else {
+            links[i].differsSince = nil
+            let time = StampFloor(last: 0, clockMs: theirs, maxSkewMs: settings.maxSkewMs).time
+            claim(peer, log.vector, time: believable(time, clockMs: clock.clockMs))
+            links[i].vector.merge(log.vector)
+            reportCount &+= 1
+            if links[i].compared != digest && node < peer || links[i].mustCompare {
+                (links[i].compared, links[i].mustCompare) = (digest, false)
+                effects.append(.compare(links[i].id))
+            }
+            return
+        }
+        let since = links[i].differsSince ?? now
+        links[i].differsSince = since
+        guard now.milliseconds(since: since) >= profile.repairDelayMs else { return }
+        links[i].differsSince = nil
+        // The peer compares this report with its own logs, asks for what it lacks, and reports what it has.
+        sendReport(i, whole: true, clock, into: &effects, &out)
+    }
+
+    /// A frame for replication has arrived.
+    public mutating func receive(
+        _ type: Frame.FrameType, _ cursor: ByteCursor, _ bytes: RawSpan, on id: LinkID, clock: StampFloor, now: Instant,
+        into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard let i = index(of: id) else { return }
+        let clockMs = clock.clockMs
+        do throws(DecodeError) {
+            var cursor = cursor
+            switch type {
+            case .entries where !isReading: counters.unread += 1
+            case .entries:
+                try receiveEntries(&cursor, bytes, on: i, now: now, into: &effects)
+                sendPruned(i, into: &effects, &out)
+            case .prune: try receivePruned(&cursor, bytes, of: i)
+            case .answers: try receiveAnswers(&cursor, bytes)
+            case .have:
+                let flags = ReportFlags(rawValue: try cursor.u8(bytes))
+                let time = try cursor.u64(bytes)
+                let news = try VersionVector(&cursor, bytes)
+                if flags.contains(.whole) {
+                    var hashes: [UInt64] = []
+                    for _ in news.entries { hashes.append(try cursor.u64(bytes)) }
+                    checkHashes(news, hashes, of: i, now: now, into: &effects)
+                    checkHoles(news, of: i, now: now)
+                }
+                links[i].vector.merge(news)
+                reportCount &+= 1
+                claim(links[i].peer, links[i].vector, time: believable(time, clockMs: clockMs))
+                if flags.contains(.answer), let sent = links[i].openPoll.take() { links[i].answeredPoll = sent }
+                if flags.contains(.poll) { sendReport(i, whole: false, flags: .answer, clock, into: &effects, &out) }
+                if flags.contains(.whole) { sendReport(i, whole: false, clock, into: &effects, &out) }
+            case .want:
+                let wantsState = try cursor.u8(bytes) & 1 == 1
+                let theirs = try VersionVector(&cursor, bytes)
+                let waiting = try VersionVector(&cursor, bytes)
+                startRepair(i, from: theirs, waiting: waiting, wantsState: wantsState, now: now, into: &effects, &out)
+            case .done:
+                links[i].vector.merge(try VersionVector(&cursor, bytes))
+                reportCount &+= 1
+                if case .entries(id, _) = incoming { incoming = .idle }
+            case .confirm: try receiveConfirm(&cursor, bytes, of: i)
+            case .heads:
+                let heads = try Heads(&cursor, bytes)
+                guard case .snapshot(id, _) = incoming else { return }
+                counters.adoptions += 1
+                (incoming, isMerging, links[i].stateDue) = (.idle, true, nil)
+                effects.append(.snapshotArrived(id, heads))
+            default: return
+            }
+        } catch {
+            refuse(id, error, into: &effects)
+            return
+        }
+        drainReorderBuffer()
+        relayNews(into: &effects, &out)
+        reportToAskers(clock, into: &effects, &out)
+        // Entries that were read at once do not show that the peer has more.
+        guard let i = index(of: id), type != .entries || !reorderBuffer.isEmpty || links[i].ahead != nil else { return }
+        noteAhead(i, now: now)
+    }
+
+    private var patienceMs: UInt64 {
+        profile.repairDelayMs * (incoming.isSnapshot ? Self.snapshotPatience : Self.repairPatience)
+    }
+
+    /// Notes progress of a repair: entries or a part of a snapshot have arrived over this link.
+    mutating func noteProgress(_ id: LinkID, now: Instant) {
+        guard incoming.link == id else { return }
+        incoming = incoming.isSnapshot ? .snapshot(id, progress: now) : .entries(id, progress: now)
+    }
+
+    /// The other members, in groups.
+    public struct Others: Sendable {
+        /// Members whose entries may still arrive, from any peer. Includes for a while those that left.
+        public let known: [ReplicaID]
+        /// Members that may still write, now or after a restart.
+        public let writing: [ReplicaID]
+        /// Members that are alive or suspect.
+        public let present: [ReplicaID]
+        /// Whether the roster has members that are not in `known`, or this node has yet to learn the roster.
+        public var hasAbsent = false
+
+        /// The groups.
+        public init(known: [ReplicaID], writing: [ReplicaID], present: [ReplicaID]) {
+            self.known = known
+            self.writing = writing
+            self.present = present
+        }
+    }
+
+    /// Whether `tick` needs the other members. It collects data and retires logs once per probe interval.
+    public func isChoreDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextChore }
+
+    /// Does what is due. Pass `others` if `isChoreDue`; building them for each tick would be expensive in a large
+    /// cluster.
+    public mutating func tick(
+        clock: StampFloor, _ others: Others?, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        if let link = incoming.link, let progress = incoming.progress, now.milliseconds(since: progress) >= patienceMs {
+            incoming = .idle
+            effects.append(.gaveUp(link))
+        }
+        startWaitingSnapshots(now: now, into: &effects)
+        // The peer that has been ahead for longest is asked, so that one which cannot answer is not asked for ever.
+        var longest: (link: Int, since: Instant)?
+        for i in links.indices where !links[i].isQuiet {
+            advanceSnapshot(i, now: now, into: &effects)
+            if canAsk, let due = links[i].stateDue, due <= now { want(i, now: now, into: &effects, &out) }
+            guard let ahead = links[i].ahead else { continue }
+            if !lacks(ahead.vector) {
+                links[i].ahead = nil
+                noteAhead(i, now: now)
+            } else if longest.map({ ahead.since < $0.since }) ?? true {
+                longest = (i, ahead.since)
+            }
+        }
+        if let longest, canAsk, now.milliseconds(since: longest.since) >= profile.repairDelayMs {
+            want(longest.link, now: now, into: &effects, &out)
+        }
+        if isReportDue, now >= nextReport {
+            isReportDue = false
+            nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
+            for i in links.indices { sendReport(i, whole: false, evenIfSame: reportsTime, clock, into: &effects, &out) }
+            passAnswers(into: &effects, &out)
+        }
+        if let others, isChoreDue(now) {
+            // Naming thousands of members takes its time.
+            let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
+            nextChore = now.advanced(milliseconds: pause)
+            if stability.note(hasAbsent: others.hasAbsent) {
+                survey.stopAsking()
+                survey.lastWrite = max(survey.lastWrite, clock.time)
+            }
+            if reportsTime { isReportDue = true }
+            if needsSurveys, !isMerging { advanceSurvey(others, now: now, into: &effects) }
+            if !isRelaying {
+                stability.advance(known: others.known, ownFloor: clock.time, clockMs: clock.clockMs, log: log)
+            }
+            log.stableTime = max(log.stableTime, stability.stableTime ?? 0)
+            log.askForRoom(clockMs: clock.clockMs)
+            advanceRetirements(others)
+            if let peer = firstPeer?.id, !others.known.contains(peer) { firstPeer?.vector = VersionVector() }
+            forgetLastReports(but: others.known)
+            forgetOrphans(known: others.known, now: now)
+            if !isMerging { retireGone(others, now: now, into: &effects) }
+        }
+    }
+
+    private mutating func refuse(_ id: LinkID, _ error: DecodeError, into effects: inout [Effect]) {
+        counters.badFrames += 1
+        effects.append(.log(.warning, "link \(id.rawValue): bad frame, \(error); closing the link"))
+        effects.append(.hangUp(id))
+    }
+
+    // MARK: - Reporting
+
+    /// The first byte of a `have` frame.
+    struct ReportFlags: OptionSet {
+        let rawValue: UInt8
+
+        /// The report has the whole vector, with running hashes.
+        static let whole = ReportFlags(rawValue: 1)
+        /// The receiver must reply with a report that has the flag `answer`, even if nothing has changed.
+        static let poll = ReportFlags(rawValue: 2)
+        static let answer = ReportFlags(rawValue: 4)
+    }
+
+    /// Returns whether every linked peer's vector is known to date from `since` or later, and polls the peers for which
+    /// it is not. An ordinary report proves no such thing: it may have waited behind other frames, or its sender may have
+    /// restarted unnoticed. Each link has at most one open poll.
+    mutating func poll(
+        since: Instant, clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) -> Bool {
+        var isCurrent = true
+        for i in links.indices where links[i].answeredPoll.map({ $0 < since }) ?? true {
+            isCurrent = false
+            guard links[i].openPoll == nil else { continue }
+            links[i].openPoll = now
+            sendReport(i, whole: false, flags: .poll, clock, into: &effects, &out)
+        }
+        return isCurrent
+    }
+
+    /// Whether an idle node reports, too. Probes carry the wall clock, which tells little about stamps with a lead.
+    private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
+
+    /// Reports to a peer how far this node has read: the changes since the last report, or with `whole` everything. The
+    /// peer answers a whole report with its own, and compares the running hashes.
+    mutating func sendReport(
+        _ i: Int, whole: Bool, evenIfSame: Bool = false, flags: ReportFlags = [], _ clock: StampFloor,
+        into effects: inout [Effect],
+        _ out: inout [UInt8]
+    ) {
+        var news = VersionVector()
+        let vector = log.vector
+        for entry in vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {
+            news.advance(entry.replica, to: entry.sequence)
+        }
+        guard whole || !news.entries.isEmpty || evenIfSame || !flags.isEmpty else { return }
+        links[i].reported = vector
+        let start = Frame.begin(.have, into: &out)
+        out.append(flags.union(whole ? .whole : []).rawValue)
+        out.append(littleEndian: clock.time)
+        news.encode(into: &out)
+        if whole { log.encodeHashes(of: news, into: &out) }
+        finish(start, i, into: &effects, &out)
+    }
+
+    mutating func finish(_ start: Int, _ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
+        let range = Frame.end(start, into: &out)
+        links[i].unsentBytes += range.count
+        effects.append(.write(links[i].id, range))
+    }
+
+    func index(of id: LinkID) -> Int? { links.indices.first { links[$0].id == id } }
+}

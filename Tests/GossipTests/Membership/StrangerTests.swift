@@ -1,0 +1,153 @@
+import CRDT
+import Testing
+
+@testable import Gossip
+
+/// Whoever can send a datagram to a node can write anything into it: any sender, any rumor, any clock.
+@Suite("What a stranger on the network can do")
+struct StrangerTests {
+    @Test(
+        "It keeps no live member out for longer than a suspicion, moves no clock, and ends no identity",
+        arguments: UInt64(1)...12)
+    func forged(seed: UInt64) {
+        var world = LinkWorld(0)
+        world.hasNetwork = true
+        for i in 1...5 as ClosedRange<UInt64> { world.add(ReplicaID(i), isDurable: true) }
+        world.run(milliseconds: 5_000)
+        world.write(0, "before")
+        let offsets = world.clusters.map(\.clock.offsetMs)
+        var absences = Absences()
+        var forger = Forger(dice: Dice(seed: seed))
+        for i in 0..<400 {
+            for _ in 0..<forger.dice.below(4) {
+                world.run(milliseconds: 50)
+                absences.observe(world)
+            }
+            let datagram = forger.datagram(about: world.clusters.map(\.membership.me))
+            world.give(.datagram(from: datagram.from), datagram.bytes, to: Int(forger.dice.below(5)))
+            if i % 50 == 0 { world.write(i % 5, "during \(i)") }
+        }
+        for _ in 0..<1_200 {
+            world.run(milliseconds: 50)
+            absences.observe(world)
+        }
+        #expect(absences.longestMs <= Membership.suspicionMs(members: 5, confirmations: 0, .lan))
+        #expect(absences.since.isEmpty, "all are back")
+        #expect(world.clusters.map(\.clock.offsetMs) == offsets)
+        #expect(world.renamed.isEmpty && world.forks.joined().isEmpty)
+        #expect(Set(world.states).count == 1 && world.states[0].count == 9)
+    }
+
+    @Test("Only who has this node's cookie is told that of a member, whatever name it uses")
+    func cookies() throws {
+        let (ada, stranger) = (peer(2), MembershipWorld.address(90))
+        let now = Instant(milliseconds: 1_000)
+        var node = Membership(
+            me: peer(1), seeds: [], cluster: "test", cookie: 7, profile: .lan, dice: Dice(seed: 1), now: now)
+        var effects = Membership.Effects()
+        node.handle(.linked(ada, cookie: 99), RawSpan(), summary: .init(), now: now, into: &effects)
+        node.checkInvariants()
+        let cluster = XXH64.hash(Array("test".utf8).span.bytes)
+        for (shown, expected) in [(0, 0), (8, 0), (7, 99)] as [(UInt64, UInt64)] {
+            effects.removeAll()
+            var bytes: [UInt8] = []
+            let ping = Message.ping(sequence: 1, target: node.me.replica, table: 0, .init())
+            Datagram.open(ping, from: ada, cluster: cluster, cookie: shown, into: &bytes)
+            Datagram.seal(from: 0, &bytes)
+            node.handle(.datagram(from: stranger), bytes.span.bytes, summary: .init(), now: now, into: &effects)
+            node.checkInvariants()
+            var cookies: [UInt64] = []
+            for case .datagram(to: stranger, let range) in effects.list {
+                let answer = Array(effects.bytes[range])
+                guard case .datagram(let datagram) = try Datagram.read(answer.span.bytes, cluster: cluster) else {
+                    continue
+                }
+                cookies.append(datagram.cookie)
+            }
+            #expect(cookies == [expected])
+        }
+    }
+
+    @Test("A node takes a seed for itself if it hears its own datagram there, and not if somebody uses its name")
+    func ownName() {
+        let (seed, now) = (MembershipWorld.address(50), Instant(milliseconds: 1_000))
+        var node = Membership(
+            me: peer(1), seeds: [seed], cluster: "test", cookie: 7, profile: .lan, dice: Dice(seed: 1), now: now)
+        var effects = Membership.Effects()
+        for (shown, expected) in [(0, false), (node.echo, true)] {
+            var bytes: [UInt8] = []
+            let announcement = Message.announce(you: seed, wantsTable: false, .init())
+            let cluster = XXH64.hash(Array("test".utf8).span.bytes)
+            Datagram.open(announcement, from: node.me, cluster: cluster, cookie: shown, into: &bytes)
+            Datagram.seal(from: 0, &bytes)
+            node.handle(.datagram(from: seed), bytes.span.bytes, summary: .init(), now: now, into: &effects)
+            node.checkInvariants()
+            #expect(node.hasJoined == expected)
+        }
+    }
+}
+
+/// For how long one node believed another one gone, although all were there all the time.
+private struct Absences {
+    private(set) var since: [[Int]: Instant] = [:]
+    private(set) var longestMs: UInt64 = 0
+
+    mutating func observe(_ world: LinkWorld) {
+        for (i, observer) in world.clusters.enumerated() {
+            for (j, subject) in world.clusters.enumerated() where i != j {
+                if observer.membership.member(subject.membership.me.replica)?.isPresent ?? false {
+                    since[[i, j]] = nil
+                } else {
+                    let began = since[[i, j]] ?? world.now
+                    since[[i, j]] = began
+                    longestMs = max(longestMs, world.now.milliseconds(since: began))
+                }
+            }
+        }
+    }
+}
+
+/// Makes datagrams that pass every check of their form.
+private struct Forger {
+    var dice: Dice
+
+    private mutating func pick<Element>(_ choices: [Element]) -> Element {
+        choices[Int(dice.below(UInt64(choices.count)))]
+    }
+
+    /// One datagram that says something false about these members, and where it seems to come from.
+    mutating func datagram(about members: [Member]) -> (from: Address, bytes: [UInt8]) {
+        let stranger = Member(
+            replica: ReplicaID(dice.below(50) + 1_000), name: "stranger", gossip: MembershipWorld.address(90),
+            incarnation: Incarnation(epoch: dice.below(5) + 1), nonce: dice.next())
+        var sender = pick(members + [stranger, stranger])
+        if dice.below(2) == 0 { sender.nonce = dice.next() }
+        if dice.below(3) == 0 { sender.incarnation.epoch += dice.below(2_000) }
+        let clock = Membership.Summary(digest: dice.next(), clockMs: pick([0, 1 << 40, LinkWorld.startMs, 1 << 47]))
+        let (about, sequence) = (pick(members).replica, UInt32(dice.below(100)))
+        let message: Message = pick([
+            .gossip, .gossip, .ping(sequence: sequence, target: about, table: 1, clock),
+            .ack(sequence: sequence, of: about, table: 1, clock), .nack(sequence: sequence),
+            .ask(sequence: sequence, target: about, at: stranger.gossip),
+            .announce(you: stranger.gossip, wantsTable: true, clock), .welcome(you: stranger.gossip, clock),
+        ])
+        var bytes: [UInt8] = []
+        Datagram.open(
+            message, from: sender, cluster: XXH64.hash(Array("test".utf8).span.bytes),
+            into: &bytes)
+        for _ in 0...dice.below(3) {
+            var claim = pick(members + [stranger])
+            claim.state = pick([.alive, .suspect, .dead, .left, .removed])
+            claim.incarnation.counter = pick([claim.incarnation.counter, claim.incarnation.counter + 1, 7, .max])
+            claim.incarnation.epoch = pick([
+                claim.incarnation.epoch, claim.incarnation.epoch, claim.incarnation.epoch + dice.below(1_000), 1 << 31,
+                .max,
+            ])
+            if dice.below(3) == 0 { claim.gossip = pick(members.map(\.gossip) + [stranger.gossip]) }
+            if dice.below(3) == 0 { claim.nonce = dice.next() }
+            Rumor(member: claim, accuser: pick(members).replica, ageMs: dice.below(100_000)).encode(into: &bytes)
+        }
+        Datagram.seal(from: 0, &bytes)
+        return (pick(members.map(\.gossip) + [stranger.gossip]), bytes)
+    }
+}
