@@ -6,6 +6,7 @@ import Gossip
 import Graph
 import JSON
 import Mailboxes
+import Kit
 import NodeCore
 import Soorma
 import SoormaMemory
@@ -63,9 +64,21 @@ extension Cluster {
         }
     }
 
+    /// One request for every route of every service that reads replicated state, so that a new route is covered, too.
+    private static let everyRoute: [View] = Router.standard.endpoints.compactMap { endpoint in
+        let operation = endpoint.operation
+        guard case .service = endpoint.target, operation.method == .get, operation.traits.kind == .read else { return nil }
+        let known = [("/api/chats", Society.chats[0]), ("/api/tasks", "task-1"), ("/api/context", SocialAct.namespace)]
+        let name = known.first { operation.path.hasPrefix($0.0) }?.1 ?? SocialAct.name(0)
+        let path = operation.path.split(separator: "/").map { $0.first == "{" ? name : String($0) }.joined(separator: "/")
+        let required = operation.parameters.filter { $0.place == .query && $0.isRequired }
+        let request = Request.get(required.reduce("/\(encoded: path)" as URLText) { $0.adding($1.name, name) })
+        return (request.description, request)
+    }
+
     /// Lets the services of all nodes read everything again, and compares what they answer before and after.
     func rebuildsAlike() throws(Violation) {
-        let views = Cluster.remembered + (options.keptEntries == 0 ? Cluster.counting : [])
+        let views = Cluster.remembered + (options.keptEntries == 0 ? Cluster.counting + Cluster.everyRoute : [])
         for node in running where !node.isPaused && node.state == .up {
             // A write of the node itself may make retention drop entries. Then the comparison begins again.
             for attempt in 1... {

@@ -38,7 +38,8 @@ extension ForwardFrame {
         .request(
             number,
             Forwarded(
-                key: request.endpoint?.key ?? "", parameters: request.parameters, caller: caller, body: Array(body.utf8),
+                key: request.endpoint?.key ?? "", parameters: request.parameters, caller: caller,
+                body: Array(body.utf8),
                 attachment: Array(attachment.utf8), read: read))
     }
 }
@@ -231,7 +232,8 @@ struct ForwardTests {
         let now = Instant(milliseconds: 0)
         let request = Request.get("/api/tasks/t")
         let job = try Job(
-            .route(#require(request.endpoint), request.parameters), Call(client: .none, startedAt: now), body: RawSpan())
+            .route(#require(request.endpoint), request.parameters), Call(client: .none, startedAt: now), body: RawSpan()
+        )
         func add(_ body: [UInt8] = []) -> UInt64 {
             let number = requests.newNumber(random: 0)
             requests[number] = ForwardedRequests.Entry(
@@ -296,7 +298,9 @@ struct ForwardTests {
             }
             #expect(found.key == request.endpoint?.key && found.caller.agent == "é" && found.read == read)
             #expect(found.body == Array("{}".utf8) && found.attachment == Array("[1]".utf8))
-            for place in RequestParameters.Place.allCases { #expect(found.parameters[place] == request.parameters[place]) }
+            for place in RequestParameters.Place.allCases {
+                #expect(found.parameters[place] == request.parameters[place])
+            }
         }
         frames += [
             .forwarding(requests[0], "", as: 1 << 40),
@@ -328,7 +332,8 @@ struct ForwardTests {
         let rows: [(frame: [[UInt8]], part: Int, value: [UInt8])] = [
             (request, 1, [1, 0xff]), (request, 1, huge), (request, 2, [65] + [UInt8](repeating: 0, count: 130)),
             (request, 5, [8, 0]), (request, 5, [0, 0, 0] + huge), (request, 6, huge), (request, 7, huge),
-            (request, 8, huge), (decision, 1, [0, 0]), (decision, 1, [0x58, 2]), (decision, 2, [8]), (decision, 3, huge),
+            (request, 8, huge), (decision, 1, [0, 0]), (decision, 1, [0x58, 2]), (decision, 2, [8]),
+            (decision, 3, huge),
             (decision, 4, [UInt8](repeating: 0xff, count: 9) + [1] + [UInt8](repeating: 1, count: 8)),
         ]
         for var row in rows {

@@ -204,7 +204,8 @@ struct AckTests {
         _ = world.ask(1, .patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#)
         world.deliver()
         let again: [(Request, String, UInt16)] = [
-            (.post("/api/nodes/\(id(1))/edges"), edge, 201), (.patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#, 200),
+            (.post("/api/nodes/\(id(1))/edges"), edge, 201),
+            (.patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#, 200),
             (.post("/api/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#, 200),
         ]
         for (i, (request, body, _)) in again.enumerated() {

@@ -190,6 +190,7 @@ struct PeerEntryTests {
     @Test("that are no events, no puts, or of no known kind are passed over, and the node goes on")
     func malformed() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
+        world.checksResponses = false
         let link = world.link(0, 1)
         world.open(1, at: 0)
         let bodies: [(EntryKind, String)] = [
@@ -230,6 +231,7 @@ struct PeerEntryTests {
             (.put, Array("\u{6}node/1\u{3}\u{0}\u{2}\u{1}a\u{1}b\u{3}\u{1}c".utf8)),
         ]
         var world = NodeWorld(clocksAheadMs: [0, 0])
+        world.checksResponses = false
         let link = world.link(0, 1)
         world.open(1, at: 0)
         for sequence in 1...5_000 as ClosedRange<UInt64> {

@@ -81,7 +81,8 @@ import Testing
         let digest = [UInt8](repeating: 7, count: 32)
         for (id, subject) in [("t1", "ada"), ("t2", "bob"), ("t3", "bob")] {
             let token = NewToken(id: id, text: id, digest: digest)
-            #expect(world.ask(0, .post("/api/access/tokens").attaching(token), #"{"subject":"\#(subject)"}"#).status == 201)
+            #expect(
+                world.ask(0, .post("/api/access/tokens").attaching(token), #"{"subject":"\#(subject)"}"#).status == 201)
         }
         heal(&world)
         world.cutOff = [2]

@@ -187,15 +187,15 @@ struct SubscriptionTests {
             (#"{"type":"p\u0069ng"}"#, #"{"type":"pong"}"#),
             (
                 #"{"type":"ping","x":1}"#,
-                #"{"type":"error","message":"Validation error: x: unknown here; expected ref"}"#
+                #"{"type":"error","message":"Validation error: x: unknown field; the known ones are type, ref"}"#
             ),
             (
                 "{}",
-                #"{"type":"error","message":"Validation error: type: required: subscribe, unsubscribe, publish, request, ack, nack, send, take, work, complete, fail, checkpoint, log, output, ask, channels, identify or ping"}"#
+                #"{"type":"error","message":"Validation error: type: required, one of ack, ask, channels, checkpoint, complete, embedded, fail, identify, log, nack, output, ping, publish, request, send, subscribe, take, unsubscribe, work"}"#
             ),
             (
                 #"{"type":"dance","ref":5}"#,
-                #"{"type":"error","ref":5,"message":"Validation error: type: expected subscribe, unsubscribe, publish, request, ack, nack, send, take, work, complete, fail, checkpoint, log, output, ask, channels, identify or ping, found \"dance\""}"#
+                #"{"type":"error","ref":5,"message":"Validation error: type: expected one of ack, ask, channels, checkpoint, complete, embedded, fail, identify, log, nack, output, ping, publish, request, send, subscribe, take, unsubscribe, work, found \"dance\""}"#
             ),
             (
                 #"{"type":"publish"}"#,
@@ -203,7 +203,7 @@ struct SubscriptionTests {
             ),
             (
                 "[]",
-                #"{"type":"error","message":"Validation error: invalid JSON at byte 0 (line 1, column 1): a message must be one JSON object"}"#
+                #"{"type":"error","message":"Validation error: a message must be one JSON object, not an array of 0 values"}"#
             ),
             (
                 "{\"type\":",
@@ -215,7 +215,7 @@ struct SubscriptionTests {
             ),
             (
                 #"{"type":"subscribe","group":null}"#,
-                #"{"type":"error","message":"Validation error: group: required, the name of the queue group"}"#
+                #"{"type":"error","message":"Validation error: group: required, a name of 1 to 128 printable ASCII characters"}"#
             ),
             (#"{"type":"subscribe","signals":true,"ref":1}"#, #"{"type":"subscribed","ref":1}"#),
             (#"{"type":"subscribe","signals":false,"ref":1}"#, #"{"type":"subscribed","ref":1}"#),
@@ -231,7 +231,7 @@ struct SubscriptionTests {
         world.open(1, at: 0)
         let answer = answers(1, to: #"{"type":"ping","ref":"\#(String(repeating: "r", count: 255))"}"#)
         #expect(answer.count == 1)
-        #expect(answer[0].contains("a ref of more than 256 bytes"))
+        #expect(answer[0].contains("ref: may have at most 256 bytes"))
         #expect(answer[0].utf8.count < 200)
     }
 }

@@ -101,9 +101,13 @@ struct AgentTests {
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 5_000)
-        _ = world.ask(0, .patch("/api/manifests/a"), #"{"status":"busy","available_resources":["x","left"],"public_profile":{"l":1}}"#)
+        _ = world.ask(
+            0, .patch("/api/manifests/a"),
+            #"{"status":"busy","available_resources":["x","left"],"public_profile":{"l":1}}"#)
         world.run(milliseconds: 5)
-        _ = world.ask(2, .patch("/api/manifests/a"), #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"team":"t"}"#)
+        _ = world.ask(
+            2, .patch("/api/manifests/a"),
+            #"{"available_resources":["right"],"public_profile":{"r":2,"k":9},"team":"t"}"#)
         _ = world.ask(2, .patch("/api/manifests/a"), #"{"status":"idle"}"#)
         #expect(world.found(2, resource: "left").isEmpty && world.found(0, resource: "right").isEmpty)
         world.cutOff = []
@@ -329,7 +333,10 @@ struct AgentTests {
     @Test("An agent changes its own manifest alone; whoever names no agent may change all")
     mutating func permission() {
         _ = introduce(0, "a")
-        for request in [Request.put("/api/manifests/a"), .patch("/api/manifests/a"), .delete("/api/manifests/a"), .post("/api/registry/agents/a/heartbeat"), .post("/api/registry/agents/a/status")] {
+        for request in [
+            Request.put("/api/manifests/a"), .patch("/api/manifests/a"), .delete("/api/manifests/a"),
+            .post("/api/registry/agents/a/heartbeat"), .post("/api/registry/agents/a/status"),
+        ] {
             let answer = world.ask(0, request, by: "b", #"{"status":"idle"}"#)
             #expect(answer.status == 403 && answer.message.hasPrefix("b asks about what belongs to a; only that agent"))
         }
@@ -381,7 +388,8 @@ struct AgentTests {
         let long = String(repeating: "x", count: 1_025)
         #expect(introduce(0, long).status == 400)
         for request in [
-            Request.get("/api/manifests/no"), .patch("/api/manifests/no"), .delete("/api/manifests/no"), .get("/api/registry/agents/no"), .post("/api/registry/agents/no/heartbeat"),
+            Request.get("/api/manifests/no"), .patch("/api/manifests/no"), .delete("/api/manifests/no"),
+            .get("/api/registry/agents/no"), .post("/api/registry/agents/no/heartbeat"),
         ] {
             let answer = world.ask(0, request, "{}")
             #expect(answer.status == 404 && answer.message.hasPrefix("unknown agent no: introduce it with PUT"))

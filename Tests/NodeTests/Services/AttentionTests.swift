@@ -6,6 +6,7 @@ import Testing
 @testable import Agents
 @testable import Chats
 @testable import Engine
+@testable import NodeCore
 @testable import JSON
 @testable import Mailboxes
 @testable import Queues
@@ -176,7 +177,10 @@ struct AttentionTests {
     mutating func refusals(body: String, message: String) {
         let answer = set(0, "x", body)
         #expect(answer.status == 400 && answer.message.contains(message), "\(answer)")
-        for request in [Request.get("/api/agents/a/attention"), .put("/api/agents/a/attention/x"), .post("/api/agents/a/attention/next")] {
+        for request in [
+            Request.get("/api/agents/a/attention"), .put("/api/agents/a/attention/x"),
+            .post("/api/agents/a/attention/next"),
+        ] {
             #expect(world.ask(0, request, by: "b", "{}").status == 403)
             #expect(world.ask(0, request, by: "a", "{}").status < 300)
         }

@@ -112,9 +112,9 @@ struct BatchTests {
             ("3", 400, "Validation error: writes[2]: expected an object, found a number"),
             ("{}", 400, "Validation error: writes[2]: expected one of event, context, node, edge, found 0"),
             (#"{"event":{},"node":{}}"#, 400, "Validation error: writes[2]: expected one of"),
-            (#"{"signal":{}}"#, 400, "Validation error: writes[2].signal: is not known here; expected event"),
-            (#"{"node":{"type":"t","size":1}}"#, 400, "Validation error: writes[2].node.size: is not known here"),
-            (#"{"edge":{"from":"a","size":1}}"#, 400, "Validation error: writes[2].edge.size: is not known here"),
+            (#"{"signal":{}}"#, 400, "Validation error: writes[2].signal: unknown field; the known ones are event"),
+            (#"{"node":{"type":"t","size":1}}"#, 400, "Validation error: writes[2].node.size: unknown field"),
+            (#"{"edge":{"from":"a","size":1}}"#, 400, "Validation error: writes[2].edge.size: unknown field"),
             (#"{"event":{},"method":"PATCH"}"#, 400, "Validation error: writes[2].method: expected POST with event"),
             (#"{"event":{"topic":"a"}}"#, 400, "Validation error: writes[2].event.type: required"),
             (
@@ -142,18 +142,18 @@ struct BatchTests {
             ),
             (
                 #"{"method":"DELETE","context":{"namespace":"b","key":"k","value":1}}"#, 400,
-                "Validation error: writes[2].context.value: is not known in a DELETE"
+                "Validation error: writes[2].context.value: unknown field"
             ),
             (#"{"node":{"id":"x","type":"t"}}"#, 400, "Validation error: writes[2].node.id: expected a UUID"),
             (#"{"node":{"id":"\#(id(8))","type":"u"}}"#, 409, "writes[2].node: node \(id(8)) exists with another"),
             (
                 #"{"node":{"type":"t","data":{"a":1,"a":2}}}"#, 400,
-                "Validation error: writes[2].node: invalid JSON at byte"
+                "Validation error: writes[2].node.data.a: appears twice"
             ),
             (#"{"method":"PATCH","node":{"id":"\#(id(5))"}}"#, 404, "writes[2].node: no graph node \(id(5))"),
             (
                 #"{"method":"PATCH","node":{"id":"\#(id(8))","edges":[]}}"#, 400,
-                "Validation error: writes[2].node.edges: a patch"
+                "Validation error: writes[2].node.edges: unknown field"
             ),
             (
                 #"{"edge":{"from":"\#(id(5))","to":"\#(id(8))","type":"t"}}"#, 404,
@@ -182,7 +182,7 @@ struct BatchTests {
         for (body, message) in [
             ("[]", "the body must be one JSON object"), ("{}", "writes: required"),
             (#"{"writes":{}}"#, "writes: required"),
-            (#"{"writes":[],"mode":1}"#, "mode: is not known here; expected writes"),
+            (#"{"writes":[],"mode":1}"#, "mode: unknown field; the known ones are writes"),
         ] {
             let answer = world.ask(0, .post("/api/batch"), body)
             #expect(
@@ -285,7 +285,8 @@ struct BatchTests {
                     set("k", in: "n\(count)"),
                 ]
                 handle(
-                    Int(dice.below(3)), .request(RequestID(1), .post("/api/batch"), by: .local), Array(batch(writes).utf8))
+                    Int(dice.below(3)), .request(RequestID(1), .post("/api/batch"), by: .local),
+                    Array(batch(writes).utf8))
             } else {
                 let (link, to) = (Int(dice.below(3)), Int(dice.below(3)))
                 guard !queues[link][to].isEmpty else { continue }

@@ -32,7 +32,7 @@ struct ChatFaultTests {
             let pages = (0..<3).map { world.page($0, as: agent, limit: 1_000).text }
             #expect(Set(pages).count == 1, "\(agent ?? "operator"): \(pages)")
         }
-        #expect(Set((0..<3).map { world.chats($0, .chat("c")).text }).count == 1)
+        #expect(Set((0..<3).map { world.chats($0, .get("/api/chats/c")).text }).count == 1)
         #expect(Set((0..<3).map { world.unread($0, "o") }).count == 1)
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
@@ -173,10 +173,11 @@ struct ChatFaultTests {
             #expect(held.count < 1_000 && held.last == id(999), "the log has dropped the oldest")
             #expect(world.unread(i, "o") == 99)
             #expect(
-                world.nodes[i].core.service(Chats.self).index.messageCount <= 2 * world.nodes[i].engine.cluster.log.heldEntries
+                world.nodes[i].core.service(Chats.self).index.messageCount <= 2
+                    * world.nodes[i].engine.cluster.log.heldEntries
                     + 4_097)
         }
-        #expect(Set((0..<3).map { world.chats($0, .chat("c")).text }).count == 1)
+        #expect(Set((0..<3).map { world.chats($0, .get("/api/chats/c")).text }).count == 1)
     }
 
     @Test("Chats, marks and messages are on the disk")
@@ -192,12 +193,13 @@ struct ChatFaultTests {
                 return world.replies.last?.text ?? ""
             }
             for agent in ["a", "b"] {
-                world.put(DocumentKind.agent.name(agent), [.create])
+                world.put(DocumentKind.agent.name(Name(agent)), [.create])
             }
             _ = ask(.post("/api/chats"), "a", #"{"id":"c","chat_type":"group","participants":["b"],"topic":"t"}"#)
             for n in 0..<60 {
                 _ = ask(
-                    .post("/api/chats/c/messages"), "a", #"{"id":"\#(id(n))","content":"\#(String(repeating: "x", count: 200))"}"#)
+                    .post("/api/chats/c/messages"), "a",
+                    #"{"id":"\#(id(n))","content":"\#(String(repeating: "x", count: 200))"}"#)
             }
             _ = ask(.post("/api/chats/c/messages/\(id(49))/read"), "b")
             let pages = [

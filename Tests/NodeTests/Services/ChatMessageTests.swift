@@ -7,6 +7,7 @@ import Testing
 @testable import Agents
 @testable import Chats
 @testable import Engine
+@testable import NodeCore
 @testable import JSON
 @testable import SoormaMemory
 @testable import Tasks
@@ -59,7 +60,8 @@ struct ChatMessageTests {
             let answer = world.chats(0, .post("/api/chats/c/messages"), by: agent, body)
             #expect(answer.status == status && answer.message.contains(part), "\(body): \(answer.text)")
         }
-        #expect(world.chats(0, .post("/api/chats/c/messages"), #"{"content":1,"from":"a","chat_id":"c"}"#).status == 201)
+        #expect(
+            world.chats(0, .post("/api/chats/c/messages"), #"{"content":1,"from":"a","chat_id":"c"}"#).status == 201)
         #expect(world.page(as: "eve").status == 403 && world.page(as: "nobody").status == 404)
         #expect(world.page(as: "a", after: "x").status == 400 && world.page(as: "a", before: id(9)).status == 400)
     }
@@ -174,7 +176,8 @@ struct ChatMessageTests {
         // An older mark changes nothing, and writes nothing.
         #expect(world.chats(2, .post("/api/chats/c/messages/\(id(1))/read"), by: "b").stamp.isEmpty)
         #expect(
-            world.chats(1, .post("/api/chats/c/messages/\(id(1))/read"), #"{"agent_id":"c"}"#).object["unread"] as? Int == 1)
+            world.chats(1, .post("/api/chats/c/messages/\(id(1))/read"), #"{"agent_id":"c"}"#).object["unread"] as? Int
+                == 1)
         world.deliver()
         #expect(status() == ["read", "read"])
         #expect(world.chats(0, .post("/api/chats/c/messages/\(id(1))/read"), by: "eve").status == 403)

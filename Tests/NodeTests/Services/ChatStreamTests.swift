@@ -162,7 +162,7 @@ struct ChatStreamTests {
         for (session, agent, expected) in [
             (UInt64(2), "b", [3, 5, 6]), (3, "eve", [6]), (4, "c", [3, 4, 5, 7]),
         ] {
-            Self.listen(&world, session, at: 2, as: agent, cursor: cursor)
+            Self.listen(&world, session, at: 2, as: Name(agent), cursor: cursor)
             world.deliver()
             #expect(Set(world.shownMessages(session, at: 2)) == Set(expected.map(id)), "\(agent)")
             #expect(world.shownMessages(session, at: 2).count == expected.count)

@@ -44,7 +44,8 @@ struct ChatTests {
         world.deliver()
         #expect(world.chats(1, .get("/api/chats/\("a/b")")).text == made.text)
         #expect(world.chats(1, .post("/api/chats"), body).status == 200, "again it is the same")
-        #expect(world.chats(1, .post("/api/chats"), body.replacing("\"ada\",\"part", with: "\"bob\",\"part")).status == 409)
+        #expect(
+            world.chats(1, .post("/api/chats"), body.replacing("\"ada\",\"part", with: "\"bob\",\"part")).status == 409)
         let told = world.told(1)
         #expect(told.count == 1 && told[0]["eventType"] as? String == "ChatCreated")
         #expect(told[0]["chatId"] as? String == "a/b" && told[0]["creatorId"] as? String == "ada")
@@ -74,7 +75,8 @@ struct ChatTests {
             let answer = world.chats(0, .post("/api/chats"), body)
             #expect(answer.status == status && answer.message.contains(part), "\(body): \(answer.text)")
         }
-        #expect(world.chats(0, .post("/api/chats"), by: "owner", #"{"chat_type":"group","created_by":"x"}"#).status == 403)
+        #expect(
+            world.chats(0, .post("/api/chats"), by: "owner", #"{"chat_type":"group","created_by":"x"}"#).status == 403)
         #expect(world.chats(0, .get("/api/chats/nowhere")).status == 404)
         #expect(world.chats(0, .post("/api/chats/nowhere/messages"), by: "x", #"{"content":1}"#).status == 404)
         #expect(world.told().count == 1)
@@ -189,7 +191,9 @@ struct ChatTests {
         world.link(0, 1)
         for i in 0..<2 {
             #expect(Set(world.said(i, as: "a", in: id)) == [NodeTests.id(1), NodeTests.id(2)])
-            #expect(world.chats(i, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200)
+            #expect(
+                world.chats(i, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status
+                    == 200)
             #expect(world.chats(i, .get("/api/chats/\(id)"), by: "eve").status == 403)
             #expect(world.chats(i, .get("/api/chats?limit=9"), by: "eve").list.isEmpty)
             #expect(world.page(i, as: "eve", in: id).status == 403)
@@ -200,7 +204,9 @@ struct ChatTests {
         }
         #expect(world.chats(0, .delete("/api/chats/\(id)/members/b"), by: "b").status == 204)
         #expect(world.speak(0, "b", in: id).status == 403)
-        #expect(world.chats(0, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200)
+        #expect(
+            world.chats(0, .post("/api/chats"), by: "a", #"{"chat_type":"private","participants":["b"]}"#).status == 200
+        )
         #expect(world.speak(0, "b", in: id).status == 201, "who had left was brought back")
     }
 

@@ -25,7 +25,8 @@ extension NodeWorld {
 struct ContextConditionTests {
     private var world = NodeWorld.linked(3)
 
-    private func conditional(_ method: Method, _ key: String, match: String? = nil, noneMatch: String? = nil) -> Request {
+    private func conditional(_ method: Method, _ key: String, match: String? = nil, noneMatch: String? = nil) -> Request
+    {
         let headers = ["If-Match": match, "If-None-Match": noneMatch].compactMapValues { $0 }
         return .make(method, "/api/context/a/\(key)", headers: headers)
     }

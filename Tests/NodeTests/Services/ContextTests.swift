@@ -23,7 +23,8 @@ extension NodeWorld {
     fileprivate mutating func keys(
         _ i: Int, in namespace: String = "global", after: String? = nil, limit: Int = 100
     ) -> [String] {
-        ask(i, .get("/api/context/\(namespace)?values=false", query: ["after": after, "limit": limit])).list.compactMap {
+        ask(i, .get("/api/context/\(namespace)?values=false", query: ["after": after, "limit": limit])).list.compactMap
+        {
             $0["key"] as? String
         }
     }
@@ -205,20 +206,36 @@ struct ContextTests {
     @Test(
         "says what is wrong, and writes nothing",
         arguments: [
-            ("global", "k", "3", "the body must be one JSON object, not a number"),
-            ("global", "k", "{}", "value: required, any JSON value"),
-            ("global", "k", #"{"value":1,"ttl":3}"#, "ttl: the body may have value, agent_name and ttl_ms"),
-            ("global", "k", #"{"value":1,"agent_name":3}"#, "agent_name: expected a non-empty string"),
-            ("global", "history", #"{"value":1}"#, "key: history and watch are"),
-            ("global", "watch", #"{"value":1}"#, "key: history and watch are"),
+            ("global", "k", "3", "the body must be one JSON object, not the number 3"),
+            ("global", "k", "{}", "value: required, a JSON value"),
+            (
+                "global", "k", #"{"value":1,"ttl":3}"#,
+                "ttl: unknown field; the known ones are value, agent_name, ttl_ms"
+            ),
+            ("global", "k", #"{"value":1,"agent_name":3}"#, "agent_name: expected a string of 1 to 1024 bytes"),
             ("a..b", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
             ("a.*", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
-            ("", "k", #"{"value":1}"#, "namespace: expected segments between dots"),
         ])
     mutating func mistakes(namespace: String, key: String, body: String, message: String) {
         let before = world.nodes[0].engine.cluster.log.end
         let answer = world.ask(0, .put("/api/context/\(namespace)/\(key)"), by: "ada", body)
         #expect(answer.status == 400 && answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
+        #expect(world.nodes[0].engine.cluster.log.end == before)
+    }
+
+    @Test(
+        "refuses names that no URL can reach, in a batch as well",
+        arguments: [
+            ("global", "history", 405, "key: history and watch are"),
+            ("global", "watch", 405, "key: history and watch are"),
+            ("", "k", 404, "namespace: expected"),
+        ])
+    mutating func unreachable(namespace: String, key: String, status: Int, message: String) {
+        let before = world.nodes[0].engine.cluster.log.end
+        #expect(world.set(0, key, "1", in: namespace).status == status)
+        let write = #"{"context":{"namespace":"\#(namespace)","key":"\#(key)","value":1}}"#
+        let answer = world.ask(0, .post("/api/batch"), #"{"writes":[\#(write)]}"#)
+        #expect(answer.status == 400 && answer.message.contains(message), "\(answer.message)")
         #expect(world.nodes[0].engine.cluster.log.end == before)
     }
 

@@ -180,12 +180,12 @@ struct GraphTests {
     @Test(
         "says what is wrong with a patch",
         arguments: [
-            ("3", "the body must be one JSON object, not a number"),
-            (#"{"type":null}"#, "type: required, so null cannot remove it"),
-            (#"{"type":3}"#, "type: expected a non-empty string, found a number"),
-            (#"{"data":[]}"#, "data: expected an object, found an array"),
-            (#"{"edges":[]}"#, "edges: a patch may change type and data; edges are posted and deleted"),
-            (#"{"data":{"a":1,"a":2}}"#, "invalid JSON at byte 15 (line 1, column 16): a field that is given twice"),
+            ("3", "the body must be one JSON object, not the number 3"),
+            (#"{"type":null}"#, "type: expected a string of 1 to 1024 bytes, found null"),
+            (#"{"type":3}"#, "type: expected a string of 1 to 1024 bytes, found the number 3"),
+            (#"{"data":[]}"#, "data: expected an object with at most 4000 fields, found an array of 0 values"),
+            (#"{"edges":[]}"#, "edges: unknown field; the known ones are type, data"),
+            (#"{"data":{"a":1,"a":2}}"#, "data.a: appears twice; send it once"),
         ])
     mutating func badPatches(body: String, message: String) {
         _ = add(0, 1)
@@ -202,7 +202,8 @@ struct GraphTests {
         #expect(patch(0, 1, #"{"data":{"one more":1,"m1":null}}"#).status == 200)
         #expect(world.ask(0, .post("/api/nodes"), #"{"type":"t","data":{\#(members(0..<4_001))}}"#).status == 400)
         let name = String(repeating: "x", count: 1_025)
-        #expect(world.ask(0, .post("/api/nodes"), #"{"type":"t","data":{"\#(name)":1}}"#).message.contains("1024 bytes"))
+        #expect(
+            world.ask(0, .post("/api/nodes"), #"{"type":"t","data":{"\#(name)":1}}"#).message.contains("1024 bytes"))
     }
 
     @Test("lists the newest nodes first")
@@ -221,12 +222,16 @@ struct GraphTests {
     @Test(
         "says what is wrong",
         arguments: [
-            ("{}", "type: required, a non-empty string"), (#"{"type":""}"#, "type: must have 1 to 1024 bytes"),
-            (#"{"type":3}"#, "type: expected a non-empty string, found a number"),
-            (#"{"type":"t","data":[]}"#, "data: expected an object, found an array"),
-            (#"{"type":"t","id":"x"}"#, "id: expected a UUID; leave it out to get one made"),
-            (#"{"type":"t","type":"t"}"#, "invalid JSON at byte 12 (line 1, column 13): a field that is given twice"),
-            ("3", "the body must be one JSON object, not a number"),
+            ("{}", "type: required, a string of 1 to 1024 bytes"),
+            (#"{"type":""}"#, "type: expected a string of 1 to 1024 bytes, found \"\""),
+            (#"{"type":3}"#, "type: expected a string of 1 to 1024 bytes, found the number 3"),
+            (
+                #"{"type":"t","data":[]}"#,
+                "data: expected an object with at most 4000 fields, found an array of 0 values"
+            ),
+            (#"{"type":"t","id":"x"}"#, #"id: expected a UUID, found "x""#),
+            (#"{"type":"t","type":"t"}"#, "type: appears twice; send it once"),
+            ("3", "the body must be one JSON object, not the number 3"),
         ])
     mutating func badNodes(body: String, message: String) {
         let answer = world.ask(0, .post("/api/nodes"), body)
@@ -239,9 +244,9 @@ struct GraphTests {
         #expect(world.ask(0, .get("/api/nodes/x")).status == 404)
         _ = add(0, 1)
         for (body, message) in [
-            (#"{"type":"t"}"#, "to: required, the id of a node"),
-            (#"{"to":"x","type":"t"}"#, "to: expected the id of a node, a UUID"),
-            (#"{"to":"\#(id(2))"}"#, "type: required, a non-empty string"),
+            (#"{"type":"t"}"#, "to: required, a UUID"),
+            (#"{"to":"x","type":"t"}"#, #"to: expected a UUID, found "x""#),
+            (#"{"to":"\#(id(2))"}"#, "type: required, a string of 1 to 1024 bytes"),
         ] {
             let answer = world.ask(0, .post("/api/nodes/\(id(1))/edges"), body)
             #expect((answer.status, answer.message) == (400, "Validation error: \(message)"))

@@ -359,10 +359,10 @@ struct GroupTests {
         refused(
             #"{"type":"subscribe","group":"g","filter":{"topic":"work.>"},"max_attempts":4}"#,
             because: "the max_attempts is 3 in group g")
-        refused(#"{"type":"subscribe","group":"","filter":{"topic":"a"}}"#, because: "group: must not be empty")
+        refused(#"{"type":"subscribe","group":"","filter":{"topic":"a"}}"#, because: "group: expected a name of 1 to")
         refused(
             #"{"type":"subscribe","group":"h","filter":{"topic":"a"},"takeover":"x"}"#,
-            because: "takeover: expected afterDead, majorityOnly or never")
+            because: "takeover: expected one of afterDead, majorityOnly, never")
         refused(
             #"{"type":"subscribe","group":"h","filter":{"topic":"a"},"max_in_flight":0}"#,
             because: "max_in_flight: expected a whole number from 1 to 10000")

@@ -28,7 +28,9 @@ struct ListTests {
     }
 
     private mutating func page(_ i: Int, _ limit: Int, before: String? = nil) -> [String] {
-        world.ask(i, .get("/api/events", query: ["limit": limit, "before": before])).list.compactMap { $0["id"] as? String }
+        world.ask(i, .get("/api/events", query: ["limit": limit, "before": before])).list.compactMap {
+            $0["id"] as? String
+        }
     }
 
     @Test("come newest first by stamp, the same at every node")
@@ -121,7 +123,7 @@ struct ListTests {
 
     @Test("do not have an event that nobody posted")
     mutating func missing() {
-        for text in [id(99), "x", ""] {
+        for text in [id(99), "x", " "] {
             let answer = world.ask(0, .get("/api/events/\(text)"))
             #expect(answer.status == 404)
             #expect(answer.message.contains("no event"))

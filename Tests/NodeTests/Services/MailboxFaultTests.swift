@@ -6,6 +6,7 @@ import Testing
 @testable import Gossip
 @testable import Chats
 @testable import Engine
+@testable import JSON
 @testable import Mailboxes
 @testable import NodeCore
 @testable import Queues
@@ -191,7 +192,8 @@ struct MailboxFaultTests {
             }
             for number in 1...40 {
                 #expect(
-                    world.ask(.post("/api/bus/messages"), message(number, priority: number == 30 ? 9 : 5))?.status == 201)
+                    world.ask(.post("/api/bus/messages"), message(number, priority: number == 30 ? 9 : 5))?.status
+                        == 201)
                 world.pass(milliseconds: 20)
             }
             #expect(world.ask(.post("/api/bus/messages"), message(41, to: "broadcast"))?.status == 201)
@@ -229,7 +231,9 @@ struct MailboxFaultTests {
         ForwardFrame.request(1, forwarded).encode(into: &good)
         for end in 0..<good.count { samples.append(Array(good[..<end])) }
         for bytes in samples {
-            world.act(0) { core, reaction in core.services.dispatcher.receive(bytes, from: peer, &core.engine, &reaction) }
+            world.act(0) { core, reaction in
+                core.services.dispatcher.receive(bytes, from: peer, &core.engine, &reaction)
+            }
         }
         #expect(world.metric(0, "forward_frames_bad_total") == samples.count)
         #expect(world.peek(0) == [id(1)])

@@ -51,7 +51,9 @@ struct MarketTests {
                 if agent == "w0" { tries += 1 }
                 let fails = isBroken && agent == "w0" && tries % 2 == 1
                 let body = "{\"agent_id\":\"\(agent)\",\"token\":\(token)}"
-                #expect(world.taskAnswer(0, .post("/api/tasks/t\(number)/\(fails ? "fail" : "complete")"), body).status == 200)
+                #expect(
+                    world.taskAnswer(0, .post("/api/tasks/t\(number)/\(fails ? "fail" : "complete")"), body).status
+                        == 200)
                 if !fails { break }
             }
         }
@@ -110,14 +112,18 @@ struct MarketTests {
         #expect(world.answers(0, to: 50).map(\.status) == [200] && world.answers(0, to: 51).map(\.status) == [200])
         #expect((0..<2).map { world.balance("bob", at: $0) } == [3, 3])
         let other = "{\"to\":\"ada\",\"amount\":3,\"id\":\"\(id(1))\"}"
-        #expect(world.ask(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else")
+        #expect(
+            world.ask(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else")
     }
 
     @Test("Who does its own tasks gets no reputation for them")
     mutating func ownTasks() {
         _ = world.postTask(0)
-        let token = world.taskAnswer(0, .post("/api/tasks/t/claim"), "{\"agent_id\":\"boss\"}").object["token"] as? Int ?? 0
-        #expect(world.taskAnswer(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"boss\",\"token\":\(token)}").status == 200)
+        let token =
+            world.taskAnswer(0, .post("/api/tasks/t/claim"), "{\"agent_id\":\"boss\"}").object["token"] as? Int ?? 0
+        #expect(
+            world.taskAnswer(0, .post("/api/tasks/t/complete"), "{\"agent_id\":\"boss\",\"token\":\(token)}").status
+                == 200)
         #expect(world.taskAnswer(0, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").status == 200)
         #expect(world.taskAnswer(0, .get("/api/agents/boss/reputation")).object["score"] as? Int == 0)
     }

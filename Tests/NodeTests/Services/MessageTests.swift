@@ -31,7 +31,9 @@ extension NodeWorld {
     mutating func take(_ i: Int, _ agent: String = "bob", type: String? = nil, max: Int = 100) -> Answer {
         let request = 1_000 + UInt64(replies[i].count)
         give(
-            .request(RequestID(request), .post("/api/bus/mailbox/\(agent)/take", query: ["type": type, "max": max]), by: .local), [], to: i)
+            .request(
+                RequestID(request), .post("/api/bus/mailbox/\(agent)/take", query: ["type": type, "max": max]),
+                by: .local), [], to: i)
         for _ in 0..<200 where answers(i, to: request).isEmpty {
             deliver()
             if answers(i, to: request).isEmpty { run(milliseconds: 50) }

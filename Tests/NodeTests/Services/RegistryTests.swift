@@ -15,19 +15,25 @@ import Testing
 struct RegistryTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    private mutating func register(_ i: Int, _ body: String) -> Answer { world.ask(i, .post("/api/registry/agents"), body) }
+    private mutating func register(_ i: Int, _ body: String) -> Answer {
+        world.ask(i, .post("/api/registry/agents"), body)
+    }
 
     private mutating func names(
         _ i: Int, type: String? = nil, status: String? = nil, capability: String? = nil, after: String? = nil,
         limit: Int = 100
     ) -> [String] {
         world.ask(
-            i, .get("/api/registry/agents", query: ["type": type, "status": status, "capability": capability, "after": after, "limit": limit])
+            i,
+            .get(
+                "/api/registry/agents",
+                query: ["type": type, "status": status, "capability": capability, "after": after, "limit": limit])
         ).list.compactMap { $0["name"] as? String }
     }
 
     private mutating func leastBusy(_ i: Int, _ capability: String? = nil, key: String? = nil) -> String? {
-        world.ask(i, .get("/api/registry/least-busy", query: ["capability": capability, "key": key])).object["name"] as? String
+        world.ask(i, .get("/api/registry/least-busy", query: ["capability": capability, "key": key])).object["name"]
+            as? String
     }
 
     @Test("A registration shows what the seed names, to the byte; capabilities stay as they came")
@@ -112,16 +118,22 @@ struct RegistryTests {
         world.deliver()
         world.link(0, 1)
         for i in 0...1 { #expect(names(i, status: "active") == ["w"]) }
-        #expect(world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(#""status":"offline""#))
+        #expect(
+            world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"offline"}"#).text.contains(
+                #""status":"offline""#))
         world.deliver()
         for i in 0...1 { #expect(names(i, status: "offline") == ["w"]) }
-        #expect(world.ask(1, .post("/api/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(#""status":"idle""#))
+        #expect(
+            world.ask(1, .post("/api/registry/agents/w/status"), #"{"status":"idle"}"#).text.contains(
+                #""status":"idle""#))
         world.deliver()
         #expect(names(0, status: "idle") == ["w"])
         #expect(
             world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
                 #"expected active, idle, busy, offline, found "odd""#))
-        #expect(world.ask(0, .post("/api/registry/agents/w/status"), "{}").message.contains("status: required: active, idle, busy, offline"))
+        #expect(
+            world.ask(0, .post("/api/registry/agents/w/status"), "{}").message.contains(
+                "status: required: active, idle, busy, offline"))
     }
 
     @Test("Finding goes by type, status and capability together, page by page")
@@ -196,6 +208,8 @@ struct RegistryTests {
         let answer = register(0, body)
         #expect(Int(answer.status) == status && answer.message.contains(message), "\(answer)")
         #expect(world.ask(0, .post("/api/registry/agents"), by: "v", #"{"name":"w"}"#).status == 403)
-        #expect(world.ask(0, .post("/api/registry/agents"), by: "v", "{}").status == 201, "whoever asks need not name itself")
+        #expect(
+            world.ask(0, .post("/api/registry/agents"), by: "v", "{}").status == 201,
+            "whoever asks need not name itself")
     }
 }

@@ -28,7 +28,8 @@ struct ReplyTests {
         _ world: inout NodeWorld, _ i: Int, as request: UInt64, _ event: String, timeoutMs: Int? = nil
     ) -> Answer? {
         world.give(
-            .request(RequestID(request), .post("/api/request", query: ["timeout_ms": timeoutMs]), by: .local), Array(event.utf8), to: i
+            .request(RequestID(request), .post("/api/request", query: ["timeout_ms": timeoutMs]), by: .local),
+            Array(event.utf8), to: i
         )
     }
 

@@ -27,7 +27,8 @@ struct TaskTalkTests {
 
     @Test("Whoever waits is told of a question, and of the end, at any node")
     mutating func waiting() {
-        let token = world.taskAnswer(2, .post("/api/tasks/t/claim"), "{\"agent_id\":\"ada\"}").object["token"] as? Int ?? 0
+        let token =
+            world.taskAnswer(2, .post("/api/tasks/t/claim"), "{\"agent_id\":\"ada\"}").object["token"] as? Int ?? 0
         wait(.get("/api/tasks/t?wait_ms=60000"), as: 50, at: 0)
         world.run(milliseconds: 1_000)
         #expect(world.answers(0, to: 50).isEmpty)

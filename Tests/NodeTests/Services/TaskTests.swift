@@ -37,7 +37,9 @@ struct TaskTests {
         #expect(done.status == 200 && (done.object["result"] as? [String: Any]) != nil)
         #expect(world.taskAnswer(2, .post("/api/tasks/t/complete"), body).status == 200, "again")
         #expect(world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"bob\",\"rating\":1}").status == 403)
-        #expect(world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").object["rating"] as? Int == 1)
+        #expect(
+            world.taskAnswer(2, .post("/api/tasks/t/rate"), "{\"agent_id\":\"boss\",\"rating\":1}").object["rating"]
+                as? Int == 1)
         for i in 0..<3 {
             let found = world.taskAnswer(i, .get("/api/agents/ada/reputation")).object
             #expect(found["score"] as? Int == 2 && found["completed"] as? Int == 1 && found["rated_up"] as? Int == 1)
@@ -52,7 +54,8 @@ struct TaskTests {
         var world = linked("\"skills_required\":[\"sew\",\"é\",\"fly\"]")
         let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able"))
         #expect(refusal.status == 403 && refusal.message.contains("able lacks what task t requires: fly;"))
-        #expect(world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
+        #expect(
+            world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada")).message.contains("requires: sew, é, fly;"))
         #expect(world.ask(2, .patch("/api/manifests/able"), "{\"available_resources\":[\"fly\"]}").status == 200)
         world.deliver()
         #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able")).status == 200)
@@ -103,7 +106,8 @@ struct TaskTests {
         for (i, agent) in [(0, "ada"), (2, "bob")] {
             let token = world.taskAnswer(i, .post("/api/tasks/t/claim"), claim(agent)).object["token"] as? Int ?? 0
             #expect(
-                world.taskAnswer(i, .post("/api/tasks/t/complete"), "{\"agent_id\":\"\(agent)\",\"token\":\(token)}").status == 200)
+                world.taskAnswer(i, .post("/api/tasks/t/complete"), "{\"agent_id\":\"\(agent)\",\"token\":\(token)}")
+                    .status == 200)
         }
         func revoked() -> [String] {
             world.announced(1, "TaskEvents").filter { $0["eventType"] as? String == "TaskRevoked" }
@@ -174,7 +178,7 @@ struct TaskTests {
         let other = world.postTask(0, "\"lease_ms\":5000")
         #expect(other.status == 409 && other.message.contains("another content"))
         let rows: [(String, Name?, UInt16, String)] = [
-            ("{}", nil, 400, "created_by"), ("{\"created_by\":\"boss\"}", nil, 400, "description"),
+            ("{\"description\":\"d\"}", nil, 400, "created_by"), ("{\"created_by\":\"boss\"}", nil, 400, "description"),
             ("{\"description\":\"d\"}", "boss", 201, ""),
             ("{\"description\":\"d\"}", "somebody", 201, ""),
             ("{\"created_by\":\"ada\",\"description\":\"d\"}", "boss", 403, "comes from boss"),
@@ -189,9 +193,9 @@ struct TaskTests {
             let answer = world.ask(0, .post("/api/tasks"), by: agent, body)
             #expect(answer.status == status && (text.isEmpty || answer.message.contains(text)), "\(answer.text)")
         }
-        #expect(
-            world.taskAnswer(2, .delete("/api/tasks/t"), "{\"agent_id\":\"ada\"}").message.contains(
-                "posted by boss, who alone may"))
+        world.begin(.delete("/api/tasks/t"), by: "ada", at: 2, id: 8)
+        world.run(milliseconds: 100)
+        #expect(world.answers(2, to: 8).last?.message.contains("posted by boss, who alone may") == true)
         #expect(world.taskAnswer(2, .delete("/api/tasks/t")).object["status"] as? String == "cancelled")
     }
 }

@@ -4,6 +4,7 @@ import Testing
 @testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import NodeCore
 @testable import JSON
 @testable import Queues
 @testable import SoormaMemory
@@ -56,7 +57,9 @@ private struct Table {
         return nil
     }
 
-    mutating func ask(_ agent: String, _ priority: Int = 5) -> NodeError? { give(.ask(Name(agent), priority: priority)) }
+    mutating func ask(_ agent: String, _ priority: Int = 5) -> NodeError? {
+        give(.ask(Name(agent), priority: priority))
+    }
     var speaker: String? { state.granted?.agent.text }
     var token: FencingToken? { state.granted?.token }
     var queue: [String] { state.queue.map(\.agent.text) }
@@ -95,7 +98,7 @@ struct TurnDeciderTests {
         rules.order = .priority
         var table = Table(ada, rules)
         for (agent, priority) in [("x", 0), ("p", 5), ("q", 9), ("r", 9)] {
-            _ = table.ask(Name(agent), priority)
+            _ = table.ask(agent, priority)
             table.nowMs += 1
         }
         #expect(table.queue == ["q", "r", "p"])

@@ -36,7 +36,7 @@ struct TurnLimitTests {
         _ = world.ask(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
         _ = world.run(
             #"{"input":\#(list(600)),"steps":[{"id":"each","forEach":"input","workflow":"child","input":1}]}"#)
-        #expect(world.nodes[0].core.service(Workflows.self).backlog != nil)
+        #expect(world.nodes[0].core.service(Workflows.self).documents.backlog != nil)
         #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
         let request = Request.get("/api/executions?workflow=other&limit=9")
         #expect(world.give(.request(RequestID(9), request, by: .local), [], to: 0) == nil)
@@ -105,8 +105,8 @@ struct QuarantineTests {
         var current: String?
         var marked: [String] = []
         func begin(_ kind: DocumentKind, key: [UInt8]) {
-            current = kind.name(key)
-            marked.append(kind.name(key))
+            current = kind.name(Name(bytes: key))
+            marked.append(kind.name(Name(bytes: key)))
         }
         func end() { current = nil }
     }

@@ -230,7 +230,7 @@ struct TurnTests {
         #expect(world.speaker(others[0]) == "bob", "its time is not over")
         world.run(milliseconds: 6_000)
         for i in others { #expect(world.speaker(i) == "cyd") }
-        let token = world.turn(others[0], .speaker(chat: "c")).object["token"] as? Int ?? 0
+        let token = world.turn(others[0], .get("/api/chats/c/speaker")).object["token"] as? Int ?? 0
         #expect(token >> 32 == 2, "a new term")
         // The former one has granted the same turn by itself; the lower token is revoked, and nobody has two.
         world.cutOff = []

@@ -126,7 +126,8 @@ struct ExecutionTests {
                     case .offer(let part, let attempt, let lost):
                         let claim = decider.give(part, to: "ada", at: seat, attempt: attempt, lost: lost)
                         write("claim/\(node)/\(part.name)", claim.json, by: node)
-                    case .result(let part, let result): write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
+                    case .result(let part, let result):
+                        write("result/\(node)/\(part)", try JSONValue(result.stored), by: node)
                     case .end(let end): write("end/\(node)", end.json, by: node)
                     case .begin, .ask, .request: Issue.record("nobody asked for that")
                     }
@@ -199,14 +200,14 @@ struct ScheduleTests {
     @Test func missedTimesAreMadeUpForAsWished() throws {
         func due(_ missed: String) throws -> [UInt64]? {
             var schedule = try Schedule(
- json:                .object([("workflow", .string("w")), ("every_ms", .number(1_000)), ("missed", .string(missed))]))
+                json: .object([("workflow", .string("w")), ("every_ms", .number(1_000)), ("missed", .string(missed))]))
             schedule.lastMs = 100_000_000
             return schedule.due(at: 100_003_500)?.start
         }
         #expect(try due("last") == [100_003_000])
         #expect(try due("all") == [100_001_000, 100_002_000, 100_003_000])
         var late = try Schedule(
- json:            .object([("workflow", .string("w")), ("every_ms", .number(3_600_000)), ("missed", .string("none"))]))
+            json: .object([("workflow", .string("w")), ("every_ms", .number(3_600_000)), ("missed", .string("none"))]))
         late.lastMs = 3_600_000 * 10
         #expect(late.due(at: 3_600_000 * 11 - 1) == nil)
         #expect(late.due(at: 3_600_000 * 11 + 59_000)?.start == [3_600_000 * 11])
@@ -228,7 +229,8 @@ struct RestartedWorkerTests {
         }
         func tasks(at i: Int) -> Int { world.sent[i].count { $0.text.hasPrefix(#"{"type":"task""#) } }
         connect(at: 1)
-        #expect(world.ask(0, .post("/api/executions"), #"{"steps":[{"id":"a","agent":"ada"}]}"#).status == 202)
+        #expect(
+            world.ask(0, .post("/api/executions?wait_ms=0"), #"{"steps":[{"id":"a","agent":"ada"}]}"#).status == 202)
         connect(at: 0)
         #expect([0, 1].map(tasks) == [0, 1])
         let peer = world.nodes[1].engine.replica
@@ -246,7 +248,8 @@ struct KeptExecutionTests {
         let text = String(repeating: "x", count: 600_000)
         func run(_ id: String, _ step: String) -> Answer {
             world.ask(
-                0, .post("/api/executions"), #"{"id":"\#(id)","input":"\#(text)","steps":[{"id":"a",\#(step)}]}"#)
+                0, .post("/api/executions?wait_ms=0"),
+                #"{"id":"\#(id)","input":"\#(text)","steps":[{"id":"a",\#(step)}]}"#)
         }
         #expect(run("stays", #""agent":"nobody""#).status == 202)
         for number in 0..<20 {
@@ -267,7 +270,7 @@ struct KeptExecutionTests {
         world.add()
         for id in ["x1", "x2", "x3"] {
             let steps = #"{"id":"\#(id)","steps":[{"id":"a","agent":"ada"}]}"#
-            #expect(world.ask(0, .post("/api/executions"), steps).status == 202)
+            #expect(world.ask(0, .post("/api/executions?wait_ms=0"), steps).status == 202)
         }
         for id in ["x1", "x2"] { #expect(world.ask(0, .post("/api/executions/\(id)/cancel")).status < 300) }
         world.run(milliseconds: 20)

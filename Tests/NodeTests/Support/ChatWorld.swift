@@ -47,9 +47,9 @@ extension NodeWorld {
     /// An agent leaves its chats and retires at a node.
     mutating func leaveAndRetire(_ agent: Name, at i: Int = 0) {
         act(i) { core, reaction in
-            #expect(throws: Never.self) { 
- try core.withTransaction(&reaction) { tx in try tx.with(Chats.self) { try $0.retire(agent, &$1) } }
- }
+            #expect(throws: Never.self) {
+                try core.withTransaction(&reaction) { tx in try tx.with(Chats.self) { try $0.retire(agent, &$1) } }
+            }
         }
         put(DocumentKind.agent.name(agent), [.remove], at: i)
     }
@@ -80,14 +80,17 @@ extension NodeWorld {
         _ i: Int, _ agent: String, _ number: Int? = nil, in chat: String = "c", _ more: String = ""
     ) -> Answer {
         let given = number.map { "\"id\":\"\(NodeTests.id($0))\"," } ?? ""
-        return chats(i, .post("/api/chats/\(chat)/messages"), by: agent, #"{\#(given)"content":{"n":\#(number ?? 0)}\#(more)}"#)
+        return chats(
+            i, .post("/api/chats/\(chat)/messages"), by: agent, #"{\#(given)"content":{"n":\#(number ?? 0)}\#(more)}"#)
     }
 
     mutating func page(
         _ i: Int = 0, as agent: String?, in chat: String = "c", after: String? = nil, before: String? = nil,
         limit: Int = 100
     ) -> Answer {
-        chats(i, .get("/api/chats/\(chat)/messages", query: ["after": after, "before": before, "limit": limit]), by: agent)
+        chats(
+            i, .get("/api/chats/\(chat)/messages", query: ["after": after, "before": before, "limit": limit]), by: agent
+        )
     }
 
     /// The ids of a page of messages.

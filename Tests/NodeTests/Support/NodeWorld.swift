@@ -135,6 +135,8 @@ struct NodeWorld {
     var lostFrames: [Int: [Frame.FrameType]] = [:]
     /// Nodes with a journal whose disk has only its reserve left.
     var fullDisks: Set<Int> = []
+    /// Responses must conform to their schemas. Off for tests that forge events, which a node serves as they are stored.
+    var checksResponses = true
     /// What ended sessions, per node.
     private(set) var closedSessions: [[(session: SessionID, code: UInt16)]] = []
     private var inputs: [(to: Int, input: NodeCore.Input, bytes: [UInt8])] = []
@@ -417,7 +419,7 @@ struct NodeWorld {
                     stamp: reply.stamp?.description ?? "", tag: reply.tag?.description ?? "",
                     clock: text(reply.tokens.clock),
                     behind: text(reply.tokens.behind), lost: text(reply.tokens.lost), ack: reply.ack?.description ?? "")
-                if let asked = requests[i]?[request],
+                if checksResponses, let asked = requests[i]?[request],
                     let violation = asked.violation(status: reply.status, body: Array(effects.bytes[body]))
                 {
                     Issue.record("\(asked): \(violation)")

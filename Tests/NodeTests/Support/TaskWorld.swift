@@ -25,4 +25,3 @@ extension NodeWorld {
         return answer
     }
 }
-

@@ -44,7 +44,7 @@ struct VoteResult: JSONRecord {
     var ballots: [Ballot] = [], atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
-        .required("ballots", \.ballots, .entries(of: .count)), .required("at", \.atMs, .count),
+        .required("ballots", \.ballots, .entries(of: .count)), .required("at", \.atMs, .integer(0...1 << 53 - 1)),
     ]
 }
 
