@@ -76,7 +76,7 @@ struct Pair: ~Copyable {
             let (node, before) = (nodes[number], nodes[number].core.engine.meter.total)
             node.core.handle(input, bytes.span.bytes, now: now, into: &effects)
             precondition(node.core.engine.meter.total - before <= Meter.stepsPerInput, "one input took too many steps")
-            precondition(node.core.engine.caller == .nobody, "a caller's rights outlast its input")
+            precondition(node.core.engine.currentRequest.caller == .nobody, "a caller's rights outlast its input")
             for effect in effects.list {
                 switch effect {
                 case .reply(let id, let reply, let body):

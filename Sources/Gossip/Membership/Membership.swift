@@ -458,11 +458,6 @@ extension Membership {
         records.indices.filter { records.beliefs[$0].isPresent }.map { records.replica($0) }
     }
 
-    /// The lowest id of all present members, this node included.
-    var lowestPresent: ReplicaID {
-        records.beliefs.firstIndex { $0.isPresent }.map { min(records.replica($0), me.replica) } ?? me.replica
-    }
-
     /// The other members, in the groups that replication needs.
     var others: Replication.Others {
         var (known, writing): ([ReplicaID], [ReplicaID]) = ([], [])

@@ -257,8 +257,6 @@ public struct Replication: Sendable {
     /// Whether this node has met a peer, and has not yet read as far as that peer had then.
     public var isJoining: Bool { firstPeer.map { !log.hasRead($0.vector) } ?? false }
 
-    /// The link over which this node gets a repair.
-    public var repairLink: LinkID? { incoming.link }
     /// Whether this node gets a repair.
     public var isRepairing: Bool { incoming.link != nil }
     /// The number of retired logs.

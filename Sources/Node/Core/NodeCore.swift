@@ -42,7 +42,9 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// A node in memory that starts now. `dice` must be seeded with 256 random bits: event ids come from it.
-    package init(_ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, dice: Dice, router: Router = .standard) {
+    package init(
+        _ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, dice: Dice, router: Router = .standard
+    ) {
         self.init(
             Engine(settings, router.declarations, wallMilliseconds: wallMilliseconds, now: now, dice: dice), router)
     }
@@ -55,14 +57,14 @@ package struct NodeCore: ~Copyable, Sendable {
     ) throws(StoreError) -> NodeCore {
         NodeCore(
             try Engine.open(
-                settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds, now: now(),
+                settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds,
+                now: now(),
                 dice: dice, progress: progress), .standard)
     }
 
     /// Stops the process if the state contradicts itself. The simulator calls it after every input.
     package func checkInvariants() {
-        precondition(engine.caller.rights === Caller.nobody.rights, "a caller has outlived its request")
-        precondition(!engine.isAnswering, "a request is still being answered")
+        engine.checkInvariants()
         services.dispatcher.checkInvariants()
     }
 
@@ -242,9 +244,9 @@ package struct NodeCore: ~Copyable, Sendable {
     /// their reactions wait for the next turn.
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
-        while engine.hasNews {
+        while !engine.news.isEmpty {
             services.schedule(&engine)
-            engine.takeNews(&changes, &occurrences)
+            engine.news.take(&changes, &occurrences)
             var concernsServices = !occurrences.isEmpty
             for change in changes {
                 if services.follow(change, &engine, &reaction) { concernsServices = true }
@@ -296,7 +298,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
         // Only a request that is authorised may take a place among those that wait. It is checked again afterwards.
         do throws(NodeError) {
-            defer { engine.caller = .nobody }
+            defer { engine.currentRequest.caller = .nobody }
             try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
         } catch {
             return refuse(id, request, error, &reaction)
@@ -365,14 +367,14 @@ package struct NodeCore: ~Copyable, Sendable {
                 waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: [], unmet: unmet)
                 return
             }
-            engine.isAnswering = !traits.frees
-            defer { engine.isAnswering = false }
+            engine.currentRequest.isAnswering = !traits.frees
+            defer { engine.currentRequest.isAnswering = false }
             do throws(NodeError) {
                 try run(request, for: .request(id), bytes, &reaction)
             } catch {
                 throw services.denied(error, engine, reaction)
             }
-            if let error = engine.partialDenial.take() { _ = services.denied(error, engine, reaction) }
+            if let error = engine.currentRequest.partialDenial.take() { _ = services.denied(error, engine, reaction) }
         } catch {
             if traits.kind == .stream, error.status == 503, request.dialect.streamsToBrowsers {
                 if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
@@ -406,7 +408,8 @@ package struct NodeCore: ~Copyable, Sendable {
                 services.due = nil
                 let decision = try Decision(handler(&self, request, body, &reaction))
                 reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
-            case .exchange, .server: throw NodeError(status: 501, message: "\(request.description.shown) is served over HTTP alone")
+            case .exchange, .server:
+                throw NodeError(status: 501, message: "\(request.description.shown) is served over HTTP alone")
             }
         }
     }
@@ -423,10 +426,10 @@ package struct NodeCore: ~Copyable, Sendable {
         _ session: SessionID, _ credential: Credential, _ ref: [UInt8]?, _ reaction: inout Reaction
     ) {
         guard let old = engine.sessions[session]?.caller else { return }
-        defer { engine.caller = .nobody }
+        defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {
             try services.admit(Claim(old.agent, credential), &engine, reaction)
-            let new = engine.caller
+            let new = engine.currentRequest.caller
             guard engine.change(session, to: new, &reaction) else { return }
             let name = new.rights.subject
             engine.send("authenticated", to: session, ref: ref, &reaction) { out in
@@ -444,7 +447,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// A client connected to `/ws`.
     private mutating func open(_ session: SessionID, _ claim: Claim, _ reaction: inout Reaction) {
-        defer { engine.caller = .nobody }
+        defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {
             try services.admit(claim, &engine, reaction)
             engine.opened(session, .webSocket, agent: claim.agent, &reaction)
@@ -462,7 +465,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
         var effects = Effects()
         var reaction = Reaction(now: now, taking: &effects)
-        engine.caller = .node
+        engine.currentRequest.caller = .node
         let work = engine.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
@@ -480,10 +483,10 @@ package struct NodeCore: ~Copyable, Sendable {
     private mutating func perform(_ session: SessionID, _ bytes: RawSpan, _ reaction: inout Reaction) {
         // A client can send frames before the shell has closed a session that the core refused or ended.
         guard let caller = engine.sessions[session]?.caller else { return }
-        engine.caller = caller
+        engine.currentRequest.caller = caller
         let work = engine.meter.beginRequest()
         defer {
-            engine.isAnswering = false
+            engine.currentRequest.isAnswering = false
             services.endRequest(work, &engine)
         }
         engine.beginRequest()
@@ -496,14 +499,15 @@ package struct NodeCore: ~Copyable, Sendable {
                 ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
             }
             try engine.check(command.signature.needs)
-            engine.isAnswering = !command.signature.traits.frees
+            engine.currentRequest.isAnswering = !command.signature.traits.frees
             let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
             try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)
         } catch {
             engine.counters.refused += 1
             engine.noteIfUnreadable(error)
             let ref = try? CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
-            engine.send(error: services.denied(error, engine, reaction).json.encoded(), to: session, ref: ref, &reaction)
+            engine.send(
+                error: services.denied(error, engine, reaction).json.encoded(), to: session, ref: ref, &reaction)
         }
         engine.endRequest(&reaction)
     }

@@ -19,7 +19,9 @@ extension ServiceSet {
         // A request that the router has refused learns nothing about the node.
         guard let endpoint = request.endpoint, !endpoint.operation.skipsAuthentication else { return }
         try identify(claim, &engine, reaction)
-        guard !engine.caller.isOperator || engine.cluster.hasKeys, endpoint.operation.tag.label != "health" else {
+        guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys,
+            endpoint.operation.tag.label != "health"
+        else {
             return
         }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
@@ -37,7 +39,7 @@ extension ServiceSet {
         _ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
         if let caller = Access.localOperator(claim, anonymous: engine.settings.anonymous) {
-            return engine.caller = caller
+            return engine.currentRequest.caller = caller
         }
         // Verifying a claim has no effects.
         var none = Effects()
@@ -49,7 +51,7 @@ extension ServiceSet {
                 // The caller may wait or stay connected beyond the expiry of its credential.
                 return (caller, access.service.watchExpiry(of: caller, tx))
             }
-            engine.caller = caller
+            engine.currentRequest.caller = caller
             if isDueEarlier { due = nil }
         } catch {
             if error.status != 503 { access.service.refusals.note(failed: claim, error, reaction.now) }
@@ -61,8 +63,10 @@ extension ServiceSet {
     /// Charges the work of a request to its caller, for whom the engine then stops working.
     mutating func endRequest(_ work: Meter.Mark, _ engine: inout Engine) {
         let steps = engine.meter.endRequest(work)
-        if !engine.caller.isOperator { access.rates.charge(steps: steps, to: engine.caller.rights) }
-        engine.caller = .nobody
+        if !engine.currentRequest.caller.isOperator {
+            access.rates.charge(steps: steps, to: engine.currentRequest.caller.rights)
+        }
+        engine.currentRequest.caller = .nobody
     }
 
     /// Takes the input of clients of NATS, if they may do anything here.
@@ -101,8 +105,9 @@ extension ServiceSet {
     mutating func charge(
         requests: Int = 1, bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        guard !engine.caller.isOperator else { return }
-        try access.rates.charge(requests: requests, bytes: bytes, to: engine.caller.rights, now: reaction.now)
+        guard !engine.currentRequest.caller.isOperator else { return }
+        try access.rates.charge(
+            requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
         // For parsing the body.
         engine.meter.charge(bytes: 4 * bytes)
     }
@@ -110,7 +115,7 @@ extension ServiceSet {
     /// Notes an error for the audit if it denies the engine's caller something, and returns it.
     mutating func denied(_ error: NodeError, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError {
         guard error.status == 401 || error.status == 403 else { return error }
-        access.refusals.note(denied: engine.caller, error, reaction.now)
+        access.refusals.note(denied: engine.currentRequest.caller, error, reaction.now)
         due = nil
         return error
     }

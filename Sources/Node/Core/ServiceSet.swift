@@ -45,8 +45,8 @@ struct ServiceSet: Sendable {
             return try dispatcher.start(Job(source(), call, body: body), body, &engine, &reaction)
         }
         // No service changes, so events that none follows need not be listed for them.
-        engine.followed = due?.events ?? .all
-        defer { engine.followed = .all }
+        engine.news.followed = due?.events ?? .all
+        defer { engine.news.followed = .all }
         try engine.withTransaction(directory, call: call, &reaction) { (tx) throws(NodeError) in
             try handler(parameters, body, &tx)
         }
@@ -73,7 +73,8 @@ struct ServiceSet: Sendable {
     }
 
     mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
-        engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.notice(occurrence, &tx) } }
+        engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.notice(occurrence, &tx) }
+        }
         dispatcher.notice(occurrence, &engine, &reaction)
         due = nil
     }
@@ -83,7 +84,7 @@ struct ServiceSet: Sendable {
         // First, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
         // Services have to learn first which requests and sessions were ended. `NodeCore.follow` calls this again.
-        guard !engine.hasOccurrences else { return }
+        guard !engine.news.hasOccurrences else { return }
         postponed = nil
         engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.advance(&tx) } }
         dispatcher.advance(&engine, &reaction)

@@ -75,7 +75,8 @@ extension NodeCore {
     }
 
     private static var metrics: Entry {
-        route(.get, "/metrics", "Read the metrics for Prometheus", label: "metrics", needs: [.read(.cluster, "status")]) {
+        route(.get, "/metrics", "Read the metrics for Prometheus", label: "metrics", needs: [.read(.cluster, "status")])
+        {
             $0.attachment = ShellMetrics.self
         } _: { (core, _: NoInput, request, reaction) -> Response<Exposition> in
             var out = MetricsWriter()
@@ -96,7 +97,8 @@ extension NodeCore {
     }
 
     private static var memberRoutes: [Entry] {
-        let list = route(.get, "/api/cluster", "List the members", label: "cluster", needs: [.read(.cluster, "status")]) {
+        let list = route(.get, "/api/cluster", "List the members", label: "cluster", needs: [.read(.cluster, "status")])
+        {
             (core, _: NoInput, _, _) in .ok(MemberList(core.engine))
         }
         let remove = route(
@@ -150,7 +152,8 @@ extension NodeCore {
         ) { (core, _: NoInput, _, _) in .ok(try core.engine.listKeys()) }
         let rotate = route(
             .post, "/api/cluster/keys", "Create a new key",
-            about: "The members use it as soon as all linked peers have it, and accept the old one until it is dropped.",
+            about:
+                "The members use it as soon as all linked peers have it, and accept the old one until it is dropped.",
             label: "keys", needs: needs,
             statuses: [
                 201: "The new key. Machines that were away when the old one ended need it.", 401: forOperator,
@@ -163,7 +166,8 @@ extension NodeCore {
                 throw NodeError.unavailable("this node has no source of random bytes")
             }
             let key = try core.engine.rotateKey(random: material.bytes, evicting: rotation.evicted, &reaction)
-            try core.audit(rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
+            try core.audit(
+                rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
             return .created(NewKey(key: key))
         }
         let drop = route(
@@ -198,19 +202,26 @@ extension NodeCore {
     }
 
     private static var presenceRoutes: [Entry] {
-        let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)]) {
+        let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)])
+        {
             $0.headers = ["Hypha-Reachable"]
         } _: { (core, _: NoInput, _, reaction) -> Response<PresenceList> in
-            let caller = core.engine.caller
-            let agents = AgentPresence.all(core.engine, now: reaction.now).filter { caller.may(.read, .agent, $0.agent) }
+            let caller = core.engine.currentRequest.caller
+            let agents = AgentPresence.all(core.engine, now: reaction.now).filter {
+                caller.may(.read, .agent, $0.agent)
+            }
             return .ok(PresenceList(agents: agents, reachable: core.engine.cluster.membership.aliveCount))
         }
         let one = route(
             .get, "/api/presence/{agent}", "Show where an agent is connected", label: "presence",
             needs: [.read(.agent, "{agent}")], statuses: [404: "It is not connected anywhere."]
         ) { (core, named: NamedAgent, _, reaction) -> Response<AgentPresence> in
-            guard let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })
-            else { throw NodeError.notFound("no agent \(named.agent.shown) is connected to any node that this one hears of") }
+            guard
+                let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })
+            else {
+                throw NodeError.notFound(
+                    "no agent \(named.agent.shown) is connected to any node that this one hears of")
+            }
             return .ok(found)
         }
         return [list, one]

@@ -31,22 +31,10 @@ package struct Engine: ~Copyable, Sendable {
     /// The clients that are connected anywhere in the cluster.
     package var presence: Presence
     package var counters = Counters()
-    /// Set once the node leaves: writes are refused from then on.
-    package var isLeaving = false
+    var departure = Departure.staying
     /// What bus events have to be like, where somebody wants that: by topic and type, as canonical texts.
     package var payloadRules: [PayloadRule: PayloadSchema] = [:]
-    /// The operator wants this node to leave, and a service needs time until then.
-    package var leaveDue: Instant?
-
-    /// New events of other kinds are not listed for the services.
-    package var followed = EventKinds.all
-    /// Changes and occurrences that services have not followed yet.
-    var changes: [Change] = []
-    var occurrences: [Occurrence] = []
-    /// The conditions that services have announced with `Transaction.wake`, until the core takes them.
-    package var wakeups: [WaitKey] = []
-    /// `changes` begins with `.everything`, so that only live events are still worth listing.
-    private var hasReplacedState = false
+    package var news = News()
 
     /// Requests that wait until this node has read what their clients have seen elsewhere.
     var waits = TokenWaits()
@@ -58,42 +46,25 @@ package struct Engine: ~Copyable, Sendable {
     package internal(set) var partitions = PartitionTracker()
     /// How far this node has read, and the text of that.
     var reading = ReadPosition()
-    /// The cursor of clients that are fully caught up, and the log digest that it was made for.
-    var latestCursor: (digest: UInt64, text: [UInt8]) = (0, [])
-    /// When quiet clients get their next cursor.
-    var heartbeatDue: Instant?
+    var delivery = DeliveryState()
     var fanOut = FanOut()
     var signalFeed = SignalFeed()
-    /// The channels that want the event at hand.
-    var channelScratch: [ChannelID] = []
     /// Where the body of an entry is put together.
     package var scratch: [UInt8] = []
     /// What the last event that was written here shares with others of its millisecond.
     var opening: Acceptance.Opening?
-    /// The caller whose grants the engine checks now: a client during its request, and otherwise nobody.
-    package var caller = Caller.nobody
+    package var currentRequest = RequestState()
     package let meter = Meter()
     let skills = SkillCache()
-    /// A part of the current request that was denied although the request succeeds. The audit records it.
-    package var partialDenial: NodeError?
     var signalGrowth = SignalGrowth()
     /// The names of the documents that no service may decide. The service `Quarantine` keeps it.
     package var quarantined: Set<[UInt8]> = []
-    /// Set while a client's request is answered: what it adds has to find room. What nodes decide by themselves goes on.
-    package var isAnswering = false
     /// Set while the writes of a request are tried.
     var rehearsal: Rehearsal?
 
     var clusterEffects: [Cluster.Effect] = []
     private var spareEffects: [Cluster.Effect] = []
-    /// Snapshots on their way to peers.
-    var outgoing: [LinkID: Snapshot] = [:]
-    var incoming: IncomingSnapshot?
-    var merge: Merge?
-    /// Set while a peer's snapshot is merged into a state that this node was serving.
-    var isMergingIntoState = false
-    /// The last turn in which the merge was continued.
-    private var mergeTurn: Instant?
+    var transfers = SnapshotTransfers()
     var recovering: Recovering?
     var lag = ReplicationLag()
     var staleness = Staleness()
@@ -101,8 +72,6 @@ package struct Engine: ~Copyable, Sendable {
     var lease = MajorityLease()
     /// The put that is being applied changes the roster.
     var hasNewRemovals = false
-    /// When a peer's state last differed, and the number of merges before the present series of such differences.
-    var mismatches = (last: Instant(microseconds: 0), mergesBefore: 0)
     /// `isCatchingUp` as it was at the end of the last input.
     private var wasCatchingUp = false
     /// Removals stamped up to here may be forgotten.
@@ -110,27 +79,8 @@ package struct Engine: ~Copyable, Sendable {
 
     /// What a durable node writes to its disk; nil for a node in memory.
     package var journal: Journal?
-    /// Seals on the disk what only some may read; nil for a cluster without a key.
-    var recordSeal: RecordSeal?
-    /// Effects that must not leave before the disk has what they follow from.
-    var barrier = CommitBarrier()
-    /// The digest of the logs when the commit under way was given to the disk.
-    var launchedDigest: UInt64?
-    /// The same for the hash of the roster.
-    var launchedRoster: UInt64?
-    /// The snapshot on its way to the disk.
-    var saving: SavingState?
-    /// Log lines about the data directory, written with the first effects.
-    var opened: [(LogLevel, String)] = []
-    /// Damaged snapshots that newer ones have replaced.
-    var leftovers: [DataFile] = []
-    /// When operations are folded further, or tombstones collected.
-    private var choreWake: Instant?
-    /// When the cluster wants to be woken, and which wake-up the shell was last given.
-    private var clusterWake: Instant?
-    private var givenWake: Instant?
-    /// When the next tick should come. Unlike `givenWake`, it was not in the past when it was set.
-    var tickDue: Instant?
+    var store = StoreState()
+    var wakes = WakeTimes()
     /// A value with an existential in it is passed by address. Without one, the compiler takes an engine apart into its
     /// hundreds of fields in each function that borrows it, and compiling takes a minute longer.
     private let staysInPlace: (any Sendable)? = nil
@@ -166,42 +116,33 @@ package struct Engine: ~Copyable, Sendable {
     /// A new random id.
     package mutating func newID() -> UUID { UUID(random: dice.next(), dice.next()) }
 
+    /// Stops the process if the state is inconsistent. It holds between inputs, and the simulator calls it after each.
+    package func checkInvariants() {
+        let end = cluster.log.end
+        precondition(index.end <= end, "the index ends at \(index.end), after the log's end \(end)")
+        if let noted = journal?.noted {
+            precondition(noted <= end, "the journal has noted \(noted) entries, and the log ends at \(end)")
+        }
+        precondition(rehearsal == nil, "a dry run of \(rehearsal?.bytes ?? 0) bytes has outlived its request")
+        precondition(!cluster.hasWrittenInRequest, "a request that wrote before position \(end) is still open")
+        currentRequest.checkInvariants()
+        cluster.checkInvariants()
+        transfers.checkInvariants()
+        sessions.checkInvariants()
+    }
+
     // MARK: - What services follow
 
-    /// Whether services have something to follow.
-    package var hasNews: Bool { !changes.isEmpty || !occurrences.isEmpty }
-
-    package var hasOccurrences: Bool { !occurrences.isEmpty }
-
     /// Lets the services learn of something that the core has found.
-    package mutating func note(_ occurrence: Occurrence) { occurrences.append(occurrence) }
+    package mutating func note(_ occurrence: Occurrence) { news.occurrences.append(occurrence) }
 
-    /// Hands out what was applied and what happened since the last call. The caller's buffers are used from then on, so
-    /// that none is allocated anew.
-    package mutating func takeNews(_ changes: inout [Change], _ occurrences: inout [Occurrence]) {
-        changes.removeAll(keepingCapacity: true)
-        occurrences.removeAll(keepingCapacity: true)
-        swap(&changes, &self.changes)
-        swap(&occurrences, &self.occurrences)
-        hasReplacedState = false
-    }
-
-    mutating func note(_ change: Change) {
-        guard hasReplacedState else { return changes.append(change) }
-        // Services read everything again; but they have still to show clients what is new.
-        if case .event(let event) = change, event.isLive, event.kind.isPrivate { changes.append(change) }
-    }
+    mutating func note(_ change: Change) { news.add(change) }
 
     /// A snapshot has changed documents or events: services read everything again.
     package mutating func noteEverything() {
         skills.follow(.everything)
         readRemovals()
-        guard !hasReplacedState else { return }
-        hasReplacedState = true
-        changes.removeAll {
-            if case .event(let event) = $0 { !event.isLive } else { true }
-        }
-        changes.insert(.everything, at: 0)
+        news.addEverything()
     }
 
     // MARK: - Inputs
@@ -209,9 +150,9 @@ package struct Engine: ~Copyable, Sendable {
     /// The moment has come that `Effect.wake` asked for, or any other.
     package mutating func tick(_ reaction: inout Reaction) {
         // All parts say again when they want to be woken.
-        (givenWake, clusterWake, tickDue) = (nil, nil, nil)
+        wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
-        choreWake = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
+        wakes.chores = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
         signalGrowth.advance(to: reaction.now)
         if journal != nil { tickStore(&reaction) }
         renewLease(&reaction)
@@ -224,8 +165,8 @@ package struct Engine: ~Copyable, Sendable {
         flushCluster(bytes, &reaction)
         applyNewEntries(&reaction)
         if recovering != nil { advanceRecovery(&reaction) }
-        if merge != nil, mergeTurn != reaction.now {
-            mergeTurn = reaction.now
+        if transfers.merge != nil, transfers.mergeTurn != reaction.now {
+            transfers.mergeTurn = reaction.now
             advanceMerge(&reaction)
         }
     }
@@ -234,14 +175,14 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func advance(_ reaction: inout Reaction) {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // A new node votes as soon as it has its links, not only at the next tick.
-        if hasOccurrences || presence.seenMembers != cluster.memberChanges { declareStanding(&reaction) }
+        if news.hasOccurrences || presence.seenMembers != cluster.memberChanges { declareStanding(&reaction) }
         if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)
         advancePartitions(&reaction)
         if wasCatchingUp != isCatchingUp {
             wasCatchingUp.toggle()
-            if !wasCatchingUp { occurrences.append(.caughtUp) }
+            if !wasCatchingUp { news.occurrences.append(.caughtUp) }
         }
     }
 
@@ -251,7 +192,7 @@ package struct Engine: ~Copyable, Sendable {
         if fanOut.steps > 0 { finishDelivery(&reaction) }
         if !sessions.readyToResume.isEmpty { advanceResumes(&reaction) }
         if signalFeed.hasWork { sendSignals(&reaction) }
-        if sessions.needsHeartbeat || heartbeatDue != nil { sendHeartbeats(&reaction) }
+        if sessions.needsHeartbeat || delivery.heartbeatDue != nil { sendHeartbeats(&reaction) }
     }
 
     /// Ends an input: tells the peers which clients are connected here, and sets one wake-up for all parts, never in the
@@ -261,50 +202,44 @@ package struct Engine: ~Copyable, Sendable {
         cluster.sendWaiting(into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         // No array of them: this ends every input.
-        var due = clusterWake
+        var due = wakes.cluster
         func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
-        consider(choreWake)
+        consider(wakes.chores)
         if !postponesClients { consider(waits.wake(reaction.now)) }
         consider(acks.wake)
         consider(storeWake)
-        if merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
+        if transfers.merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
         if staleness.isStale, let until = staleness.heldUntil ?? staleness.until, until > reaction.now {
             consider(until)
         }
-        consider(heartbeatDue)
+        consider(delivery.heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
         consider(lease.wake)
         consider(partitions.due)
-        consider(isLeaving ? nil : leaveDue)
+        consider(leaveDue)
         consider(wake)
-        guard let due, due != givenWake else { return }
-        (givenWake, tickDue) = (due, max(due, reaction.now))
-        reaction.effects.append(.wake(at: max(due, reaction.now)))
+        if let due, let at = wakes.request(due, now: reaction.now) { reaction.effects.append(.wake(at: at)) }
     }
 
     // MARK: - Leaving
 
-    /// The longest time by which services together may postpone leaving, in milliseconds.
-    private static let longestPostponementMs: UInt64 = 2_000
+    /// Whether the node has begun to leave. Writes are refused from then on.
+    package var isLeaving: Bool { if case .leaving = departure { true } else { false } }
+
+    /// When the node has to begin leaving; nil unless that was requested and has not begun.
+    package var leaveDue: Instant? { if case .requested(let due) = departure { due } else { nil } }
 
     /// The operator wants this node to leave.
     package mutating func askToLeave(_ reaction: inout Reaction) {
         // A second request does not wait.
-        leaveDue = reaction.now
-        occurrences.append(.leaving)
-    }
-
-    /// Lets the node leave at `due` at the latest, so that clients finish what they have in hand; or, with a moment that
-    /// has come, at once.
-    package mutating func postponeLeaving(to due: Instant, _ reaction: borrowing Reaction) {
-        guard leaveDue != nil, !isLeaving else { return }
-        leaveDue = min(due, reaction.now.advanced(milliseconds: Self.longestPostponementMs))
+        if !isLeaving { departure = .requested(due: reaction.now) }
+        news.occurrences.append(.leaving)
     }
 
     /// Leaves the cluster, and sends every client away.
     package mutating func leave(_ reaction: inout Reaction) {
-        isLeaving = true
+        departure = .leaving
         releaseSessionAcks(&reaction)
         // A node that is alone has left at once, and sends nothing afterwards.
         dismissSessions(&reaction)
@@ -334,15 +269,15 @@ package struct Engine: ~Copyable, Sendable {
                 case .hangUp(let link, let flush): reaction.effects.append(.hangUp(link, flush: flush))
                 case .keys(let secrets):
                     settings.secrets = secrets
-                    recordSeal?.use(secrets)
+                    store.recordSeal?.use(secrets)
                     reaction.effects.append(.keys(secrets))
-                    occurrences.append(.keysChanged)
-                case .wake(let at): clusterWake = at
+                    news.occurrences.append(.keysChanged)
+                case .wake(let at): wakes.cluster = at
                 case .log(let severity, let text): reaction.effects.append(.log(severity, text))
                 case .left:
                     releaseAcks(.leaving, &reaction)
                     reaction.effects.append(.left)
-                case .snapshotBegins(let link), .snapshotEnded(let link): outgoing[link] = nil
+                case .snapshotBegins(let link), .snapshotEnded(let link): transfers.outgoing[link] = nil
                 case .chunkDue(let link): sendChunk(link, &reaction)
                 case .state(let link, let type, let range):
                     receiveState(link, type, bytes.extracting(range), &reaction)
@@ -400,7 +335,7 @@ package struct Engine: ~Copyable, Sendable {
         let body = exchange(&scratch, with: [])
         meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.count)
         let position = cluster.write(
-            kind, time: time, body: body.span.bytes, by: caller.rights.account,
+            kind, time: time, body: body.span.bytes, by: currentRequest.caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
         scratch = consume body
         // Before the next one makes room for itself.
@@ -560,7 +495,7 @@ package struct Engine: ~Copyable, Sendable {
         guard !isLeaving else { throw NodeError(status: 503, message: HealthProblem.leaving.reason) }
         guard !isRemoved else { throw NodeError(status: 503, message: HealthProblem.removed.reason) }
         guard !cluster.isLockedOut else { throw NodeError(status: 503, message: HealthProblem.lockedOut.reason) }
-        guard merge == nil, recovering == nil else { throw .catchingUp }
+        guard transfers.merge == nil, recovering == nil else { throw .catchingUp }
         try checkDisk()
     }
 }

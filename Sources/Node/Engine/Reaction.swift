@@ -34,24 +34,9 @@ package struct Reaction: ~Copyable, Sendable {
         effects.append(.reply(id, Reply(status: posted.status), body: posted.body))
     }
 
-    /// Answers a request with 200 and a JSON value.
-    package mutating func reply(_ id: RequestID, _ body: JSONValue) { reply(id, Reply(status: 200), body) }
-
     /// Answers a request with a JSON value.
     package mutating func reply(_ id: RequestID, _ reply: Reply, _ body: JSONValue) {
         self.reply(id, reply) { $0 += body.encoded() }
-    }
-
-    /// Answers a request without a body.
-    package mutating func reply(_ id: RequestID, _ reply: Reply) { effects.append(.reply(id, reply, body: 0..<0)) }
-
-    /// Answers a request with the bytes that `body` appends.
-    package mutating func reply(
-        _ id: RequestID, _ reply: Reply = Reply(status: 200), _ body: (inout [UInt8]) throws(NodeError) -> Void
-    ) throws(NodeError) {
-        let start = bytes.count
-        try body(&bytes)
-        effects.append(.reply(id, reply, body: start..<bytes.count))
     }
 
     /// Answers a request with the bytes that `body` appends.
@@ -60,37 +45,6 @@ package struct Reaction: ~Copyable, Sendable {
     ) {
         let start = bytes.count
         body(&bytes)
-        effects.append(.reply(id, reply, body: start..<bytes.count))
-    }
-
-    /// A list ends after so many bytes, so that one request neither stalls the loop nor fills the memory.
-    package static let maximumListBytes = 8 << 20
-    /// The same for lists of events, documents and the like, which clients fetch in bulk.
-    package static let longListBytes = 16 << 20
-
-    /// Answers a request with a JSON array. `append` writes one element and says whether there was anything to write.
-    /// Where the list is cut to a bearable size, `cut` may say in the reply's head how to read on. With a `meter`, the list is
-    /// also cut once its elements have taken the work of one page.
-    package mutating func reply<Element>(
-        _ id: RequestID, _ reply: Reply = Reply(status: 200), list: some Sequence<Element>,
-        atMost limitBytes: Int = maximumListBytes, within meter: Meter? = nil,
-        _ append: (Element, inout [UInt8]) -> Bool,
-        cut: (inout Reply) -> Void = { _ in }
-    ) {
-        var reply = reply
-        let start = bytes.count
-        let slice = meter?.slice(steps: Meter.stepsPerPage) ?? Meter.Slice.empty
-        bytes.append(UInt8(ascii: "["))
-        for element in list {
-            guard bytes.count - start < limitBytes, meter?.isOver(slice) != true else {
-                cut(&reply)
-                break
-            }
-            let end = bytes.count
-            if end > start + 1 { bytes.append(UInt8(ascii: ",")) }
-            if !append(element, &bytes) { bytes.removeLast(bytes.count - end) }
-        }
-        bytes.append(UInt8(ascii: "]"))
         effects.append(.reply(id, reply, body: start..<bytes.count))
     }
 

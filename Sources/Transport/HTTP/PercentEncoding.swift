@@ -23,17 +23,6 @@ public enum PercentEncoding {
         return String(validating: decoded, as: UTF8.self)
     }
 
-    /// Takes the segments of a path apart, each still encoded: `/a/b%2Fc` has two. An empty last one counts.
-    public static func forEachSegment(_ bytes: RawSpan, _ path: Range<Int>, _ segment: (Range<Int>) -> Void) {
-        var start = path.lowerBound + 1
-        guard start <= path.upperBound else { return }
-        for at in start..<path.upperBound where bytes.byte(at) == 47 {
-            segment(start..<at)
-            start = at + 1
-        }
-        segment(start..<path.upperBound)
-    }
-
     /// Takes a query apart into names and values, each still encoded (`plusIsSpace` applies); no `=` is an empty value.
     public static func forEachParameter(
         _ bytes: RawSpan, _ query: Range<Int>, _ parameter: (_ name: Range<Int>, _ value: Range<Int>) -> Void

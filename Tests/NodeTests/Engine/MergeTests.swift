@@ -93,7 +93,7 @@ struct MergeTests {
         world.open(1, at: 1)
         for number in 2...3 {
             world.cutOff = []
-            for _ in 0..<4_000 where world.nodes[1].engine.incoming == nil { world.run(milliseconds: 5) }
+            for _ in 0..<4_000 where world.nodes[1].engine.transfers.incoming == nil { world.run(milliseconds: 5) }
             #expect(world.lines[1].count { $0.contains("merging state") } == number - 1)
             #expect(world.ask(1, .get("/health")).status == 200)
             #expect(world.makeNode(1, number).status == 201)

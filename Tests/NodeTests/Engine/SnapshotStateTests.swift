@@ -149,8 +149,8 @@ struct SnapshotStateTests {
         world.run(milliseconds: afterMs)
         #expect(world.nodes[2].engine.isCatchingUp || afterMs < 60)
         for i in 0..<2 { world.unlink(i, 2) }
-        #expect(world.nodes[2].engine.incoming == nil)
-        #expect(world.nodes[0].engine.outgoing.isEmpty && world.nodes[1].engine.outgoing.isEmpty)
+        #expect(world.nodes[2].engine.transfers.incoming == nil)
+        #expect(world.nodes[0].engine.transfers.outgoing.isEmpty && world.nodes[1].engine.transfers.outgoing.isEmpty)
         if afterMs >= 60 {
             #expect(world.nodes[2].engine.documents.count == 0 && world.nodes[2].engine.signals.count == 0)
         }

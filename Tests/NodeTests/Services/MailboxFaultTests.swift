@@ -226,7 +226,8 @@ struct MailboxFaultTests {
         read.advance(peer, to: 3)
         let take = Request.post("/api/bus/mailbox/bob/take?max=5")
         let forwarded = ForwardFrame.Forwarded(
-            key: take.endpoint!.key, parameters: take.parameters, caller: world.nodes[1].engine.caller, body: [],
+            key: take.endpoint!.key, parameters: take.parameters, caller: world.nodes[1].engine.currentRequest.caller,
+            body: [],
             attachment: Array(#"{"agent":"bob","dropped":{}}"#.utf8), read: read)
         ForwardFrame.request(1, forwarded).encode(into: &good)
         for end in 0..<good.count { samples.append(Array(good[..<end])) }

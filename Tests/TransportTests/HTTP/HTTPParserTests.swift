@@ -368,21 +368,6 @@ struct PercentEncodingTests {
         }
     }
 
-    @Test(
-        "A path falls into its segments",
-        arguments: [
-            ("/", [""]), ("/a", ["a"]), ("/a/b%2Fc", ["a", "b%2Fc"]), ("/a/", ["a", ""]), ("//", ["", ""]),
-        ])
-    func segments(path: String, expected: [String]) {
-        var copy = path
-        var found: [String] = []
-        copy.withUTF8 {
-            let span = UnsafeRawBufferPointer($0).bytes
-            PercentEncoding.forEachSegment(span, 0..<$0.count) { found.append(span.text($0)) }
-        }
-        #expect(found == expected)
-    }
-
     @Test("A query falls into names and values")
     func parameters() {
         var query = "a=1&&b&c=&=d&e=f=g"

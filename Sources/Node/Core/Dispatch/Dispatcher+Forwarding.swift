@@ -18,7 +18,8 @@ extension Dispatcher {
         guard forwarded.hasRoom(for: body.byteCount) else {
             counters.forwardsRefused += 1
             throw .unavailable(
-                "\(forwarded.count) requests wait for other nodes to decide here already; retry later or at another node")
+                "\(forwarded.count) requests wait for other nodes to decide here already; retry later or at another node"
+            )
         }
         counters.forwards += 1
         let number = forwarded.newNumber(random: engine.dice.next())
@@ -41,7 +42,7 @@ extension Dispatcher {
                 case .command(let command): (command.key, RequestParameters())
                 }
             let request = ForwardFrame.Forwarded(
-                key: key, parameters: parameters, caller: engine.caller, body: entry.body,
+                key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
                 attachment: (entry.job.call.attachment as? JSONValue)?.encoded() ?? [], read: entry.read)
             return send(.request(number, request), to: entry.coordinator.node, &engine, &reaction)
         }
@@ -104,7 +105,8 @@ extension Dispatcher {
         resume(job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
             let outcome: Outcome?
             do throws(NodeError) {
-                outcome = try engine.withTransaction(dispatcher.services, call: job.call, &reaction) { (tx) throws(NodeError) in
+                outcome = try engine.withTransaction(dispatcher.services, call: job.call, &reaction) {
+                    (tx) throws(NodeError) in
                     try job.invocation.confirm((try? JSONValue(decision.body)) ?? .null, &tx)
                 }
             } catch {
@@ -184,7 +186,9 @@ extension Dispatcher {
         _ request: ForwardFrame.Forwarded, _ number: UInt64, of peer: ReplicaID, _ engine: inout Engine,
         _ reaction: inout Reaction
     ) -> ForwardFrame {
-        if let (decision, head) = decisions.decision(for: number, of: peer) { return .decision(number, decision, head: head) }
+        if let (decision, head) = decisions.decision(for: number, of: peer) {
+            return .decision(number, decision, head: head)
+        }
         var decision: Decision?
         if engine.canServe, !engine.isStale, engine.cluster.log.hasRead(request.read) {
             engine.work(for: request.caller, &reaction) { engine, reaction in

@@ -50,7 +50,9 @@ struct Dispatcher: Sendable {
     // MARK: - Running
 
     /// Handles a new request of the engine's caller. If that does not lead to a response at once, one follows later.
-    mutating func start(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) {
+    mutating func start(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction)
+        throws(NodeError)
+    {
         var job = job
         guard let outcome = try run(&job, body, &engine, &reaction),
             let decision = try settle(outcome, job, body, &engine, &reaction)
@@ -88,7 +90,9 @@ struct Dispatcher: Sendable {
         try engine.withTransaction(services, call: job.call, &reaction, job.invocation.coordinator)
     }
 
-    func invoke(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError) -> Outcome {
+    func invoke(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction) throws(NodeError)
+        -> Outcome
+    {
         try engine.withTransaction(services, call: job.call, &reaction) { (tx) throws(NodeError) in
             try job.invocation.run(body, &tx)
         }
@@ -154,7 +158,8 @@ struct Dispatcher: Sendable {
     // MARK: - Responding
 
     /// Responds to a request that has waited.
-    func finish(_ job: Job, _ decision: Decision, head: EntryName?, _ engine: inout Engine, _ reaction: inout Reaction) {
+    func finish(_ job: Job, _ decision: Decision, head: EntryName?, _ engine: inout Engine, _ reaction: inout Reaction)
+    {
         send(decision, for: job, &engine, &reaction)
         guard let id = job.call.request else { return }
         guard decision.head.status < 300 else { return engine.completeRefusal(id, &reaction) }
@@ -189,7 +194,9 @@ struct Dispatcher: Sendable {
         case .everything: parked.wakeAll()
         case .event(let event):
             guard event.kind == .bus, parked.awaitsEvents, !event.view.correlation.isEmpty else { return }
-            let id = tx.events.read(at: event.position, for: .node) { Name(canonical: $0.extracting(event.view.correlation)) }
+            let id = tx.events.read(at: event.position, for: .node) {
+                Name(canonical: $0.extracting(event.view.correlation))
+            }
             if let id { parked.wake(.correlation(id)) }
         }
     }
@@ -198,7 +205,9 @@ struct Dispatcher: Sendable {
         switch occurrence {
         case .closing(let id):
             parked.noteClosing(id)
-            for number in forwarded.numbers(where: { $0.request == id }) { forwarded[number]?.job.call.isClosing = true }
+            for number in forwarded.numbers(where: { $0.request == id }) {
+                forwarded[number]?.job.call.isClosing = true
+            }
         // The coordinator may still carry out a request whose client is gone.
         case .abandoned(let id):
             parked.remove(id)
@@ -221,8 +230,8 @@ struct Dispatcher: Sendable {
 
     /// Takes over the keys that services have announced.
     mutating func takeWakeups(_ engine: inout Engine) {
-        guard !engine.wakeups.isEmpty else { return }
-        for key in exchange(&engine.wakeups, with: []) { parked.wake(key) }
+        guard !engine.news.wakeups.isEmpty else { return }
+        for key in exchange(&engine.news.wakeups, with: []) { parked.wake(key) }
     }
 
     /// Continues the requests that are due. Call it after the services have updated their indexes.
@@ -240,11 +249,13 @@ struct Dispatcher: Sendable {
             resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
                 let body = entry.body
                 try engine.check(entry.job.needs)
-                guard let outcome = try dispatcher.run(&entry.job, body.span.bytes, &engine, &reaction) else { return nil }
+                guard let outcome = try dispatcher.run(&entry.job, body.span.bytes, &engine, &reaction) else {
+                    return nil
+                }
                 return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
             }
             // Services have to follow these writes before the next handler reads their indexes.
-            if engine.hasNews { return }
+            if !engine.news.isEmpty { return }
         }
     }
 
@@ -258,8 +269,10 @@ struct Dispatcher: Sendable {
         out.counter("waits_refused_total", "Requests refused because too many waited.", counters.waitsRefused)
         out.gauge("forwards_waiting", "Requests that wait for another node to decide.", forwarded.count)
         out.counter("forwards_total", "Requests passed to another node to decide.", counters.forwards)
-        out.counter("forward_timeouts_total", "Forwarded requests without a decision in time.", counters.forwardTimeouts)
-        out.counter("forward_refused_total", "Requests refused because too many were forwarded.", counters.forwardsRefused)
+        out.counter(
+            "forward_timeouts_total", "Forwarded requests without a decision in time.", counters.forwardTimeouts)
+        out.counter(
+            "forward_refused_total", "Requests refused because too many were forwarded.", counters.forwardsRefused)
         out.counter("forward_decided_total", "Requests decided here for clients of peers.", counters.decided)
         out.counter("forward_turned_away_total", "Requests of peers not decided here.", counters.turnedAway)
         out.gauge("forward_decisions_remembered", "Decisions remembered for peers that ask again.", decisions.count)

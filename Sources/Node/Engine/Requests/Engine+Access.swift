@@ -9,13 +9,15 @@ extension Engine {
     package mutating func acting<Result, Failure>(
         as caller: Caller, _ work: (inout Engine) throws(Failure) -> Result
     ) throws(Failure) -> Result {
-        let before = exchange(&self.caller, with: caller)
-        defer { self.caller = before }
+        let before = exchange(&currentRequest.caller, with: caller)
+        defer { currentRequest.caller = before }
         return try work(&self)
     }
 
     /// Whether the caller may do something to a thing.
-    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool { caller.may(verb, kind, Name(name)) }
+    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
+        currentRequest.caller.may(verb, kind, Name(name))
+    }
 
     /// Refuses what the caller has no grant for.
     package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) throws(NodeError) {
@@ -25,7 +27,7 @@ extension Engine {
 
     /// Refuses a caller who may not do something to everything that a pattern covers.
     private func check(_ verb: Grant.Verb, _ kind: Grant.Kind, all pattern: AddressPattern) throws(NodeError) {
-        guard let grants = caller.grants, !grants.allows(verb, kind, all: pattern) else { return }
+        guard let grants = currentRequest.caller.grants, !grants.allows(verb, kind, all: pattern) else { return }
         throw lacking("\(verb) \(kind) \(String(decoding: pattern.text, as: UTF8.self))")
     }
 
@@ -33,22 +35,25 @@ extension Engine {
     ///
     /// - Parameter name: Nil if the effect reaches all things of the kind.
     package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
-        for grant in caller.grants?.all ?? [] where grant.isDenial && grant.verb == verb && grant.kind == kind {
+        for grant in currentRequest.caller.grants?.all ?? []
+        where grant.isDenial && grant.verb == verb && grant.kind == kind {
             if let name, !grant.pattern.matches(JSONText.canonical(name).span.bytes) { continue }
             throw NodeError(
-                status: 403, message: "\(caller.rights.subject.shown) has the grant `\(grant)`, which forbids this")
+                status: 403,
+                message: "\(currentRequest.caller.rights.subject.shown) has the grant `\(grant)`, which forbids this")
         }
     }
 
     /// Refuses callers who may do nothing at all.
     package func checkIsKnown() throws(NodeError) {
-        guard caller.grants?.all.isEmpty ?? false else { return }
+        guard currentRequest.caller.grants?.all.isEmpty ?? false else { return }
         throw NodeError(
-            status: caller.isProven ? 403 : 401,
-            message: !caller.isProven
+            status: currentRequest.caller.isProven ? 403 : 401,
+            message: !currentRequest.caller.isProven
                 ? "this node answers nobody who does not prove who it is; send a token as Authorization: Bearer "
                     + "(`hypha token create` makes one)"
-                : "\(caller.rights.subject.shown) has no grants; an operator can give it some: hypha role set")
+                : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can give it some: hypha role set"
+        )
     }
 
     /// Refuses a request that the caller has no grant for.
@@ -56,8 +61,8 @@ extension Engine {
         try checkIsKnown()
         for need in needs {
             // The cluster's own matters take a key, where it has one.
-            if need.verb == .manage, !caller.isProven, cluster.hasKeys { throw .needsKey }
-            guard let grants = caller.grants else { continue }
+            if need.verb == .manage, !currentRequest.caller.isProven, cluster.hasKeys { throw .needsKey }
+            guard let grants = currentRequest.caller.grants else { continue }
             if let pattern = need.pattern {
                 try check(need.verb, need.kind, all: pattern)
             } else if let name = need.name {
@@ -69,8 +74,8 @@ extension Engine {
     }
 
     private func lacking(_ grant: String) -> NodeError {
-        let name = caller.rights.subject
-        guard caller.isProven else {
+        let name = currentRequest.caller.rights.subject
+        guard currentRequest.caller.isProven else {
             return NodeError(
                 status: 401,
                 message:
@@ -98,7 +103,7 @@ extension Engine {
 
     /// Refuses an event or message that the caller may not send.
     func checkMayWrite(_ draft: borrowing some EventDraft, _ bytes: RawSpan) throws(NodeError) {
-        guard !caller.isOperator, let grants = caller.grants else { return }
+        guard !currentRequest.caller.isOperator, let grants = currentRequest.caller.grants else { return }
         let (kind, name, agent) = draft.addressee(bytes)
         func show(_ text: [UInt8]) -> String { (JSONText.text(canonical: text.span.bytes) ?? "").shown }
         if kind == .topic { try checkMayWrite(reportsOn: name.span.bytes) }
@@ -107,7 +112,7 @@ extension Engine {
             return try checkIsNotDenied(.act, .agent, JSONText.text(canonical: agent.span.bytes))
         }
         guard grants.allows(.write, kind, name.span.bytes) else { throw lacking("write \(kind) \(show(name))") }
-        let isOwn = caller.agent.map { agent.elementsEqual($0.canonical) } ?? false
+        let isOwn = currentRequest.caller.agent.map { agent.elementsEqual($0.canonical) } ?? false
         guard isOwn || grants.allows(.act, .agent, agent.span.bytes) else { throw lacking("act agent \(show(agent))") }
     }
 

@@ -25,12 +25,7 @@ extension Engine {
             written = VersionVector()
             written?.advance(cluster.log.me, to: head)
         }
-        deferrals[id] = Deferral(goal: goal, unmet: unmet, written: written, caller: caller)
-    }
-
-    /// The requests that wait for their responses, in order.
-    package var waitingCallers: [(id: RequestID, caller: Caller)] {
-        deferrals.map { ($0.key, $0.value.caller) }.sorted { $0.id.rawValue < $1.id.rawValue }
+        deferrals[id] = Deferral(goal: goal, unmet: unmet, written: written, caller: currentRequest.caller)
     }
 
     /// The caller of a waiting request, or `Caller.nobody` after its response. A request is refused as soon as its
@@ -53,12 +48,12 @@ extension Engine {
     package mutating func work(
         for caller: Caller, _ reaction: inout Reaction, _ work: (inout Engine, inout Reaction) -> Void
     ) {
-        let before = exchange(&self.caller, with: caller)
+        let before = exchange(&currentRequest.caller, with: caller)
         meter.beginUnit()
         beginRequest()
         work(&self, &reaction)
         endRequest(&reaction)
-        self.caller = before
+        currentRequest.caller = before
     }
 
     /// The last entry of this node's current log; nil if it has written none.
@@ -74,12 +69,6 @@ extension Engine {
         send("error", to: session, ref: ref, &reaction) { out in
             if body.count > 2 { out += [UInt8(ascii: ",")] + body.dropFirst().dropLast() }
         }
-    }
-
-    /// Refuses a request that waits, and lets its service forget it.
-    package mutating func dismiss(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
-        refuseDeferred(id, error, &reaction)
-        occurrences.append(.abandoned(id))
     }
 
     /// Refuses a request that was not answered when it came.

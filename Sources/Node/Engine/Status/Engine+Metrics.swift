@@ -26,7 +26,7 @@ extension Engine {
         cluster.writeLinkMetrics(into: &out)
         cluster.writeKeyMetrics(into: &out)
         // The disk of a durable node.
-        journal?.writeMetrics(heldBy: barrier, into: &out)
+        journal?.writeMetrics(heldBy: store.barrier, into: &out)
     }
 
     private func writeRequests(into out: inout MetricsWriter) {

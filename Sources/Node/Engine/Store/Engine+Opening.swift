@@ -60,7 +60,7 @@ extension Engine {
         staleness = Staleness(
             until: now.advanced(milliseconds: settlingMs), isStale: hasPeers, refusesReads: wasLongAway,
             wasLongAway: wasLongAway)
-        recordSeal = settings.secrets.map { RecordSeal($0) }
+        store.recordSeal = settings.secrets.map { RecordSeal($0) }
         documents.leads = cluster.log.leads
         noteEverything()
         self.journal?.noted = cluster.log.end

@@ -33,13 +33,14 @@ extension Engine {
 
     /// Ends the wait when no peer can supply anything more.
     mutating func advanceRecovery(_ reaction: inout Reaction) {
-        guard merge == nil, incoming == nil, !cluster.replication.isRepairing, !cluster.replication.isBehindPeer,
+        guard transfers.merge == nil, transfers.incoming == nil, !cluster.replication.isRepairing,
+            !cluster.replication.isBehindPeer,
             journal?.takesMore == true, let waiting = recovering
         else { return }
         // Neighbours may lack entries that a more distant member has.
         guard hasAskedEnough(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
         recovering = nil
         cluster.beginMerge()
-        merge = Merge(own: waiting.blocked, gaps: .close)
+        transfers.merge = Merge(own: waiting.blocked, gaps: .close)
     }
 }

@@ -42,74 +42,74 @@ extension Engine {
     package mutating func beginSaving(_ reaction: inout Reaction) {
         guard let number = journal?.number else { return }
         journal?.beganSnapshot()
-        saving = SavingState(
+        store.saving = SavingState(
             number: number, snapshot: Snapshot(self, for: nil), start: cluster.log.start, nextPart: reaction.now)
         var out: [UInt8] = []
         Record.appendPreamble(.snapshot, into: &out)
         let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
         var body: [UInt8] = []
         head.encode(into: &body)
-        saving?.append(.head, body, into: &out)
+        store.saving?.append(.head, body, into: &out)
         body.removeAll()
         cluster.membership.encodeRemembered(into: &body)
-        saving?.append(.members, body, into: &out)
+        store.saving?.append(.members, body, into: &out)
         hand(out, &reaction)
     }
 
     private mutating func hand(_ bytes: [UInt8], _ reaction: inout Reaction) {
-        guard let number = saving?.number else { return }
-        saving?.bytes += bytes.count
-        saving?.unheard += 1
+        guard let number = store.saving?.number else { return }
+        store.saving?.bytes += bytes.count
+        store.saving?.unheard += 1
         reaction.effects.append(.disk(.snapshot(number, bytes)))
     }
 
     /// Gives the disk the next parts.
     package mutating func advanceSaving(_ reaction: inout Reaction) {
-        guard let next = saving?.nextPart, next <= reaction.now else { return }
+        guard let next = store.saving?.nextPart, next <= reaction.now else { return }
         guard !isLeaving else { return dropSaving(&reaction) }
         var (out, body) = ([UInt8](), [UInt8]())
-        guard let part = saving?.snapshot.nextPart(index) else {
+        guard let part = store.saving?.snapshot.nextPart(index) else {
             // A node that starts from a snapshot needs the segment behind it: the disk gets that first.
             guard journal?.owesSegment != true else {
-                saving?.nextPart = nil
+                store.saving?.nextPart = nil
                 return reaction.effects.append(.disk(.findRoom))
             }
-            body.append(varint: UInt64(saving?.parts ?? 0))
-            saving?.snapshot.heads.encode(into: &body)
-            saving?.append(.merged, body, into: &out)
+            body.append(varint: UInt64(store.saving?.parts ?? 0))
+            store.saving?.snapshot.heads.encode(into: &body)
+            store.saving?.append(.merged, body, into: &out)
             body.removeAll()
-            body.append(varint: UInt64(saving?.records ?? 0))
-            saving?.append(.snapshotEnd, body, into: &out)
+            body.append(varint: UInt64(store.saving?.records ?? 0))
+            store.saving?.append(.snapshotEnd, body, into: &out)
             hand(out, &reaction)
-            saving?.nextPart = nil
-            saving?.isFinished = true
-            return reaction.effects.append(.disk(.finishSnapshot(saving?.number ?? 0)))
+            store.saving?.nextPart = nil
+            store.saving?.isFinished = true
+            return reaction.effects.append(.disk(.finishSnapshot(store.saving?.number ?? 0)))
         }
         part.encode(into: &body)
-        saving?.append(.part, body, into: &out)
-        saving?.parts += 1
+        store.saving?.append(.part, body, into: &out)
+        store.saving?.parts += 1
         hand(out, &reaction)
-        let mustWait = (saving?.unheard ?? 0) >= Self.partsInARow
-        saving?.nextPart = mustWait ? nil : reaction.now.advanced(milliseconds: 1)
+        let mustWait = (store.saving?.unheard ?? 0) >= Self.partsInARow
+        store.saving?.nextPart = mustWait ? nil : reaction.now.advanced(milliseconds: 1)
         if mustWait { reaction.effects.append(.disk(.findRoom)) }
     }
 
     /// The disk is done with what it was given.
     package mutating func continueSaving(now: Instant) {
-        guard saving?.isFinished == false, saving?.nextPart == nil else { return }
-        saving?.unheard = 0
-        saving?.nextPart = now
+        guard store.saving?.isFinished == false, store.saving?.nextPart == nil else { return }
+        store.saving?.unheard = 0
+        store.saving?.nextPart = now
     }
 
     package mutating func dropSaving(_ reaction: inout Reaction) {
-        guard let number = saving?.number else { return }
-        saving = nil
+        guard let number = store.saving?.number else { return }
+        store.saving = nil
         reaction.effects.append(.disk(.dropSnapshot(number)))
     }
 
     package mutating func saved(_ number: UInt64, _ reaction: inout Reaction) {
-        guard let done = saving, done.number == number else { return }
-        saving = nil
+        guard let done = store.saving, done.number == number else { return }
+        store.saving = nil
         journal?.savedSnapshot(
             Journal.Saved(number: number, start: done.start, bytes: done.bytes), into: &reaction.effects)
     }

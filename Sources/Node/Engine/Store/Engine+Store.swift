@@ -17,8 +17,8 @@ extension Engine {
         guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
         // All that was noted so far is with the disk: a segment can begin here.
         // Recovery reads the parts of a peer's snapshot only from the segments after its own.
-        let isWhole = !isCatchingUp && incoming == nil
-        let isSnapshotDue = journal.isSnapshotDue && saving == nil && journal.hasRoom && isWhole && !isLeaving
+        let isWhole = !isCatchingUp && transfers.incoming == nil
+        let isSnapshotDue = journal.isSnapshotDue && store.saving == nil && journal.hasRoom && isWhole && !isLeaving
         guard isSnapshotDue || journal.isSegmentLong else { return }
         beginSegment()
         if isSnapshotDue { beginSaving(&reaction) }
@@ -29,23 +29,23 @@ extension Engine {
     /// lost what it was owed: no cursor may pass that.
     package mutating func takeHeldEffects(cutOff: SessionID?) -> Effects {
         var work = Effects()
-        swap(&work, &barrier.waiting)
-        if let cutOff { barrier.cutOff(cutOff, &work) }
+        swap(&work, &store.barrier.waiting)
+        if let cutOff { store.barrier.cutOff(cutOff, &work) }
         return work
     }
 
     /// Notes what was applied, and lets out the effects from `start` on that need not wait for the disk.
     package mutating func holdOrRelease(_ work: inout Effects, from start: Int, _ reaction: inout Reaction) {
         noteChanges()
-        swap(&work, &barrier.waiting)
+        swap(&work, &store.barrier.waiting)
         guard let journal else { return }
         if !journal.isUnsynced {
-            barrier.releaseAll(&reaction)
+            store.barrier.releaseAll(&reaction)
         } else if journal.isOpened {
-            barrier.pass(from: start, { $0.passesBarrier }, &reaction)
+            store.barrier.pass(from: start, { $0.passesBarrier }, &reaction)
         } else {
             // Not even a datagram leaves before this start is on the disk.
-            barrier.pass(
+            store.barrier.pass(
                 from: start,
                 {
                     switch $0 {
@@ -68,7 +68,7 @@ extension Engine {
     package mutating func noteEntries() {
         guard let noted = journal?.noted else { return }
         for position in noted..<max(noted, cluster.log.end) where cluster.log.holds(position) {
-            journal?.note(position, of: cluster.log, sealedBy: &recordSeal)
+            journal?.note(position, of: cluster.log, sealedBy: &store.recordSeal)
         }
         journal?.noted = cluster.log.end
     }
@@ -96,9 +96,9 @@ extension Engine {
         guard journal?.launch(lastTime: cluster.hybrid.last, now: reaction.now, into: &reaction.effects) ?? false else {
             return
         }
-        barrier.launch()
-        launchedDigest = cluster.log.digest
-        if journal?.notedMembers == cluster.memberChanges { launchedRoster = cluster.rosterHash() }
+        store.barrier.launch()
+        store.launchedDigest = cluster.log.digest
+        if journal?.notedMembers == cluster.memberChanges { store.launchedRoster = cluster.rosterHash() }
     }
 
     /// From here on a new segment is written.
@@ -112,12 +112,12 @@ extension Engine {
         case .committed(let hasRoom):
             let hadRoom = journal?.hasRoom ?? true
             journal?.committed(hasRoom: hasRoom, now: reaction.now)
-            cluster.syncedDigest = launchedDigest
-            if let launchedRoster { cluster.syncedRoster = launchedRoster }
+            cluster.syncedDigest = store.launchedDigest
+            if let launchedRoster = store.launchedRoster { cluster.syncedRoster = launchedRoster }
             if journal?.isUnsynced ?? false {
-                barrier.release(&reaction)
+                store.barrier.release(&reaction)
             } else {
-                barrier.releaseAll(&reaction)
+                store.barrier.releaseAll(&reaction)
             }
             logRoom(before: hadRoom, &reaction)
         case .full:
@@ -126,7 +126,7 @@ extension Engine {
             journal?.foundFull(now: reaction.now)
             // What is noted from here on would not be behind the snapshot.
             if journal?.number != number { dropSaving(&reaction) }
-            if journal?.isUnsynced == false { barrier.releaseAll(&reaction) }
+            if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
             logRoom(before: hadRoom, &reaction)
         case .room(let isThere):
             let hadRoom = journal?.hasRoom ?? true
@@ -135,8 +135,8 @@ extension Engine {
             continueSaving(now: reaction.now)
         case .snapshotSaved(let number): saved(number, &reaction)
         case .snapshotLost(let number, let why):
-            guard saving?.number == number else { return }
-            saving = nil
+            guard store.saving?.number == number else { return }
+            store.saving = nil
             reaction.effects.append(
                 .log(.warning, "the snapshot \(number) was not written (\(why)); the one before it counts"))
         case .failed(let why):
@@ -177,15 +177,15 @@ extension Engine {
     /// When `tickStore` is due.
     package var storeWake: Instant? {
         guard isDurable else { return nil }
-        return .earliest(journal?.wake, saving?.nextPart)
+        return .earliest(journal?.wake, store.saving?.nextPart)
     }
 
     package mutating func tickStore(_ reaction: inout Reaction) {
-        for (level, text) in opened { reaction.effects.append(.log(level, text)) }
-        opened.removeAll()
-        if !leftovers.isEmpty, journal?.isOpened ?? false {
-            reaction.effects.append(.disk(.remove(leftovers)))
-            leftovers.removeAll()
+        for (level, text) in store.openingLog { reaction.effects.append(.log(level, text)) }
+        store.openingLog.removeAll()
+        if !store.leftovers.isEmpty, journal?.isOpened ?? false {
+            reaction.effects.append(.disk(.remove(store.leftovers)))
+            store.leftovers.removeAll()
         }
         journal?.tick(now: reaction.now, into: &reaction.effects)
         advanceSaving(&reaction)

@@ -476,7 +476,7 @@ struct Recovery: ~Copyable {
             engine.settings.segmentBytes
             ?? min(max(engine.settings.replication.retention.bytes / 8, Self.leastSegmentBytes), limits.segmentBytes)
         limits.snapshotEveryBytes = limits.segmentBytes
-        engine.leftovers = damagedFiles.filter { $0.kind == .snapshot }.sorted()
+        engine.store.leftovers = damagedFiles.filter { $0.kind == .snapshot }.sorted()
         let needsPeer = isDamaged && !opening.acceptsLoss
         if isDamaged || engine.cluster.log.lacksHistory {
             let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryPatience
@@ -487,10 +487,10 @@ struct Recovery: ~Copyable {
         } else {
             engine.settleHistory()
         }
-        for note in notes { engine.opened.append((.warning, note.text)) }
-        for what in damage { engine.opened.append((.error, "damaged: \(what)")) }
+        for note in notes { engine.store.openingLog.append((.warning, note.text)) }
+        for what in damage { engine.store.openingLog.append((.error, "damaged: \(what)")) }
         if needsPeer {
-            engine.opened.append(
+            engine.store.openingLog.append(
                 (
                     .error,
                     "this node serves nothing until it has read from a peer what is lost here; should there be no such "

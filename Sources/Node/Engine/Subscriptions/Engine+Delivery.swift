@@ -1,5 +1,15 @@
 import CRDT
 import JSON
+
+/// The buffers and the timer that live delivery keeps between inputs.
+struct DeliveryState: Sendable {
+    /// The cursor of clients that are fully caught up, and the log digest that it was made for.
+    var latestCursor: (digest: UInt64, text: [UInt8]) = (0, [])
+    /// When quiet clients get their next cursor.
+    var heartbeatDue: Instant?
+    /// The channels that want the current event.
+    var channelScratch: [ChannelID] = []
+}
 import Gossip
 
 /// The state of delivery to subscribers.
@@ -30,7 +40,7 @@ extension Engine {
     mutating func deliver(_ event: AppliedEvent, _ reaction: inout Reaction) {
         guard fanOut.stoppedAt == nil, cluster.log.holds(event.position) else { return }
         var channels: [ChannelID] = []
-        swap(&channels, &channelScratch)
+        swap(&channels, &delivery.channelScratch)
         var steps = 0
         readEvent(at: event.position) { json in
             steps = sessions.channels(for: event.view, json, into: &channels)
@@ -45,11 +55,8 @@ extension Engine {
             broadcast(event.position, on: channels, &reaction)
         }
         channels.removeAll(keepingCapacity: true)
-        swap(&channels, &channelScratch)
+        swap(&channels, &delivery.channelScratch)
     }
-
-    /// Whether live delivery in this input has stopped at or before a position.
-    package func isDeliveryStopped(at position: Int) -> Bool { fanOut.stoppedAt.map { $0 <= position } ?? false }
 
     /// Counts the work of matching an event and of sending it on channels. Returns false if that exceeds the limit of
     /// this input; the subscribers will then read the event from the log.
@@ -122,11 +129,11 @@ extension Engine {
     /// The cursor of whoever has read everything.
     private mutating func latestCursorText() -> [UInt8] {
         let digest = cluster.log.digest
-        if latestCursor.digest != digest || latestCursor.text.isEmpty {
-            latestCursor = (digest, [])
-            CompactVector(cluster.log.seen(through: cluster.log.end - 1)).encode(into: &latestCursor.text)
+        if delivery.latestCursor.digest != digest || delivery.latestCursor.text.isEmpty {
+            delivery.latestCursor = (digest, [])
+            CompactVector(cluster.log.seen(through: cluster.log.end - 1)).encode(into: &delivery.latestCursor.text)
         }
-        return latestCursor.text
+        return delivery.latestCursor.text
     }
 
     /// How far a session has come: on its channel as far as this node, while it is resumed as far as it was sent.
@@ -139,12 +146,12 @@ extension Engine {
 
     /// Tells quiet clients how far they have come.
     package mutating func sendHeartbeats(_ reaction: inout Reaction) {
-        guard sessions.needsHeartbeat else { return heartbeatDue = nil }
-        guard let due = heartbeatDue else {
-            return heartbeatDue = reaction.now.advanced(milliseconds: Self.heartbeatMs)
+        guard sessions.needsHeartbeat else { return delivery.heartbeatDue = nil }
+        guard let due = delivery.heartbeatDue else {
+            return delivery.heartbeatDue = reaction.now.advanced(milliseconds: Self.heartbeatMs)
         }
         guard reaction.now >= due else { return }
-        heartbeatDue = reaction.now.advanced(milliseconds: Self.heartbeatMs)
+        delivery.heartbeatDue = reaction.now.advanced(milliseconds: Self.heartbeatMs)
         let cursor = latestCursorText()
         let mark = UInt64(index.end)
         var frames: [Sessions.Form: Range<Int>] = [:]
@@ -167,7 +174,7 @@ extension Engine {
     /// A client reads too slowly. It is sent the cursor to resume from, and its connection ends.
     package mutating func overran(_ session: SessionID, mark: UInt64?, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
-        occurrences.append(.overran(session))
+        news.occurrences.append(.overran(session))
         counters.overrun += 1
         guard state.form != .adapterStream else { return end(session, code: 1_006, "connect again", &reaction) }
         // If the client got nothing of its channel, it is not known how much it got of what came before; and a position

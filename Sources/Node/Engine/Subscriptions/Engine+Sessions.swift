@@ -10,37 +10,37 @@ extension Engine {
     package mutating func opened(
         _ session: SessionID, _ form: Sessions.Form, agent: Name?, _ reaction: inout Reaction
     ) {
-        let agent = agent ?? (caller.isOperator ? nil : caller.agent)
-        sessions.open(session, form, agent: agent, by: caller, into: &reaction.effects)
+        let agent = agent ?? (currentRequest.caller.isOperator ? nil : currentRequest.caller.agent)
+        sessions.open(session, form, agent: agent, by: currentRequest.caller, into: &reaction.effects)
         presence.open(session, agent: agent, isStream: form != .webSocket, nowMs: nowMs(reaction))
-        occurrences.append(.opened(session, agent: agent))
+        news.occurrences.append(.opened(session, agent: agent))
     }
 
     /// A client's connection is gone. Ignored for a session that has ended.
     package mutating func closed(_ session: SessionID, _ reaction: inout Reaction) {
         acks.remove(session)
         guard let state = sessions[session] else { return }
-        occurrences.append(.closed(session, agent: state.agent))
+        news.occurrences.append(.closed(session, agent: state.agent))
         sessions.close(session, into: &reaction.effects)
         presence.close(session)
     }
 
     /// The client of a request may be gone.
-    package mutating func noteClosing(_ id: RequestID) { occurrences.append(.closing(id)) }
+    package mutating func noteClosing(_ id: RequestID) { news.occurrences.append(.closing(id)) }
 
     /// The client of a request is gone. The request may have become a stream that has not left yet.
     package mutating func abandoned(_ id: RequestID, _ reaction: inout Reaction) {
         waits.remove(id)
         acks.remove(id)
         deferrals[id] = nil
-        occurrences.append(.abandoned(id))
+        news.occurrences.append(.abandoned(id))
         closed(SessionID(id.rawValue), &reaction)
     }
 
     /// What was sent to a session has left this process.
     package mutating func emptied(_ session: SessionID, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
-        occurrences.append(.emptied(session))
+        news.occurrences.append(.emptied(session))
         if var resume = state.resume {
             (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
             sessions.setResume(session, resume)

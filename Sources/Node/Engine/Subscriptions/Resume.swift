@@ -166,18 +166,8 @@ extension Engine {
             // The service works after this loop, so its steps are estimated.
             let events = index.end - resume.next
             meter.charge(steps: min(Meter.backgroundStepsPerTurn, events * (64 + (state.filters?.count ?? 0))))
-            occurrences.append(.resuming(session))
+            news.occurrences.append(.resuming(session))
         }
-    }
-
-    /// What a service has to do before a client that is being resumed goes on.
-    package enum ResumeStep {
-        /// Nothing: the client has all, or has to take what it was sent first.
-        case done
-        /// Call `Engine.add(missed:)` with the positions of private events from here on that the client may see.
-        case needsPositions(from: Int)
-        /// Show the private event at this position with `Engine.sendMissed`, unless the client has seen it.
-        case show(position: Int)
     }
 
     /// Shows a client more of what it has missed. At the end it joins the channel of those that want the same.

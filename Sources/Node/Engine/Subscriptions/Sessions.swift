@@ -116,6 +116,30 @@ package struct Sessions: Sendable {
         return index.match(event, json, into: &found)
     }
 
+    /// Checks the channels and indexes against the sessions. With many sessions only the counts are checked, because
+    /// a walk after every input would make a run with thousands of clients quadratic.
+    func checkInvariants() {
+        precondition(
+            channels.count == 1 + numbers.count + freeChannels.count,
+            "\(channels.count) channels, but \(numbers.count) subscriptions and \(freeChannels.count) free numbers")
+        guard sessions.count <= 256 else { return }
+        var listeners: [Int: Int] = [:]
+        var (resumes, watches) = (0, 0)
+        for session in sessions.values {
+            if let channel = session.channel { listeners[Int(channel.rawValue), default: 0] += 1 }
+            if session.resume != nil { resumes += 1 }
+            if session.signals != nil { watches += 1 }
+        }
+        listeners[0] = listeners[0] ?? 0
+        precondition(listeners.count == channelCount, "\(channelCount) channels, \(listeners.count) of them in use")
+        for (number, count) in listeners {
+            let counted = channels[number]?.listeners ?? -1
+            precondition(counted == count, "channel \(number) counts \(counted) listeners, and has \(count)")
+        }
+        precondition(resumes == resuming.count, "\(resumes) sessions resume, and \(resuming.count) are listed")
+        precondition(watches == watchers.count, "\(watches) sessions watch signals, and \(watchers.count) are listed")
+    }
+
     // MARK: - Changing
 
     /// A client connected; on `/ws` it gets every SEMP event until it subscribes.

@@ -59,19 +59,6 @@ struct SignalFeed: Sendable {
 
 /// `{"type":"subscribe","signals":true}`.
 extension Engine {
-    /// A client wants to hear of signals, of these scopes.
-    package mutating func watchSignals(_ session: SessionID, _ filters: [Filter]) throws(NodeError) {
-        var watch = sessions[session]?.signals ?? SignalWatch(scopes: [])
-        guard filters.allSatisfy({ $0.kind == .semp && $0.types == nil && $0.agents == nil }) else {
-            throw .invalid(field: "filter", "signals are told by scope alone; leave topic, types and agents out")
-        }
-        let scopes = filters.compactMap(\.address)
-        watch.scopes = scopes.count < filters.count ? [] : watch.scopes.union(scopes)
-        guard watch.scopes.count <= Sessions.maximumFilters else {
-            throw .invalid(field: "filter", "more than \(Sessions.maximumFilters) scopes; use wider patterns")
-        }
-        sessions.setSignals(session, watch)
-    }
 
     /// Sends changed signals to the watchers that can take them, as far as the steps of this turn allow.
     mutating func sendSignals(_ reaction: inout Reaction) {

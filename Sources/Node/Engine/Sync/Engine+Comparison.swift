@@ -60,11 +60,11 @@ extension Engine {
     /// Asks for a peer's state. The pause before doubles with each recent merge, in case merging does not help.
     private mutating func requestState(on link: LinkID, _ reaction: borrowing Reaction) {
         let (merges, delayMs) = (cluster.replication.counters.adoptions, settings.profile.repairDelayMs)
-        if reaction.now.milliseconds(since: mismatches.last) > delayMs << (Self.mostDoublings + 1) {
-            mismatches.mergesBefore = merges
+        if reaction.now.milliseconds(since: transfers.mismatches.last) > delayMs << (Self.mostDoublings + 1) {
+            transfers.mismatches.mergesBefore = merges
         }
-        mismatches.last = reaction.now
-        let doublings = min(UInt64(merges - mismatches.mergesBefore) / 4, Self.mostDoublings)
+        transfers.mismatches.last = reaction.now
+        let doublings = min(UInt64(merges - transfers.mismatches.mergesBefore) / 4, Self.mostDoublings)
         let due = reaction.now.advanced(milliseconds: delayMs << doublings - delayMs)
         cluster.requestState(on: link, at: due, into: &clusterEffects)
     }

@@ -26,11 +26,6 @@ extension Engine {
     /// in safe mode must not.
     package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
 
-    /// This node and the members that are present.
-    var presentNodes: Set<ReplicaID> {
-        Set(cluster.membership.members.filter(\.isPresent).map(\.replica)).union([settings.replica])
-    }
-
     /// How a node is shown to people.
     package func shownName(_ node: ReplicaID) -> String {
         let member = cluster.membership.member(node) ?? cluster.membership.absentMembers.first { $0.replica == node }

@@ -39,7 +39,7 @@ extension Engine {
     /// Continues the merge for a share of a turn.
     mutating func advanceMerge(_ reaction: inout Reaction) {
         let slice = meter.slice(steps: Meter.stepsPerPage / 2)
-        while !meter.isOver(slice), journal?.takesMore ?? true, var current = merge.take() {
+        while !meter.isOver(slice), journal?.takesMore ?? true, var current = transfers.merge.take() {
             var isDone = false
             do throws(DecodeError) {
                 isDone = try step(&current, now: reaction.now) { $0.applyNewEntries(&reaction) }
@@ -47,7 +47,7 @@ extension Engine {
                 counters.malformedStates += 1
                 reaction.log(.warning, "a part of a snapshot is malformed (\(error)); it is left out")
             }
-            if isDone { finish(current, &reaction) } else { merge = current }
+            if isDone { finish(current, &reaction) } else { transfers.merge = current }
         }
     }
 
@@ -110,7 +110,7 @@ extension Engine {
             noteEntries()
             journal?.note(.settled) { _ in }
         }
-        isMergingIntoState = false
+        transfers.isMergingIntoState = false
         counters.droppedByMerges += done.documents.dropped + done.signals.dropped
         noteConflicts(done.documents.conflicts)
         dismissReaders(&reaction)
@@ -136,14 +136,14 @@ extension Engine {
     mutating func beginLog(_ reaction: inout Reaction) {
         // The clone has the same random generator, but hardly the same clock.
         cluster.beginLog(ReplicaID(dice.next() ^ reaction.now.microseconds << 1 | 1))
-        occurrences.append(.membersChanged)
+        news.occurrences.append(.membersChanged)
     }
 
     /// Continues with the whole state as a new node, because an older process at this address has this node's id.
     mutating func takeNewID(besides other: Address, _ reaction: inout Reaction) {
         guard !isLeaving else { return }
         releaseAcks(.renamed, &reaction)
-        occurrences.append(.stopping(why: "this node takes a new id"))
+        news.occurrences.append(.stopping(why: "this node takes a new id"))
         deferrals.removeAll()
         endSessions(code: 1_012, reason: "this node takes a new id; connect again", &reaction)
         let (old, replica) = (settings.replica, ReplicaID(dice.next() | 1))

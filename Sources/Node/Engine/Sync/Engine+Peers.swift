@@ -11,13 +11,13 @@ extension Engine {
         let presence = presence
         introduce(.presence, to: peer, &reaction) { presence.whole() }
         requestLease(from: peer, &reaction)
-        occurrences.append(.linked(peer, nonce: nonce))
+        news.occurrences.append(.linked(peer, nonce: nonce))
     }
 
     /// No frames reach a peer any more; what was sent last may not have arrived.
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
-        occurrences.append(.unlinked(peer))
+        news.occurrences.append(.unlinked(peer))
     }
 
     /// Handles a peer's frame, or passes it to the services.
@@ -27,10 +27,10 @@ extension Engine {
         do throws(DecodeError) {
             switch type {
             case .presence:
-                defer { if presence.hasChanges { occurrences.append(.consumersChanged) } }
+                defer { if presence.hasChanges { news.occurrences.append(.consumersChanged) } }
                 try presence.hear(peer, bytes)
             case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
-            default: occurrences.append(.frame(type, from: peer, bytes.array))
+            default: news.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
             closeLink(to: peer, "a bad \(type == .presence ? "session list" : "lease") (\(error))", &reaction)

@@ -123,22 +123,22 @@ extension Engine {
     /// Whether this node cannot serve its state now: it has none yet, it is merging another one, it lacks entries
     /// that its disk has lost, or it has just started after a long absence.
     package var isCatchingUp: Bool {
-        merge != nil || incoming?.isFirst == true || recovering != nil || staleness.refusesReads
+        transfers.merge != nil || transfers.incoming?.isFirst == true || recovering != nil || staleness.refusesReads
     }
 
     /// Whether requests wait for a merge to end. They are refused instead if a full disk has stopped it.
-    package var postponesClients: Bool { isMergingIntoState && journal?.hasRoom ?? true }
+    package var postponesClients: Bool { transfers.isMergingIntoState && journal?.hasRoom ?? true }
 
     // MARK: - Sending
 
     /// Sends the next part over a link that can take it.
     mutating func sendChunk(_ link: LinkID, _ reaction: inout Reaction) {
         var part: SnapshotPart?
-        if outgoing[link] != nil {
-            part = outgoing[link]?.nextPart(index)
-        } else if merge == nil, let base = cluster.snapshotBase(link) {
+        if transfers.outgoing[link] != nil {
+            part = transfers.outgoing[link]?.nextPart(index)
+        } else if transfers.merge == nil, let base = cluster.snapshotBase(link) {
             applyNewEntries(&reaction)
-            outgoing[link] = Snapshot(self, for: base)
+            transfers.outgoing[link] = Snapshot(self, for: base)
             part = SnapshotPart(kind: .begin, bytes: [])
         }
         if let part {
@@ -146,7 +146,7 @@ extension Engine {
             cluster.sendState(.snapshot, on: link, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
                 part.encode(into: &$0)
             }
-        } else if let heads = outgoing[link]?.heads {
+        } else if let heads = transfers.outgoing[link]?.heads {
             cluster.finishSnapshot(link, heads, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         }
     }
@@ -159,11 +159,11 @@ extension Engine {
         if part.kind == .begin {
             // Closing the link is the only way to stop its sender.
             guard cluster.acceptSnapshot(on: link, now: reaction.now) else { return close(link, &reaction) }
-            incoming = IncomingSnapshot(link: link, isFirst: cluster.log.vector.entries.isEmpty)
+            transfers.incoming = IncomingSnapshot(link: link, isFirst: cluster.log.vector.entries.isEmpty)
             reaction.log(.info, "merging state: a peer sends a snapshot in place of entries that it no longer holds")
         }
-        guard incoming?.link == link else { return }
-        guard part.kind.rawValue >= incoming?.parts.last?.kind.rawValue ?? 0 else {
+        guard transfers.incoming?.link == link else { return }
+        guard part.kind.rawValue >= transfers.incoming?.parts.last?.kind.rawValue ?? 0 else {
             throw .badValue(field: "order of parts")
         }
         guard journal?.takesMore ?? true else { return close(link, &reaction) }
@@ -171,12 +171,14 @@ extension Engine {
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
         if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
         if part.kind != .entries { journal?.note(.part) { part.encode(into: &$0) } }
-        incoming?.parts.append(part)
+        transfers.incoming?.parts.append(part)
     }
 
     /// The heads have arrived that complete a snapshot.
     mutating func snapshotArrived(on link: LinkID, _ heads: Heads, _ reaction: inout Reaction) {
-        guard incoming?.link == link, let (isFirst, parts) = incoming.take().map({ ($0.isFirst, $0.parts) }) else {
+        guard transfers.incoming?.link == link,
+            let (isFirst, parts) = transfers.incoming.take().map({ ($0.isFirst, $0.parts) })
+        else {
             return cluster.endMerge(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         }
         applyNewEntries(&reaction)
@@ -184,20 +186,20 @@ extension Engine {
             out.append(varint: UInt64(parts.count { $0.kind != .entries }))
             heads.encode(into: &out)
         }
-        merge = Merge(parts, heads, into: cluster.log)
-        isMergingIntoState = !isFirst && recovering == nil
+        transfers.merge = Merge(parts, heads, into: cluster.log)
+        transfers.isMergingIntoState = !isFirst && recovering == nil
     }
 
     /// A repair made no progress for too long. Only a new link stops a snapshot that may still be on its way.
     mutating func gaveUp(_ link: LinkID, _ reaction: inout Reaction) {
-        if incoming?.link == link { close(link, &reaction) }
+        if transfers.incoming?.link == link { close(link, &reaction) }
     }
 
     /// A link is closed. The parts that came over it have changed nothing.
     mutating func lost(_ link: LinkID, _ reaction: inout Reaction) {
-        outgoing[link] = nil
-        guard incoming?.link == link else { return }
-        incoming = nil
+        transfers.outgoing[link] = nil
+        guard transfers.incoming?.link == link else { return }
+        transfers.incoming = nil
         reaction.log(.warning, "the snapshot broke off; this node keeps its state, and asks a peer again")
     }
 }

@@ -34,8 +34,8 @@ extension Engine {
     package mutating func noteStall(now: Instant) {
         let profile = settings.profile
         let stallMs = MajorityLease.durationIntervals * profile.probeIntervalMs
-        guard let due = tickDue, now > due, now.milliseconds(since: due) > stallMs else { return }
-        tickDue = nil
+        guard let due = wakes.tickDue, now > due, now.milliseconds(since: due) > stallMs else { return }
+        wakes.tickDue = nil
         guard cluster.roster.members.count > 1 else { return }
         if now.milliseconds(since: due) > Staleness.longAbsenceMs { staleness.wasLongAway = true }
         staleness.until = now.advanced(milliseconds: settlingMs)
@@ -54,6 +54,6 @@ extension Engine {
         }
         if !isSearching || !staleness.isStale { staleness.refusesReads = false }
         if !isSearching, !staleness.isStale { staleness.wasLongAway = false }
-        if wasStale, !staleness.isStale { occurrences.append(.membersChanged) }
+        if wasStale, !staleness.isStale { news.occurrences.append(.membersChanged) }
     }
 }

@@ -14,11 +14,26 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The log that this node writes. Each start of a node begins another one.
     package var myLog: ReplicaID { engine.cluster.log.me }
 
+    /// When this process started.
+    package var nodeStartedAt: Instant { engine.startedAt }
+
+    /// When this node last started, or resumed after it was suspended.
+    package var awakeSince: Instant { engine.awakeSince }
+
     /// Whether this node lacks state that its peers have, and must not show its own.
     package var isCatchingUp: Bool { engine.isCatchingUp }
 
     /// Whether this node has been away, and may still lack the entries written meanwhile.
     package var isStale: Bool { engine.isStale }
+
+    /// Whether this node is leaving the cluster.
+    package var isLeaving: Bool { engine.isLeaving }
+
+    /// Whether the disk is so far behind that optional writes should wait.
+    package var isDiskBehind: Bool { engine.journal?.takesMore == false }
+
+    /// Whether this node is up to date, is not leaving, and has room in its journal.
+    package var canServe: Bool { engine.canServe }
 
     /// Whether this node may decide anything now. It must not while it catches up, cannot write, leaves or is in safe mode.
     package var canDecide: Bool { engine.canDecide }
@@ -28,32 +43,60 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Members
 
-    /// Whether a node is a member that is alive or suspect.
-    package func isPresent(_ node: ReplicaID) -> Bool { engine.isPresent(node) }
+    /// All members that this node knows, including itself and absent ones.
+    package var members: [Member] { engine.cluster.membership.members }
 
-    /// This node and the members that are present.
-    package var presentNodes: Set<ReplicaID> { engine.presentNodes }
-
-    /// The node that writes a log.
-    package func node(of log: ReplicaID) -> ReplicaID { engine.cluster.log.node(of: log) }
+    package func member(_ node: ReplicaID) -> Member? { engine.cluster.membership.member(node) }
 
     /// The name of a node, or its id if no member has it.
     package func name(of node: ReplicaID) -> String { engine.shownName(node) }
 
-    /// Whether a member may be serving clients without this node knowing: it was lost, and has been neither removed nor
-    /// read since.
-    package var mayBePartitioned: Bool {
-        engine.partitions.isWatching
-            || engine.cluster.membership.absentMembers.contains {
-                $0.state == .dead && engine.cluster.roster.contains($0.replica)
-            }
+    /// The node that writes a log.
+    package func node(of log: ReplicaID) -> ReplicaID { engine.cluster.log.node(of: log) }
+
+    /// Whether a node is a member that is alive or suspect.
+    package func isPresent(_ node: ReplicaID) -> Bool { engine.isPresent(node) }
+
+    /// This node and the members that are present.
+    package var presentNodes: Set<ReplicaID> { Set(members.filter(\.isPresent).map(\.replica)).union([me]) }
+
+    /// The peers to which this node has a link, in order.
+    package var linkedPeers: [ReplicaID] { engine.cluster.mesh.linkedPeers }
+
+    package var memberTally: (alive: Int, all: Int) {
+        (engine.cluster.membership.aliveCount, engine.cluster.membership.members.count)
     }
 
-    /// When the partition began whose conflicts are being collected, in milliseconds since the Unix epoch.
-    package var partitionedSinceMs: UInt64? { engine.partitions.sinceMs }
+    /// Increases whenever a member changes.
+    package var memberChangeCount: Int { engine.cluster.memberChanges }
 
-    /// Adds a conflict to the report of the current heal.
-    package mutating func noteConflict(_ conflict: Conflict) { engine.noteConflict(conflict) }
+    /// Whether a member is suspect or dead.
+    package var isMemberMissing: Bool {
+        engine.cluster.membership.members.contains { $0.state != .alive && $0.state != .left }
+    }
+
+    /// The number of members that count towards a majority.
+    package var voterCount: Int { engine.cluster.roster.electorate.count }
+
+    /// The nodes that can coordinate work.
+    package struct Availability {
+        /// Reachable nodes that are neither impaired nor leaving.
+        package let available: Set<ReplicaID>
+        package let roster: Set<ReplicaID>
+        /// Whether the reachable nodes, impaired or not, are a majority.
+        package let hasMajority: Bool
+    }
+
+    package var availability: Availability {
+        // A new link to a member that was found dead comes before the news that it is alive.
+        let (linked, members) = (Set(engine.cluster.mesh.linkedPeers), engine.cluster.membership.members)
+        let reachable = Set(
+            members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }.map(\.replica) + [me])
+        let unfit = members.filter(\.isImpaired).map(\.replica) + (engine.isLeaving ? [me] : [])
+        return Availability(
+            available: reachable.subtracting(unfit), roster: Set(engine.cluster.roster.members.map(\.replica)),
+            hasMajority: engine.majority { reachable.contains($0.replica) }.isHere)
+    }
 
     /// Whether a node is absent, and none of the entries of its logs is held.
     package func isGoneWithoutTrace(_ node: ReplicaID) -> Bool {
@@ -90,12 +133,32 @@ package struct ClusterState: ~Copyable, EngineView {
         return roster.members.allSatisfy { member in
             guard member.replica != me else { return true }
             if isSettled { return member.isPresent }
-            guard member.isPresent, let vector = engine.cluster.replication.vector(of: member.replica) else { return false }
+            guard member.isPresent, let vector = engine.cluster.replication.vector(of: member.replica) else {
+                return false
+            }
             return vector.entries.allSatisfy {
-                engine.cluster.log.hasRead($0.replica, $0.sequence) || roster.contains(engine.cluster.log.node(of: $0.replica))
+                engine.cluster.log.hasRead($0.replica, $0.sequence)
+                    || roster.contains(engine.cluster.log.node(of: $0.replica))
             }
         }
     }
+
+    // MARK: - Partitions
+
+    /// Whether a member may be serving clients without this node knowing: it was lost, and has been neither removed nor
+    /// read since.
+    package var mayBePartitioned: Bool {
+        engine.partitions.isWatching
+            || engine.cluster.membership.absentMembers.contains {
+                $0.state == .dead && engine.cluster.roster.contains($0.replica)
+            }
+    }
+
+    /// When the partition began whose conflicts are being collected, in milliseconds since the Unix epoch.
+    package var partitionedSinceMs: UInt64? { engine.partitions.sinceMs }
+
+    /// Adds a conflict to the report of the current heal.
+    package mutating func noteConflict(_ conflict: Conflict) { engine.noteConflict(conflict) }
 
     // MARK: - Coordinators
 
@@ -103,6 +166,12 @@ package struct ClusterState: ~Copyable, EngineView {
     /// and healthy. Otherwise all nodes that see the same members choose the same one.
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
+    }
+
+    /// The names of the documents about which no service may decide, in order. The service `Quarantine` sets them.
+    package var quarantined: [Name] {
+        get { engine.quarantined.map { Name(bytes: $0) }.sorted() }
+        set { engine.quarantined = Set(newValue.map(\.bytes)) }
     }
 
     /// Whether no service may decide about a document, because doing so has crashed a node.
@@ -119,10 +188,20 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.isStoredByMajority(field, of: kind, key, &reaction)
     }
 
-    // MARK: - Deleting by age
+    // MARK: - Stamps
 
     /// The time on the clock that stamps are taken from, in milliseconds. It can be ahead of the wall clock.
     package var stampMs: UInt64 { engine.cluster.stampMs(reaction.now) }
+
+    /// A packed time that is not later than the stamp of this node's next write.
+    package var earliestStampTime: UInt64 {
+        max((engine.nowMs(reaction) + engine.cluster.leadMs) << 16, engine.cluster.hybrid.last)
+    }
+
+    /// A stamp that no other node or call gets, for names that must be unique and ordered by time.
+    package mutating func uniqueStamp() -> HybridTimestamp { engine.nextStamp(now: reaction.now) }
+
+    // MARK: - Deleting by age
 
     /// When to try again if this node's clock is in doubt, in milliseconds since the Unix epoch; nil if it is not.
     /// Deletion by age reaches every node and cannot be undone, so one wrong clock must not cause it.
@@ -156,6 +235,22 @@ package struct ClusterState: ~Copyable, EngineView {
         return stamp
     }
 
+    // MARK: - Keys and tenants
+
+    /// Whether this node has been away for so long that it may not have read a revocation yet.
+    package var mayLackRevocations: Bool { engine.mayLackRevocations }
+
+    /// The cluster's keys; nil if it has none.
+    package var keyRing: KeyRing? { engine.cluster.secrets?.ring }
+
+    /// Replaces the keys that this node trusts from one source, and returns the previous ones.
+    package mutating func trust(_ signers: Set<String>, from source: SignerSource) -> Set<String> {
+        engine.settings.signers.updateValue(signers, forKey: source) ?? []
+    }
+
+    /// Tells the server for which tenants it has to run a core.
+    package mutating func serve(_ tenants: [TenantIdentity]) { reaction.effects.append(.tenants(tenants)) }
+
     // MARK: - Frames
 
     /// Sends a frame to the same service at a peer, which receives it as `Occurrence.frame`. Frames are neither stored
@@ -170,10 +265,16 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.announce(type, bodies, isWhole: isWhole, &reaction)
     }
 
+    /// Whether the next `announce` of this type has to carry the whole state.
+    package func isWholeDue(_ type: Frame.FrameType) -> Bool { engine.cluster.isWholeDue(type) }
+
     /// Sends a peer the whole state, after `Occurrence.linked`.
     package mutating func introduce(_ type: Frame.FrameType, to peer: ReplicaID, _ state: () -> [[UInt8]]) {
         engine.introduce(type, to: peer, &reaction, state)
     }
+
+    /// The bytes that wait to be sent to a peer.
+    package func unsentBytes(to peer: ReplicaID) -> Int { engine.cluster.unsentBytes(to: peer) }
 
     /// Closes the link to a peer that has sent a malformed frame.
     package mutating func closeLink(to peer: ReplicaID, _ reason: String) {

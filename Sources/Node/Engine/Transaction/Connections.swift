@@ -6,6 +6,8 @@ import JSON
 package struct Connections: ~Copyable, EngineView {
     let scope: Transaction.Scope
 
+    // MARK: - Sessions
+
     /// The sessions at this node, and their subscriptions.
     package var sessions: Sessions { _read { yield engine.sessions } }
 
@@ -18,18 +20,107 @@ package struct Connections: ~Copyable, EngineView {
     /// The caller of a session with its current rights; `Caller.nobody` if the session has ended.
     package func caller(of session: SessionID) -> Caller { engine.caller(of: session) }
 
+    /// Sets the agent of a session. The caller's right to act as that agent is not checked here.
+    package mutating func identify(_ session: SessionID, as agent: Name) {
+        engine.sessions.identify(session, agent)
+        engine.presence.identify(session, agent)
+        // The agent decides which chat messages the client may see.
+        engine.sessions.tune(session, into: &reaction.effects)
+        engine.news.occurrences.append(.opened(session, agent: agent))
+    }
+
+    /// Gives a session other rights, or ends it if they do not cover its subscriptions.
+    package mutating func change(_ session: SessionID, to caller: Caller) {
+        _ = engine.change(session, to: caller, &reaction)
+    }
+
+    /// Ends a session with a WebSocket close code (RFC 6455, section 7.4.1).
+    package mutating func end(_ session: SessionID, code: UInt16, _ reason: String) {
+        engine.end(session, code: code, reason, &reaction)
+    }
+
+    /// Closes a connection that is not among `sessions`.
+    package mutating func disconnect(_ session: SessionID, code: UInt16, _ reason: String) {
+        reaction.effects.append(.close(session, code: code, reason: reason))
+    }
+
+    // MARK: - Opening and leaving
+
+    /// Refuses new streams while the node leaves. `openStream` does so too; this is for a handler that writes first.
+    package func checkOpen() throws(NodeError) {
+        guard case .staying = engine.departure else {
+            throw NodeError(status: 503, message: "this node is leaving the cluster; connect to another node")
+        }
+    }
+
     /// Answers the request with an event stream, and returns its session. The caller subscribes it.
     ///
     /// - Throws: 503 while the node leaves.
     package mutating func openStream(
         _ request: RequestID, _ form: Sessions.Form = .eventStream, agent: Name?
     ) throws(NodeError) -> SessionID {
-        try engine.checkOpen()
+        try checkOpen()
         let session = SessionID(request.rawValue)
         reaction.effects.append(.stream(request))
         engine.opened(session, form, agent: agent, &reaction)
         return session
     }
+
+    /// Responds with a stream of the events that match a filter, starting now or at a cursor.
+    package mutating func openStream(
+        _ request: RequestID, of filter: Filter, cursor: String?, agent: Name?
+    ) throws(NodeError) {
+        try checkOpen()
+        try engine.checkMayListen([filter], agent)
+        var resume: Resume?
+        if let cursor, case .seen(let seen) = try CursorRequest(cursor) {
+            resume = try engine.begin(seen, now: reaction.now)
+        }
+        let session = try openStream(request, agent: agent)
+        try engine.sessions.subscribe(session, [filter], wantsCursors: true, resume: resume, into: &reaction.effects)
+        guard resume == nil else { return engine.sendResumed(session, &reaction) }
+        // With this cursor the client can resume even if no event follows.
+        let frame = EventFrame.append(cursor: engine.cursorText(of: session), .eventStream, into: &reaction.bytes)
+        reaction.effects.append(.send(session, frame))
+    }
+
+    /// After `Occurrence.leaving`, keeps the clients connected until a time, within the engine's own limit.
+    package mutating func postponeLeaving(to due: Instant) { engine.departure.postpone(to: due, now: reaction.now) }
+
+    // MARK: - Subscriptions
+
+    /// Adds filters to a session, and sends `subscribed` if there is a `ref` or a cursor.
+    package mutating func subscribe(
+        _ session: SessionID, to filters: [Filter], cursor: CursorRequest, ref: [UInt8]?
+    ) throws(NodeError) { try engine.subscribe(session, filters, cursor, ref: ref, &reaction) }
+
+    /// Ends the subscription to all SEMP events that a session has until it first subscribes.
+    package mutating func endDefaultSubscription(of session: SessionID) throws(NodeError) {
+        try engine.sessions.subscribe(session, [], wantsCursors: false, resume: nil, into: &reaction.effects)
+    }
+
+    /// Removes one filter of a session, or all of them.
+    package mutating func unsubscribe(_ session: SessionID, from filter: Filter?) {
+        engine.sessions.unsubscribe(session, filter, into: &reaction.effects)
+    }
+
+    /// Sends a session the changes of the signals in the scopes of these filters.
+    package mutating func watchSignals(_ session: SessionID, _ filters: [Filter]) throws(NodeError) {
+        var watch = engine.sessions[session]?.signals ?? SignalWatch(scopes: [])
+        guard filters.allSatisfy({ $0.kind == .semp && $0.types == nil && $0.agents == nil }) else {
+            throw .invalid(field: "filter", "signals are told by scope alone; leave topic, types and agents out")
+        }
+        let scopes = filters.compactMap(\.address)
+        watch.scopes = scopes.count < filters.count ? [] : watch.scopes.union(scopes)
+        guard watch.scopes.count <= Sessions.maximumFilters else {
+            throw .invalid(field: "filter", "more than \(Sessions.maximumFilters) scopes; use wider patterns")
+        }
+        engine.sessions.setSignals(session, watch)
+    }
+
+    package mutating func stopWatchingSignals(_ session: SessionID) { engine.sessions.setSignals(session, nil) }
+
+    // MARK: - Sending
 
     /// Sends `{"type": type, "ref": ref, …}`. `fields` appends further fields, each with a leading comma. On an event
     /// stream, the event is called `name`, or else like the type.
@@ -37,6 +128,16 @@ package struct Connections: ~Copyable, EngineView {
         _ type: StaticString, to session: SessionID, ref: [UInt8]? = nil, name: StaticString? = nil,
         _ fields: (inout [UInt8]) -> Void = { _ in }
     ) { engine.send(type, to: session, ref: ref, name: name, &reaction, fields) }
+
+    /// Sends `{"type":"event",…,"data":…}` with the event at a position, which the session must be allowed to read.
+    /// `fields` appends further fields, each with a leading comma.
+    package mutating func send(eventAt position: Int, to session: SessionID, _ fields: (inout [UInt8]) -> Void) {
+        engine.send("event", to: session, ref: nil, name: "message", &reaction) { out in
+            fields(&out)
+            out.append(constant: ",\"data\":")
+            _ = engine.readEvent(at: position, for: engine.caller(of: session)) { out.append(copying: $0) }
+        }
+    }
 
     /// Bytes that were written once for any number of clients.
     package struct Frame {
@@ -56,6 +157,11 @@ package struct Connections: ~Copyable, EngineView {
         reaction.effects.append(.send(session, frame.range))
     }
 
+    /// Sends a message for the subscription that the client knows by this number. See `Effect.message`.
+    package mutating func send(_ frame: Frame, to session: SessionID, subscription: UInt32) {
+        reaction.effects.append(.message(session, subscription: subscription, frame.range))
+    }
+
     /// Sends the frame of the event at a position to all sessions of a channel.
     package mutating func broadcast(_ frame: Frame, on channel: ChannelID, position: Int) {
         reaction.effects.append(.broadcast(channel, frame.range, mark: UInt64(position) + 1))
@@ -64,8 +170,75 @@ package struct Connections: ~Copyable, EngineView {
     /// Requests `Occurrence.emptied` for when all that was sent to a session has left this process.
     package mutating func notifyWhenEmptied(_ session: SessionID) { reaction.effects.append(.notify(session)) }
 
-    /// Ends a session with a WebSocket close code (RFC 6455, section 7.4.1).
-    package mutating func end(_ session: SessionID, code: UInt16, _ reason: String) {
-        engine.end(session, code: code, reason, &reaction)
+    // MARK: - Private events, live (`Service.deliver`) and on `Occurrence.resuming`
+
+    /// Whether live delivery in this input has stopped at or before a position. Clients then get the event by resuming.
+    package func isDeliveryStopped(at position: Int) -> Bool { engine.fanOut.stoppedAt.map { $0 <= position } ?? false }
+
+    /// Sends the JSON of the event at a position on some channels. Channels with the same form share a frame.
+    package mutating func broadcast(privateEvent json: [UInt8], at position: Int, on channels: [ChannelID]) {
+        var frames: [Sessions.Subscription: Frame] = [:]
+        for channel in channels.sorted() {
+            var form = engine.sessions.subscription(of: channel)
+            (form.filters, form.agent, form.grants) = ([], nil, nil)
+            if frames[form] == nil {
+                let cursor = form.form != .webSocket || form.wantsCursors ? engine.cursorText(through: position) : nil
+                frames[form] = frame { out, _ in
+                    let start = out.count
+                    EventFrame.open(form.form, cursor ?? [], into: &out)
+                    out += json
+                    EventFrame.close(form.form, from: start, cursor: cursor, into: &out)
+                }
+            }
+            if let frame = frames[form] { broadcast(frame, on: channel, position: position) }
+        }
     }
+
+    /// Sends a resuming client more of the events that it has missed, until a private one needs the service.
+    package mutating func nextMissed(_ session: SessionID) -> ResumeStep {
+        engine.nextMissed(session, &reaction)
+    }
+
+    /// Adds private events to those that a resuming client is offered next.
+    package mutating func add(missed positions: [Int], to session: SessionID) {
+        engine.add(missed: positions, to: session)
+    }
+
+    /// Sends a private event to a resuming client. `event` appends its JSON.
+    package mutating func sendMissed(to session: SessionID, _ event: (inout [UInt8]) -> Void) {
+        engine.sendMissed(to: session, &reaction, event)
+    }
+
+    /// Whether the cursor of a resuming client covers a position. True for a client that is not resuming.
+    package func hasSeen(_ position: Int, _ session: SessionID) -> Bool {
+        engine.sessions[session]?.resume?.covers(position, engine.cluster.log) ?? true
+    }
+
+    /// Whether a resuming client has seen another copy of an event, or was just sent one.
+    package func hasSeen(copyOf id: UUID, besides position: Int, _ session: SessionID) -> Bool {
+        engine.sessions[session]?.resume.map { engine.isKnown(id, besides: position, $0) } ?? true
+    }
+
+    // MARK: - Waiting requests
+
+    /// The requests that wait for their responses, in order.
+    package var waitingCallers: [(id: RequestID, caller: Caller)] {
+        engine.deferrals.map { ($0.key, $0.value.caller) }.sorted { $0.id.rawValue < $1.id.rawValue }
+    }
+
+    /// Refuses a waiting request.
+    package mutating func dismiss(_ id: RequestID, _ error: NodeError) {
+        engine.refuseDeferred(id, error, &reaction)
+        engine.news.occurrences.append(.abandoned(id))
+    }
+}
+
+/// The next thing that a service has to do for a resuming client.
+package enum ResumeStep {
+    /// Nothing: the client has caught up, or must first read the events already sent.
+    case done
+    /// Call `Connections.add(missed:to:)` with the positions of private events from here on that the client may see.
+    case needsPositions(from: Int)
+    /// Send the private event at this position with `Connections.sendMissed`, unless the client has seen it.
+    case show(position: Int)
 }

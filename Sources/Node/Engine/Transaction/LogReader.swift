@@ -31,6 +31,11 @@ package struct LogReader: ~Copyable, EngineView {
     /// Refuses a filter that can match an address that the caller may not read.
     package func checkMayRead(all filter: Filter) throws(NodeError) { try engine.checkMayRead(all: filter) }
 
+    /// The grant that a reader lacks for a topic on which nodes report; nil if it lacks none.
+    package func missingGrant(toRead topic: Name, _ reader: Caller) -> String? {
+        engine.missingGrant(toRead: topic.text, reader)
+    }
+
     // MARK: - Finding
 
     /// Finds positions by kind, address, trace and id.
@@ -39,11 +44,37 @@ package struct LogReader: ~Copyable, EngineView {
     /// The position of the event with an id; nil if it is not remembered.
     package func position(of id: UUID) -> Int? { engine.index.newest(id, log: engine.cluster.log) }
 
+    /// The position of an event in a log; nil if it has not been read yet, or is no longer held.
+    package func eventPosition(log: ReplicaID, sequence: UInt64) -> Int? {
+        guard let position = entryPosition(log: log, sequence: sequence), position < engine.index.end,
+            holds(position), engine.index.jsonOffset(at: position) != nil
+        else { return nil }
+        return position
+    }
+
+    /// The position of an entry of any kind.
+    package func entryPosition(log: ReplicaID, sequence: UInt64) -> Int? {
+        engine.cluster.log.knownSlot(of: log).flatMap { engine.cluster.log.position(slot: $0, sequence: sequence) }
+    }
+
     /// The newest of the candidates that match and that the caller may see. Candidates from the index can fail to match,
     /// because they may only share a hash with the wanted text.
     package func page(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
     ) -> EventPage { engine.page(candidates, before: before, most: most, where: matches) }
+
+    /// The newest SEMP events that the caller may see.
+    package func newestPage(before: HybridTimestamp?, most: Int) -> EventPage {
+        var found = EventPage()
+        let slice = engine.meter.slice(steps: EventPage.searchSteps)
+        engine.index.descending(before: before, log: engine.cluster.log) { position in
+            guard found.positions.count < most else { return false }
+            if isReadable(position, for: engine.currentRequest.caller) { found.positions.append(position) }
+            if engine.meter.isOver(slice) { found.next = stamp(at: position) }
+            return found.next == nil
+        }
+        return found
+    }
 
     /// Parses the parameter `before`: an event's id, a stamp, or a time.
     package func stamp(before text: String?) throws(NodeError) -> HybridTimestamp? { try engine.stamp(before: text) }
@@ -56,6 +87,12 @@ package struct LogReader: ~Copyable, EngineView {
     /// The positions that are held.
     package var positions: Range<Int> { engine.cluster.log.start..<engine.cluster.log.end }
 
+    /// The oldest position whose stamp is still known. It can be before `positions`.
+    package var firstRemembered: Int { engine.cluster.log.remembered }
+
+    /// The number of entries that are held.
+    package var heldCount: Int { engine.cluster.log.heldEntries }
+
     package func holds(_ position: Int) -> Bool { engine.cluster.log.holds(position) }
 
     package func stamp(at position: Int) -> HybridTimestamp { engine.cluster.log.stamp(at: position) }
@@ -64,8 +101,22 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func byteCount(at position: Int) -> Int { Int(engine.cluster.log.record(at: position).length) }
 
+    /// The encoded size of the write to a document that has just been made, in bytes.
+    package var lastPutBytes: Int { engine.scratch.count }
+
+    // MARK: - Logs
+
     /// How far this node has read each log.
     package var vector: VersionVector { engine.cluster.log.vector }
+
+    /// `vector`, and also the logs that have ended but are not forgotten.
+    package var vectorWithEndedLogs: VersionVector {
+        var read = vector
+        for entry in engine.cluster.log.everKnown.entries where engine.cluster.log.knownSlot(of: entry.replica) != nil {
+            read.advance(entry.replica, to: entry.sequence)
+        }
+        return read
+    }
 
     package func hasRead(_ entry: EntryName) -> Bool { engine.cluster.log.hasRead(entry.log, entry.sequence) }
 
@@ -73,6 +124,29 @@ package struct LogReader: ~Copyable, EngineView {
 
     /// The last sequence number of a log that this node has read.
     package func head(of log: ReplicaID) -> UInt64 { engine.cluster.log.head(of: log) }
+
+    /// The first sequence number of a log that is held; nil if the log is unknown or forgotten.
+    package func firstHeldSequence(of log: ReplicaID) -> UInt64? {
+        engine.cluster.log.knownSlot(of: log).map { engine.cluster.log.floor(of: $0) }
+    }
+
+    /// The sequence number of a log's first entry from a packed time on.
+    package func firstSequence(of log: ReplicaID, from time: UInt64) -> UInt64 {
+        engine.cluster.log.first(of: log, from: time)
+    }
+
+    /// For each log of which this node has dropped entries, the last of them.
+    package var lastDropped: [EntryName] {
+        (0..<engine.cluster.log.slotCount).filter { engine.cluster.log.floor(of: $0) > 1 }.map {
+            EntryName(log: engine.cluster.log.replica(in: $0), sequence: engine.cluster.log.floor(of: $0) - 1)
+        }
+    }
+
+    /// The logs of which this node has read an entry.
+    package var nonEmptyLogs: [ReplicaID] {
+        (0..<engine.cluster.log.slotCount).filter { engine.cluster.log.head(of: $0) > 0 }
+            .map { engine.cluster.log.replica(in: $0) }
+    }
 
     /// Whether a log has ended for good.
     package func isRetired(_ log: ReplicaID) -> Bool { engine.cluster.log.isRetired(log) }
@@ -82,52 +156,34 @@ package struct LogReader: ~Copyable, EngineView {
 
     package var hasFreedLogs: Bool { engine.cluster.log.hasFreedLogs }
 
+    /// Increases when logs begin or end.
+    package var logChangeCount: Int { engine.cluster.log.logChanges }
+
+    // MARK: - Cursors, with which a client resumes at any node
+
+    /// The cursor that follows these entries, or for nil all that this node has read.
+    package func cursor(after entries: VersionVector?) -> String {
+        var text: [UInt8] = []
+        if let entries { CompactVector(entries).encode(into: &text) } else { text = engine.readingText() }
+        return String(decoding: text, as: UTF8.self)
+    }
+
+    /// The entries before a cursor, as far as their logs are known here.
+    package func vector(ofCursor cursor: String) throws(DecodeError) -> VersionVector {
+        engine.cluster.log.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
+    }
+
     // MARK: - Signals
 
     package var signals: SignalMap { _read { yield engine.signals } }
-}
 
-/// Accepts events on behalf of the caller, whose grants are checked.
-package struct EventWriter: ~Copyable, EngineView {
-    let scope: Transaction.Scope
-
-    /// Accepts one SEMP or bus event.
-    ///
-    /// - Returns: 201 and the event, or 200 and the event as it was first stored if its id is known.
-    package mutating func post(_ json: RawSpan) throws(NodeError) -> (status: UInt16, event: [UInt8]) {
-        taking(try engine.postEvent(json, &reaction))
+    /// The signals that an event has changed, as the API shows them now, each with the canonical text of its scope.
+    package func signals(changedAt position: Int) -> [(scope: [UInt8], json: [UInt8])] {
+        engine.readSignals(at: position, atMs: engine.cluster.stampMs(reaction.now))
     }
 
-    /// The same for an event of any kind, whose draft was read from `json`.
-    package mutating func post(
-        _ draft: some EventDraft, _ json: RawSpan
-    ) throws(NodeError) -> (status: UInt16, event: [UInt8]) { taking(try engine.post(draft, json, &reaction)) }
-
-    private func taking(_ posted: (status: UInt16, body: Range<Int>)) -> (status: UInt16, event: [UInt8]) {
-        let event = Array(reaction.bytes[posted.body])
-        reaction.bytes.removeLast(event.count)
-        return (posted.status, event)
-    }
-
-    /// Accepts one SEMP or bus event and responds with it, without copying it.
-    package mutating func post(_ json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
-        let posted = try engine.postEvent(json, &reaction)
-        reaction.reply(id, posted: posted)
-    }
-
-    /// Stages a SEMP or bus event within `Transaction.staged`. Returns the status that `post` would, and its id.
-    package mutating func stage(_ json: RawSpan) throws(NodeError) -> (status: UInt16, id: UUID?) {
-        try engine.stage(event: json, &reaction)
-    }
-
-    /// Refuses a topic on which the caller may not publish.
-    package func checkMayPublish(on topic: String) throws(NodeError) { try engine.checkMayPublish(on: topic) }
-
-    /// Whether only nodes publish on a topic, given as canonical text.
-    package func isReserved(topic: RawSpan) -> Bool { engine.isReserved(topic: topic) }
-
-    /// Strengthens a signal in the node's name, or weakens it if `amount` is negative. `trace` names the cause.
-    package mutating func adjustSignal(
-        _ pattern: String, in scope: String, by amount: Double, trace: String
-    ) throws(NodeError) { try engine.judge(pattern, in: scope, by: amount, trace: trace, &reaction) }
+    /// Appends a signal as the API shows it. Its pattern and scope are canonical text.
+    package func append(
+        signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading, atMs: UInt64, into out: inout [UInt8]
+    ) { engine.append(signal: pattern, in: scope, reading, atMs: atMs, into: &out) }
 }

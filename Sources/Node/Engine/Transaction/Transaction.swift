@@ -48,7 +48,7 @@ package struct Transaction: ~Copyable {
     // MARK: - The caller
 
     /// The client during a request, and `Caller.nobody` outside one.
-    package var caller: Caller { engine.caller }
+    package var caller: Caller { engine.currentRequest.caller }
 
     /// The agent that sends the request. `named` is the agent that the body names in `field`, if any.
     ///
@@ -79,8 +79,8 @@ package struct Transaction: ~Copyable {
     package mutating func acting<Result>(
         as caller: Caller, _ work: (inout Transaction) throws -> Result
     ) throws(NodeError) -> Result {
-        let before = exchange(&engine.caller, with: caller)
-        defer { engine.caller = before }
+        let before = exchange(&engine.currentRequest.caller, with: caller)
+        defer { engine.currentRequest.caller = before }
         do { return try work(&self) } catch { throw NodeError(error) }
     }
 
@@ -165,7 +165,7 @@ package struct Transaction: ~Copyable {
     }
 
     /// Makes the core run the requests again that wait for this key. Changes of documents and new events do so anyway.
-    package func wake(_ key: WaitKey) { engine.wakeups.append(key) }
+    package func wake(_ key: WaitKey) { engine.news.wakeups.append(key) }
 
     // MARK: - Views
 

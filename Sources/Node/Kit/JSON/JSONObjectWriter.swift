@@ -23,26 +23,10 @@ package struct JSONObjectWriter {
         out.append(json: value)
     }
 
-    package mutating func add(_ name: String, _ value: Double, into out: inout [UInt8]) {
-        key(name, into: &out)
-        out.append(json: value)
-    }
-
-    package mutating func add(_ name: String, _ value: Bool, into out: inout [UInt8]) {
-        key(name, into: &out)
-        out.append(contentsOf: (value ? "true" : "false").utf8)
-    }
-
     /// Adds a member whose value is at hand as JSON.
     package mutating func add(_ name: String, json value: [UInt8], into out: inout [UInt8]) {
         key(name, into: &out)
         out += value
-    }
-
-    /// Adds a moment, given in milliseconds since the Unix epoch, or null.
-    package mutating func add(_ name: String, time milliseconds: UInt64?, into out: inout [UInt8]) {
-        key(name, into: &out)
-        out.append(time: milliseconds)
     }
 
     package func close(into out: inout [UInt8]) { out.append(UInt8(ascii: "}")) }

@@ -34,8 +34,5 @@ package struct Members {
         all.append((name, value))
     }
 
-    /// Removes a member.
-    package mutating func remove(_ name: String) { all.removeAll { $0.name.isSame(as: name) } }
-
     package subscript(name: String) -> JSONScanner.Value? { all.first { $0.name.isSame(as: name) }?.value }
 }

@@ -178,7 +178,7 @@ extension Chats {
         }
         func hasEnded(_ log: ReplicaID) -> Bool {
             let node = tx.cluster.node(of: log)
-            return node == tx.cluster.me || !tx.cluster.isKnown(node)
+            return node == tx.cluster.me || tx.cluster.member(node) == nil
         }
         tx.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, stamp in
             guard field.range(after: prefix) != nil, let receipt = Receipt(field, value),

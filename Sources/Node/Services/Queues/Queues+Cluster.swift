@@ -40,7 +40,7 @@ extension Queues {
             absent[log] = since
             // A member that died or left has had its time; but the last acknowledgements that it got have to reach the
             // others. News of an unknown writer may still be on its way.
-            let isKnown = tx.cluster.memberName(node) != nil
+            let isKnown = tx.cluster.member(node) != nil
             let waitMs = isKnown ? profile.gossipIntervalMs * 2 : profile.suspicionMinMs
             let due = max(since.advanced(milliseconds: waitMs), settledAt)
             if due <= now { new.orphans.insert(log) } else { nextOrphan = min(nextOrphan ?? due, due) }

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import Events
 import JSON
 import Kit
@@ -259,7 +260,7 @@ private struct GroupView: JSONView {
         open = known.reduce(0) { $0 + decider.joined($1).open.count }
         guard isDetailed else { return }
         sessions = decider.consumers.map {
-            Consumer(node: tx.cluster.memberName($0.id.node) ?? "", id: $0.id, limit: $0.limit, inFlight: $0.inFlight)
+            Consumer(node: tx.cluster.member($0.id.node)?.name ?? "", id: $0.id, limit: $0.limit, inFlight: $0.inFlight)
         }
         logs = known.map { log in
             let settled = decider.joined(log)

@@ -55,17 +55,6 @@ extension Engine {
         rehearsal?.staged = []
     }
 
-    /// Stages a SEMP or bus event of a client. Returns the status that `postEvent` would, and the event's id.
-    package mutating func stage(
-        event bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> (status: UInt16, id: UUID?) {
-        let (status, known) = try postEvent(bytes, &reaction)
-        if known.isEmpty, case .event(_, _, let id)? = rehearsal?.staged?.last { return (status, id) }
-        let id = EventView(reaction.bytes.span.bytes.extracting(known))?.id
-        reaction.bytes.removeLast(known.count)
-        return (status, id)
-    }
-
     /// Writes all that was staged. Returns the final stamp for each provisional stamp of a put.
     package mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
         let staged = rehearsal?.staged ?? []

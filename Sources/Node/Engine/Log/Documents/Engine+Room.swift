@@ -20,17 +20,19 @@ extension Engine {
     /// - Throws: 507.
     package func checkRoom() throws(NodeError) {
         // A request that had room for its first write may finish.
-        guard isAnswering, !cluster.hasWrittenInRequest else { return }
-        try checkRoom(for: caller, isEnding: false)
+        guard currentRequest.isAnswering, !cluster.hasWrittenInRequest else { return }
+        try checkRoom(for: currentRequest.caller, isEnding: false)
     }
 
     /// The same for a put of this size. A put that completes a client's earlier work may exceed the limits somewhat.
     func checkRoom(forPut bytes: Int) throws(NodeError) {
-        guard !isAnswering else { return try checkRoom() }
-        guard bytes > Self.smallWriteBytes, !cluster.hasWrittenInRequest, caller.grants?.all.isEmpty == false else {
+        guard !currentRequest.isAnswering else { return try checkRoom() }
+        guard bytes > Self.smallWriteBytes, !cluster.hasWrittenInRequest,
+            currentRequest.caller.grants?.all.isEmpty == false
+        else {
             return
         }
-        try checkRoom(for: caller, isEnding: true)
+        try checkRoom(for: currentRequest.caller, isEnding: true)
     }
 
     private func checkRoom(for writer: Caller, isEnding: Bool) throws(NodeError) {
@@ -56,7 +58,7 @@ extension Engine {
 
     /// The account that the current caller's writes to a document count for; nil if they count for none.
     func owner(of document: String) -> DocumentMap.Owner? {
-        guard let owner = Self.owner(caller) else { return nil }
+        guard let owner = Self.owner(currentRequest.caller) else { return nil }
         return declarations.selfLimitedKinds.contains { document.utf8.starts(with: $0.prefix.utf8) } ? nil : owner
     }
 

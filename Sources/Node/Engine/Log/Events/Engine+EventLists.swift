@@ -26,7 +26,7 @@ extension Engine {
         try checkWritable()
         let drafts = try readList(bytes)
         // What may still be refused is tried first.
-        if !caller.isOperator || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
+        if !currentRequest.caller.isOperator || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
             beginRehearsal()
             defer { endRehearsal() }
             var tried: [UInt8] = []
@@ -72,7 +72,7 @@ extension Engine {
                 if drafts.order.last?.isBus == false { try checkRoom() }
                 try accept(drafts.order.count - 1, of: drafts, bytes, into: &out, &reaction)
             } catch {
-                if error.status == 401 || error.status == 403 { partialDenial = error }
+                if error.status == 401 || error.status == 403 { currentRequest.partialDenial = error }
                 out.append(atMost: 32) { Self.beginResult(error.status, &$0) }
                 out.append(constant: ",\"message\":")
                 out.append(json: error.message)

@@ -99,7 +99,7 @@ extension Engine {
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
         let id = draft.id ?? newID()
-        let owner = patterns.isEmpty || caller.isOperator ? nil : Self.owner(caller)
+        let owner = patterns.isEmpty || currentRequest.caller.isOperator ? nil : Self.owner(currentRequest.caller)
         let before = owner == nil ? 0 : signals.byteCount
         let position = try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction)
         if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
@@ -154,7 +154,7 @@ extension Engine {
         let (view, stamp) = render(draft, bytes, id: id, patterns: touched, reaction)
         let before = signals.byteCount
         _ = write(view, isNew: draft.id == nil, at: stamp, &reaction)
-        let owner = touched.isEmpty || caller.isOperator ? nil : Self.owner(caller)
+        let owner = touched.isEmpty || currentRequest.caller.isOperator ? nil : Self.owner(currentRequest.caller)
         if let owner { signalGrowth.add(signals.byteCount - before, to: owner) }
     }
 
@@ -225,7 +225,7 @@ extension Engine {
             throw .conflict("event \(id.text) is stored with another content; send a different event under a new id")
         }
         counters.repeated += 1
-        guard isHeld, !isReadable(known, for: caller) else { return json }
+        guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
         // The stored copy may have fields that the comparison ignores, so this caller gets back its own copy.
         reaction.bytes.removeLast(json.count)
         reaction.bytes += scratch
@@ -270,7 +270,7 @@ extension Engine {
         }
         let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
             // The answer names them.
-            guard caller.may(.read, .scope, scope) else { return [] }
+            guard currentRequest.caller.may(.read, .scope, scope) else { return [] }
             meter.charge(steps: signals.count(scope: scope))
             return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.stampMs(now)).map(\.pattern)
         }
@@ -305,7 +305,8 @@ extension Engine {
                 guard let id else { return [] }
                 guard seen.insert(id).inserted else { continue }
                 guard seen.count <= Self.maximumAncestors, readBytes < Self.maximumAncestorBytes else { return found }
-                guard let position = index.newest(id, log: cluster.log), isReadable(position, for: caller)
+                guard let position = index.newest(id, log: cluster.log),
+                    isReadable(position, for: currentRequest.caller)
                 else { return [] }
                 readEvent(at: position) { json in
                     readBytes += json.byteCount
@@ -346,7 +347,7 @@ extension Engine {
         let isLive = outcome?.sibling == nil
         var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
         if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(event, &reaction) }
-        if !isLive || followed.contains(EventKinds(view.kind)) { note(.event(event)) }
+        if !isLive || news.followed.contains(EventKinds(view.kind)) { note(.event(event)) }
         if partitions.isWatching, view.kind == .bus { noteHealed(position, view) }
     }
 
@@ -472,24 +473,6 @@ extension Engine {
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
     }
 
-    /// Responds with a page of events. `append` may write something else for an event than its JSON.
-    /// Where the list is cut, `Hypha-More` says how to read on.
-    package func reply(
-        _ id: RequestID, events: EventPage, _ reaction: inout Reaction,
-        _ append: (_ json: RawSpan, _ out: inout [UInt8]) -> Void = { $1.append(copying: $0) }
-    ) {
-        var last: Int?
-        let head = Reply(status: 200, more: events.next)
-        reaction.reply(id, head, list: events.positions, atMost: Reaction.longListBytes, within: meter) {
-            position, out in
-            guard readEvent(at: position, for: caller, { append($0, &out) }) != nil else { return false }
-            last = position
-            return true
-        } cut: { reply in
-            reply.more = last.map { cluster.log.stamp(at: $0) }
-        }
-    }
-
     /// The positions of all held events of a kind, copies included, in the order of the log.
     package func positions(of kind: EventKind) -> [Int] { index.positions(of: kind) }
 
@@ -512,7 +495,7 @@ extension Engine {
             let batch = highest(candidates, before: end, most: size)
             meter.charge(steps: candidates.count / 16)
             for key in batch {
-                let isWanted = readEvent(at: key.position, for: caller) { json in
+                let isWanted = readEvent(at: key.position, for: currentRequest.caller) { json in
                     EventView(json).map { matches($0, json) }
                 }
                 if isWanted == true { found.positions.append(key.position) }

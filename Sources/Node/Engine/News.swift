@@ -1,0 +1,41 @@
+/// The changes and occurrences that the services have not followed yet. The engine adds to it, and the core takes it.
+package struct News: Sendable {
+    /// New events of other kinds are not listed.
+    package var followed = EventKinds.all
+    /// The conditions that services have announced with `Transaction.wake`, until the core takes them.
+    package var wakeups: [WaitKey] = []
+    var occurrences: [Occurrence] = []
+    private var changes: [Change] = []
+    /// `changes` begins with `.everything`, so that only live events are still worth listing.
+    private var hasReplacedState = false
+
+    /// Whether there is neither a change nor an occurrence.
+    package var isEmpty: Bool { changes.isEmpty && occurrences.isEmpty }
+
+    package var hasOccurrences: Bool { !occurrences.isEmpty }
+
+    /// Hands out the changes and occurrences since the last call. It reuses the caller's buffers, to avoid allocations.
+    package mutating func take(_ changes: inout [Change], _ occurrences: inout [Occurrence]) {
+        changes.removeAll(keepingCapacity: true)
+        occurrences.removeAll(keepingCapacity: true)
+        swap(&changes, &self.changes)
+        swap(&occurrences, &self.occurrences)
+        hasReplacedState = false
+    }
+
+    mutating func add(_ change: Change) {
+        guard hasReplacedState else { return changes.append(change) }
+        // Services read everything again, but still have to deliver new private events.
+        if case .event(let event) = change, event.isLive, event.kind.isPrivate { changes.append(change) }
+    }
+
+    /// Replaces all changes but live events by `.everything`.
+    mutating func addEverything() {
+        guard !hasReplacedState else { return }
+        hasReplacedState = true
+        changes.removeAll {
+            if case .event(let event) = $0 { !event.isLive } else { true }
+        }
+        changes.insert(.everything, at: 0)
+    }
+}

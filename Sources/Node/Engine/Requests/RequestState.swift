@@ -1,0 +1,16 @@
+import JSON
+
+/// The request that the engine is working on. The core sets it up before a handler runs, and resets it afterwards.
+package struct RequestState: Sendable {
+    /// The caller whose grants are checked: a client during its request, and otherwise nobody.
+    package var caller = Caller.nobody
+    /// Whether writes are subject to the memory limit. Those of clients are; the node's own decisions are not.
+    package var isAnswering = false
+    /// A part of the request that was denied although the request succeeds. The audit records it.
+    package var partialDenial: NodeError?
+
+    func checkInvariants() {
+        precondition(caller.rights === Caller.nobody.rights, "a caller has outlived its request")
+        precondition(!isAnswering, "a request is still being answered")
+    }
+}

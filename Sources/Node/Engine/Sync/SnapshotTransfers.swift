@@ -1,0 +1,21 @@
+import Gossip
+
+/// The snapshots in transit, and the merge of one that has arrived.
+///
+/// A peer's snapshot is collected in `incoming`, and becomes `merge` when it is complete. Both can happen while the
+/// engine is `recovering`, because a damaged node repairs itself from its peers.
+struct SnapshotTransfers: Sendable {
+    var outgoing: [LinkID: Snapshot] = [:]
+    var incoming: Engine.IncomingSnapshot?
+    var merge: Merge?
+    /// Set while a peer's snapshot is merged into a state that this node was serving.
+    var isMergingIntoState = false
+    /// The last turn in which the merge was continued.
+    var mergeTurn: Instant?
+    /// When a peer's state last differed, and the number of merges before the present series of such differences.
+    var mismatches = (last: Instant(microseconds: 0), mergesBefore: 0)
+
+    func checkInvariants() {
+        precondition(merge != nil || !isMergingIntoState, "clients wait for a merge that has ended")
+    }
+}

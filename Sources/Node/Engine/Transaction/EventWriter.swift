@@ -1,0 +1,96 @@
+import JSON
+
+/// Accepts events on behalf of the caller, whose grants are checked.
+package struct EventWriter: ~Copyable, EngineView {
+    let scope: Transaction.Scope
+
+    // MARK: - Posting
+
+    /// The most events of one request.
+    package static let maximumEvents = Engine.maximumListedEvents
+
+    /// Accepts one SEMP or bus event.
+    ///
+    /// - Returns: 201 and the event, or 200 and the event as it was first stored if its id is known.
+    package mutating func post(_ json: RawSpan) throws(NodeError) -> (status: UInt16, event: [UInt8]) {
+        taking(try engine.postEvent(json, &reaction))
+    }
+
+    /// The same for an event of any kind, whose draft was read from `json`.
+    package mutating func post(
+        _ draft: some EventDraft, _ json: RawSpan
+    ) throws(NodeError) -> (status: UInt16, event: [UInt8]) { taking(try engine.post(draft, json, &reaction)) }
+
+    /// Accepts one SEMP or bus event and responds with it, without copying it.
+    package mutating func post(_ json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
+        let posted = try engine.postEvent(json, &reaction)
+        reaction.reply(id, posted: posted)
+    }
+
+    /// Accepts all events of a JSON array or none, and responds with the result of each.
+    package mutating func post(array json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
+        let results = try engine.postList(json, &reaction)
+        reaction.reply(id) { $0 += results }
+    }
+
+    /// Accepts or refuses the event on each line, and responds with the result of each.
+    package mutating func post(lines text: RawSpan, respondingTo id: RequestID) throws(NodeError) {
+        let results = try engine.postLines(text, &reaction)
+        reaction.reply(id) { $0 += results }
+    }
+
+    /// Accepts one event from a session, and sends `published` once the level is reached.
+    package mutating func post(
+        _ json: RawSpan, ack level: AckLevel, confirmingTo session: SessionID, ref: [UInt8]?
+    ) throws(NodeError) {
+        let goal = try engine.goal(of: level)
+        let (_, body) = try engine.postEvent(json, &reaction)
+        guard let id = EventView(reaction.bytes.span.bytes.extracting(body))?.id else { return }
+        engine.confirmPublished(session, ref: ref, id, goal, &reaction)
+    }
+
+    private func taking(_ posted: (status: UInt16, body: Range<Int>)) -> (status: UInt16, event: [UInt8]) {
+        let event = Array(reaction.bytes[posted.body])
+        reaction.bytes.removeLast(event.count)
+        return (posted.status, event)
+    }
+
+    /// Stages a SEMP or bus event within `Transaction.staged`. Returns the status that `post` would, and its id.
+    package mutating func stage(_ json: RawSpan) throws(NodeError) -> (status: UInt16, id: UUID?) {
+        let (status, known) = try engine.postEvent(json, &reaction)
+        if known.isEmpty, case .event(_, _, let id)? = engine.rehearsal?.staged?.last { return (status, id) }
+        let id = EventView(reaction.bytes.span.bytes.extracting(known))?.id
+        reaction.bytes.removeLast(known.count)
+        return (status, id)
+    }
+
+    // MARK: - Checking
+
+    /// Throws if `post` would, and writes nothing.
+    package mutating func check(_ draft: some EventDraft, _ json: RawSpan) throws(NodeError) {
+        engine.beginRehearsal()
+        defer { engine.endRehearsal() }
+        _ = try post(draft, json)
+    }
+
+    /// Refuses a topic on which the caller may not publish.
+    package func checkMayPublish(on topic: String) throws(NodeError) { try engine.checkMayPublish(on: topic) }
+
+    /// Whether only nodes publish on a topic, given as canonical text.
+    package func isReserved(topic: RawSpan) -> Bool { engine.isReserved(topic: topic) }
+
+    /// Replaces the schemas that the data of bus events have to fit.
+    package mutating func enforce(_ rules: [PayloadRule: PayloadSchema]) { engine.payloadRules = rules }
+
+    // MARK: - In the node's name
+
+    /// Publishes a dead letter in the node's name.
+    package mutating func publish(deadLetter json: RawSpan, id: UUID) throws(NodeError) {
+        try engine.publish(deadLetter: json, id: id, &reaction)
+    }
+
+    /// Strengthens a signal in the node's name, or weakens it if `amount` is negative. `trace` names the cause.
+    package mutating func adjustSignal(
+        _ pattern: String, in scope: String, by amount: Double, trace: String
+    ) throws(NodeError) { try engine.judge(pattern, in: scope, by: amount, trace: trace, &reaction) }
+}
