@@ -68,7 +68,7 @@ package enum Occurrence: Sendable {
     case frame(Frame.FrameType, from: ReplicaID, [UInt8])
     /// A peer no longer waits for the outcome of a request that it has forwarded to this node.
     case withdrawn(by: ReplicaID, number: UInt64)
-    /// The operator wants this node to leave. A service that needs more time calls `Engine.postponeLeaving`.
+    /// The operator wants this node to leave. A service that needs more time calls `Connections.postponeLeaving`.
     case leaving
     /// This node leaves now, or takes a new id: answer every client that waits.
     case stopping(why: String)

@@ -16,24 +16,24 @@ package struct Engine: ~Copyable, Sendable {
     package let declarations: Declarations
     package let startedAt: Instant
     /// When the node started, or last resumed from a long pause.
-    package internal(set) var awakeSince: Instant
+    var awakeSince: Instant
     /// The node's name as canonical JSON text, written into each event as its origin.
-    package let origin: [UInt8]
+    let origin: [UInt8]
     package var dice: Dice
     /// The members, the links and the replicated log.
     package var cluster: Cluster
     /// Finds events in the log.
-    package var index = EventIndex()
-    package var signals: SignalMap
-    package var documents = DocumentMap()
+    package internal(set) var index = EventIndex()
+    package internal(set) var signals: SignalMap
+    package internal(set) var documents = DocumentMap()
     /// The clients that listen at this node.
-    package var sessions = Sessions()
+    package internal(set) var sessions = Sessions()
     /// The clients that are connected anywhere in the cluster.
-    package var presence: Presence
+    var presence: Presence
     package var counters = Counters()
     var departure = Departure.staying
     /// What bus events have to be like, where somebody wants that: by topic and type, as canonical texts.
-    package var payloadRules: [PayloadRule: PayloadSchema] = [:]
+    var payloadRules: [PayloadRule: PayloadSchema] = [:]
     package var news = News()
 
     /// Requests that wait until this node has read what their clients have seen elsewhere.
@@ -43,14 +43,14 @@ package struct Engine: ~Copyable, Sendable {
     /// What the answers to requests need that are answered later.
     var deferrals: [RequestID: Deferral] = [:]
     /// Members that were lost, and what both sides did meanwhile.
-    package internal(set) var partitions = PartitionTracker()
+    var partitions = PartitionTracker()
     /// How far this node has read, and the text of that.
     var reading = ReadPosition()
     var delivery = DeliveryState()
     var fanOut = FanOut()
     var signalFeed = SignalFeed()
     /// Where the body of an entry is put together.
-    package var scratch: [UInt8] = []
+    var scratch: [UInt8] = []
     /// What the last event that was written here shares with others of its millisecond.
     var opening: Acceptance.Opening?
     package var currentRequest = RequestState()
@@ -58,7 +58,7 @@ package struct Engine: ~Copyable, Sendable {
     let skills = SkillCache()
     var signalGrowth = SignalGrowth()
     /// The names of the documents that no service may decide. The service `Quarantine` keeps it.
-    package var quarantined: Set<[UInt8]> = []
+    var quarantined: Set<[UInt8]> = []
     /// Set while the writes of a request are tried.
     var rehearsal: Rehearsal?
 
@@ -78,7 +78,7 @@ package struct Engine: ~Copyable, Sendable {
     var tombstonesThrough: UInt64 = 0
 
     /// What a durable node writes to its disk; nil for a node in memory.
-    package var journal: Journal?
+    var journal: Journal?
     var store = StoreState()
     var wakes = WakeTimes()
     /// A value with an existential in it is passed by address. Without one, the compiler takes an engine apart into its
@@ -110,11 +110,11 @@ package struct Engine: ~Copyable, Sendable {
     /// Entries of all logs that are held here.
     package var entryCount: Int { cluster.log.end - cluster.log.start }
     /// The wall time, in milliseconds since the Unix epoch.
-    package func nowMs(_ reaction: borrowing Reaction) -> UInt64 { cluster.nowMs(reaction.now) }
+    func nowMs(_ reaction: borrowing Reaction) -> UInt64 { cluster.nowMs(reaction.now) }
     /// The names of the quarantined documents, in order.
-    package var quarantinedNames: [String] { quarantined.map { String(decoding: $0, as: UTF8.self) }.sorted() }
+    var quarantinedNames: [String] { quarantined.map { String(decoding: $0, as: UTF8.self) }.sorted() }
     /// A new random id.
-    package mutating func newID() -> UUID { UUID(random: dice.next(), dice.next()) }
+    mutating func newID() -> UUID { UUID(random: dice.next(), dice.next()) }
 
     /// Stops the process if the state is inconsistent. It holds between inputs, and the simulator calls it after each.
     package func checkInvariants() {
@@ -250,7 +250,7 @@ package struct Engine: ~Copyable, Sendable {
     // MARK: - Cluster
 
     /// Hands on what the cluster wants done. `bytes` are those of the input.
-    package mutating func flushCluster(_ bytes: RawSpan, _ reaction: inout Reaction) {
+    mutating func flushCluster(_ bytes: RawSpan, _ reaction: inout Reaction) {
         while !clusterEffects.isEmpty {
             // Two buffers by turns, so that neither is allocated anew.
             var list = spareEffects
@@ -320,7 +320,7 @@ package struct Engine: ~Copyable, Sendable {
         }
     }
 
-    package mutating func close(_ link: LinkID, _ reaction: inout Reaction) {
+    mutating func close(_ link: LinkID, _ reaction: inout Reaction) {
         cluster.handle(.linkClosed(link), RawSpan(), now: reaction.now, into: &clusterEffects, &reaction.bytes)
         reaction.effects.append(.hangUp(link, flush: false))
     }
@@ -350,7 +350,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Applies the new entries of the log, in order. The journal gets them first, because the next write may drop
     /// them from memory.
-    package mutating func applyNewEntries(_ reaction: inout Reaction) {
+    mutating func applyNewEntries(_ reaction: inout Reaction) {
         noteEntries()
         trimIndex()
         while index.end < cluster.log.end {
@@ -422,7 +422,7 @@ package struct Engine: ~Copyable, Sendable {
     }
 
     /// Returns the stamp for this node's next entry.
-    package mutating func nextStamp(now: Instant) -> HybridTimestamp {
+    mutating func nextStamp(now: Instant) -> HybridTimestamp {
         let end = cluster.log.end
         let stamp = cluster.nextStamp(now: now)
         guard cluster.log.end > end else { return stamp }
@@ -439,7 +439,7 @@ package struct Engine: ~Copyable, Sendable {
     package func isPresent(_ node: ReplicaID) -> Bool { cluster.membership.member(node)?.isPresent ?? false }
 
     /// The node that wrote a stamp.
-    package func writer(of stamp: HybridTimestamp) -> ReplicaID { cluster.log.node(of: stamp.replica) }
+    func writer(of stamp: HybridTimestamp) -> ReplicaID { cluster.log.node(of: stamp.replica) }
 
     // MARK: - Requests
 

@@ -1,4 +1,4 @@
-import Engine
+@testable import Engine
 import JSON
 import Kit
 import Testing
@@ -55,7 +55,8 @@ struct StrictInputTests {
         for endpoint in Self.endpoints where endpoint.operation.tag.dialect.strictness == .strict {
             expectRefusal(ask(endpoint.operation, query: ["misspelt": "1"], &world), naming: "misspelt", endpoint)
             guard endpoint.operation.body.map({ Self.object($0.schema)?.isOpen == false }) ?? true else { continue }
-            expectRefusal(ask(endpoint.operation, fields: [("misspelt", .bool(true))], &world), naming: "misspelt", endpoint)
+            expectRefusal(
+                ask(endpoint.operation, fields: [("misspelt", .bool(true))], &world), naming: "misspelt", endpoint)
         }
     }
 
@@ -70,7 +71,9 @@ struct StrictInputTests {
             }
             for field in operation.body.flatMap({ Self.object($0.schema) })?.fields ?? [] {
                 let candidates: [JSONValue] = [.bool(true), "?", [[]]]
-                guard let wrong = candidates.first(where: { field.schema.violation(by: $0, at: "") != nil }) else { continue }
+                guard let wrong = candidates.first(where: { field.schema.violation(by: $0, at: "") != nil }) else {
+                    continue
+                }
                 expectRefusal(ask(operation, fields: [(field.name, wrong)], &world), naming: field.name, endpoint)
             }
         }
@@ -84,7 +87,8 @@ struct StrictInputTests {
             let selector = command.signature.selector.map { #","\#($0)":"a""# } ?? ""
             world.say(1, #"{"type":"\#(command.signature.type)","ref":7,"misspelt":1\#(selector)}"#, to: 0)
             let reply = world.sent[0].last?.text ?? ""
-            #expect(reply.hasPrefix(#"{"type":"error","ref":7,"#) && reply.contains("misspelt"), "\(command.key): \(reply)")
+            #expect(
+                reply.hasPrefix(#"{"type":"error","ref":7,"#) && reply.contains("misspelt"), "\(command.key): \(reply)")
         }
     }
 

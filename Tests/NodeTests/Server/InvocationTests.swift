@@ -1,5 +1,5 @@
 import Client
-import Engine
+@testable import Engine
 import Foundation
 import JSON
 import Testing

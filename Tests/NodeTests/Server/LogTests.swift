@@ -1,5 +1,5 @@
 import Foundation
-import Engine
+@testable import Engine
 import Gossip
 import JSON
 import Testing

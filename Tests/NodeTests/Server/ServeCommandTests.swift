@@ -1,6 +1,6 @@
 import Client
 import Commands
-import Engine
+@testable import Engine
 import Gossip
 import Testing
 

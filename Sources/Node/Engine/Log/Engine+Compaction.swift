@@ -15,7 +15,7 @@ extension Engine {
     private static let tombstoneBytes = 128
 
     /// The memory for absent members, in bytes: for operations, for tombstones, and for each kind of finished work.
-    package var bytesForAbsent: Int { settings.documentsBytes / Self.absentShare }
+    var bytesForAbsent: Int { settings.documentsBytes / Self.absentShare }
 
     /// Compacts a little. Returns whether more is due.
     mutating func compact(now: Instant) -> Bool {

@@ -9,7 +9,7 @@ import Gossip
 /// known when it is there.
 package struct AckWaits: Sendable {
     /// The most writes that wait.
-    package static let maximumWaiters = 4_096
+    static let maximumWaiters = 4_096
     /// The most bytes of their answers.
     package static let maximumBytes = 32 << 20
 
@@ -18,7 +18,7 @@ package struct AckWaits: Sendable {
         /// As the client asked.
         package let level: AckLevel
         /// Only durable nodes count, once it is on their disks.
-        package let countsDisks: Bool
+        let countsDisks: Bool
         /// So many nodes, this one included.
         package let needed: Int
 
@@ -48,7 +48,7 @@ package struct AckWaits: Sendable {
         package let since: Instant
         package let deadline: Instant
 
-        package var heldBytes: Int {
+        var heldBytes: Int {
             body.count + tokens.count + entries.entries.count * MemoryLayout<VersionVector.Entry>.stride
         }
     }
@@ -95,7 +95,7 @@ package struct AckWaits: Sendable {
 
     private var lanes: [Lane] = []
     package private(set) var count = 0
-    package private(set) var heldBytes = 0
+    private(set) var heldBytes = 0
     /// What peers had said when the waiters were last looked at, as `Replication.words`.
     private var looked: UInt64?
 
@@ -142,7 +142,7 @@ package struct AckWaits: Sendable {
     }
 
     /// Takes out those that have reached their goal. `nodes` says how many nodes have a write.
-    package mutating func takeReached(_ nodes: (Waiter) -> Int) -> [(waiter: Waiter, nodes: Int)] {
+    mutating func takeReached(_ nodes: (Waiter) -> Int) -> [(waiter: Waiter, nodes: Int)] {
         var reached: [(waiter: Waiter, nodes: Int)] = []
         for i in lanes.indices {
             guard lanes[i].log == nil else {
@@ -165,7 +165,7 @@ package struct AckWaits: Sendable {
     }
 
     /// Takes out those whose time is up.
-    package mutating func takeLate(_ now: Instant) -> [Waiter] {
+    mutating func takeLate(_ now: Instant) -> [Waiter] {
         var late: [Waiter] = []
         for i in lanes.indices {
             while let first = lanes[i].first, first.deadline <= now { late.append(lanes[i].removeFirst()) }
@@ -175,7 +175,7 @@ package struct AckWaits: Sendable {
     }
 
     /// Takes out all that sessions wait for.
-    package mutating func takeSessions() -> [Waiter] {
+    mutating func takeSessions() -> [Waiter] {
         remove { if case .session = $0.client { true } else { false } }
     }
 

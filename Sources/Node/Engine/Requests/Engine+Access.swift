@@ -6,7 +6,7 @@ import JSON
 /// or out of it here.
 extension Engine {
     /// Runs work for a caller outside its request, for example when a request that waited continues.
-    package mutating func acting<Result, Failure>(
+    mutating func acting<Result, Failure>(
         as caller: Caller, _ work: (inout Engine) throws(Failure) -> Result
     ) throws(Failure) -> Result {
         let before = exchange(&currentRequest.caller, with: caller)
@@ -15,7 +15,7 @@ extension Engine {
     }
 
     /// Whether the caller may do something to a thing.
-    package func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
+    func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
         currentRequest.caller.may(verb, kind, Name(name))
     }
 
@@ -34,7 +34,7 @@ extension Engine {
     /// Refuses an indirect effect if a `not` grant of the caller matches its target. No positive grant is required.
     ///
     /// - Parameter name: Nil if the effect reaches all things of the kind.
-    package func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
+    func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
         for grant in currentRequest.caller.grants?.all ?? []
         where grant.isDenial && grant.verb == verb && grant.kind == kind {
             if let name, !grant.pattern.matches(JSONText.canonical(name).span.bytes) { continue }
@@ -117,10 +117,10 @@ extension Engine {
     }
 
     /// Whether only nodes publish on a topic, given as canonical text.
-    package func isReserved(topic: RawSpan) -> Bool { declarations.isReserved(topic) }
+    func isReserved(topic: RawSpan) -> Bool { declarations.isReserved(topic) }
 
     /// Refuses a topic on which the caller may not publish.
-    package func checkMayPublish(on topic: String) throws(NodeError) {
+    func checkMayPublish(on topic: String) throws(NodeError) {
         guard !declarations.isReserved(JSONText.canonical(topic).span.bytes) else {
             throw .invalid("topic \(topic.shown): only nodes publish there; choose another one")
         }
@@ -138,7 +138,7 @@ extension Engine {
     /// Returns nil if the log no longer holds the event, or if the reader's grants hide it. The meter is charged for
     /// scanning the bytes; parse them with `meter.parse`.
     @discardableResult
-    package func readEvent<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
+    func readEvent<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
         meter.charge(steps: 1)
         guard cluster.log.holds(position) else { return nil }
         return readEvent(at: position) { json in
@@ -151,12 +151,12 @@ extension Engine {
     }
 
     /// Whether the event at a position is held and a reader may see it.
-    package func isReadable(_ position: Int, for reader: Caller) -> Bool {
+    func isReadable(_ position: Int, for reader: Caller) -> Bool {
         reader.isOperator ? cluster.log.holds(position) : readEvent(at: position, for: reader) { _ in true } ?? false
     }
 
     /// Whether a reader may see an event.
-    package func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
+    func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
         reader.grants.map { mayRead(event, json, with: $0) } ?? true
     }
 
@@ -188,7 +188,7 @@ extension Engine {
 
     /// Refuses a filter that can match an address that the caller may not read. Dead letters need another check on
     /// delivery (`EnclosedEvent`).
-    package func checkMayRead(all filter: Filter) throws(NodeError) {
+    func checkMayRead(all filter: Filter) throws(NodeError) {
         let (kind, pattern) = (filter.kind == .semp ? Grant.Kind.scope : .topic, filter.address ?? .everything)
         try check(.read, kind, all: pattern)
         guard filter.kind == .bus else { return }

@@ -13,7 +13,7 @@ import Gossip
 /// that this node has read, which is what an entry written now would have depended on.
 extension Engine {
     /// Why a write is answered before it has reached its level.
-    package enum AckRelease {
+    enum AckRelease {
         case timeout
         case leaving
         case renamed
@@ -68,7 +68,7 @@ extension Engine {
     // MARK: - After the write
 
     /// Keeps the reply that was just given to a write back until enough nodes have read `entries`.
-    package mutating func holdReply(
+    mutating func holdReply(
         _ goal: AckWaits.Goal, _ entries: VersionVector, _ reaction: inout Reaction
     ) {
         guard case .reply(let id, var reply, let body)? = reaction.effects.last, reply.status < 300 else { return }
@@ -84,7 +84,7 @@ extension Engine {
     }
 
     /// Says that an event was published, at once or when enough nodes have it.
-    package mutating func confirmPublished(
+    mutating func confirmPublished(
         _ session: SessionID, ref: [UInt8]?, _ event: UUID, _ goal: AckWaits.Goal?, _ reaction: inout Reaction
     ) {
         guard let goal else { return sendPublished(session, ref: ref, event, nil, &reaction) }
@@ -117,7 +117,7 @@ extension Engine {
     }
 
     /// Answers those whose writes have reached their level, and those whose time is up.
-    package mutating func advanceAcks(_ reaction: inout Reaction) {
+    mutating func advanceAcks(_ reaction: inout Reaction) {
         // An admission can make a copy count.
         if acks.isNews(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
             let cluster = cluster
@@ -136,7 +136,7 @@ extension Engine {
     }
 
     /// Answers everybody who waits with what is known by now.
-    package mutating func releaseAcks(_ why: AckRelease, _ reaction: inout Reaction) {
+    mutating func releaseAcks(_ why: AckRelease, _ reaction: inout Reaction) {
         for waiter in acks.takeAll() { release(waiter, why, &reaction) }
         stopAskingIfIdle()
     }

@@ -265,7 +265,7 @@ extension Engine {
     }
 
     /// Changes the reply that was just given.
-    package static func update(
+    static func update(
         _ id: RequestID, _ reaction: inout Reaction, _ change: (inout Reply, inout [UInt8]) -> Void
     ) {
         let last = reaction.effects.count - 1
@@ -277,7 +277,7 @@ extension Engine {
     }
 
     /// How far this node has read, as clients carry it.
-    package mutating func readingText() -> [UInt8] {
+    mutating func readingText() -> [UInt8] {
         refreshReading()
         return reading.text
     }

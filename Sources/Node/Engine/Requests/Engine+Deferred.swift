@@ -72,7 +72,7 @@ extension Engine {
     }
 
     /// Refuses a request that was not answered when it came.
-    package mutating func refuseDeferred(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
+    mutating func refuseDeferred(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         refuse(id, error, &reaction)
         completeRefusal(id, &reaction)
     }

@@ -74,7 +74,7 @@ package struct Report: Equatable, Sendable {
 
 extension Engine {
     /// The grant that a caller lacks, besides `read topic`, to see any event on a topic; nil if there is none.
-    package func missingGrant(toRead topic: String, _ caller: Caller) -> String? {
+    func missingGrant(toRead topic: String, _ caller: Caller) -> String? {
         let text = JSONText.canonical(topic)
         guard let grants = caller.grants, let report = declarations.report(on: text.span.bytes) else { return nil }
         guard let name = report.name(on: text.span.bytes) else {

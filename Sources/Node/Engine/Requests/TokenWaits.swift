@@ -6,24 +6,24 @@ import Gossip
 /// All wait equally long, so the oldest is the first whose time is up. Bounded in number and in bytes; beyond that a
 /// request is refused instead of waiting. While nothing is applied nothing is looked at, and when something is, only
 /// one mark for each log that is waited for, until one of them is passed.
-package struct TokenWaits: Sendable {
+struct TokenWaits: Sendable {
     /// The most requests that wait.
-    package static let maximumRequests = 4_096
+    static let maximumRequests = 4_096
     /// The most bytes of their bodies and tokens.
-    package static let maximumBytes = 32 << 20
+    static let maximumBytes = 32 << 20
 
     /// One request.
-    package struct Waiter: Sendable {
-        package let id: RequestID
-        package let traits: RequestTraits
+    struct Waiter: Sendable {
+        let id: RequestID
+        let traits: RequestTraits
         /// The size of its body, which the caller keeps meanwhile.
-        package let bodyBytes: Int
+        let bodyBytes: Int
         /// What is still missing, as far as that was looked at.
-        package var token: CompactVector
-        package let since: Instant
-        package let deadline: Instant
+        var token: CompactVector
+        let since: Instant
+        let deadline: Instant
 
-        package var heldBytes: Int { bodyBytes + token.entries.count * MemoryLayout<CompactVector.Entry>.stride }
+        var heldBytes: Int { bodyBytes + token.entries.count * MemoryLayout<CompactVector.Entry>.stride }
     }
 
     /// By age.
@@ -32,7 +32,7 @@ package struct TokenWaits: Sendable {
     private var due: [Waiter] = []
     /// How many of `due` were taken.
     private var taken = 0
-    package private(set) var heldBytes = 0
+    private(set) var heldBytes = 0
     /// For each log that somebody waits for first, the lowest number: unless one of these is read, nobody need be
     /// looked at.
     private var marks: [CompactVector.Entry] = []
@@ -40,14 +40,14 @@ package struct TokenWaits: Sendable {
     private var checked: UInt64?
 
     /// How many requests wait or are about to be answered.
-    package var count: Int { waiting.count + due.count - taken }
-    package var isEmpty: Bool { waiting.isEmpty && due.isEmpty }
+    var count: Int { waiting.count + due.count - taken }
+    var isEmpty: Bool { waiting.isEmpty && due.isEmpty }
 
     /// When to look again at the latest.
-    package func wake(_ now: Instant) -> Instant? { due.isEmpty ? waiting.first?.deadline : now }
+    func wake(_ now: Instant) -> Instant? { due.isEmpty ? waiting.first?.deadline : now }
 
     /// Lets a request wait; false if there are too many.
-    package mutating func add(_ waiter: Waiter) -> Bool {
+    mutating func add(_ waiter: Waiter) -> Bool {
         guard count < Self.maximumRequests, heldBytes + waiter.heldBytes <= Self.maximumBytes else { return false }
         heldBytes += waiter.heldBytes
         mark(waiter)
@@ -56,7 +56,7 @@ package struct TokenWaits: Sendable {
     }
 
     /// Forgets a request whose client is gone.
-    package mutating func remove(_ id: RequestID) {
+    mutating func remove(_ id: RequestID) {
         if let at = waiting.firstIndex(where: { $0.id == id }) {
             heldBytes -= waiting.remove(at: at).heldBytes
         } else if let at = due[taken...].firstIndex(where: { $0.id == id }) {
@@ -66,16 +66,16 @@ package struct TokenWaits: Sendable {
     }
 
     /// Takes out everybody, in order.
-    package mutating func removeAll() -> [RequestID] {
+    mutating func removeAll() -> [RequestID] {
         defer { self = TokenWaits() }
         return (due[taken...] + waiting).map(\.id)
     }
 
     /// Whether the logs have moved since the last look.
-    package func isNews(_ vectorHash: UInt64) -> Bool { checked != vectorHash }
+    func isNews(_ vectorHash: UInt64) -> Bool { checked != vectorHash }
 
     /// Finds out who need not wait any longer now that so much was read.
-    package mutating func look(at vector: VersionVector, hash: UInt64) {
+    mutating func look(at vector: VersionVector, hash: UInt64) {
         checked = hash
         guard marks.contains(where: { $0.isRead(in: vector) }) else { return }
         marks.removeAll(keepingCapacity: true)
@@ -99,7 +99,7 @@ package struct TokenWaits: Sendable {
     }
 
     /// Lets nobody wait beyond `now`; nil for nobody at all.
-    package mutating func expire(_ now: Instant?) {
+    mutating func expire(_ now: Instant?) {
         let late = now.map { now in waiting.firstIndex { $0.deadline > now } ?? waiting.count } ?? waiting.count
         guard late > 0 else { return }
         due += waiting[..<late]
@@ -107,7 +107,7 @@ package struct TokenWaits: Sendable {
     }
 
     /// The next one to answer.
-    package mutating func next() -> Waiter? {
+    mutating func next() -> Waiter? {
         guard taken < due.count else { return nil }
         let waiter = due[taken]
         taken += 1

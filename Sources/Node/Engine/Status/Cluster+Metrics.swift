@@ -45,7 +45,7 @@ extension Membership {
 
 extension Cluster {
     /// The links as the protocol sees them, and what came over them.
-    package func writeLinkMetrics(into out: inout MetricsWriter) {
+    func writeLinkMetrics(into out: inout MetricsWriter) {
         out.gauge("peers_linked", "Other members with a link.", mesh.linkedPeers.count)
         out.gauge("neighbours", "Links over which entries of all nodes go; 0 in a full mesh.", neighbourCount)
         out.gauge("unlinked_bytes", "Bytes for members without a link.", unlinkedBytes)
@@ -58,7 +58,7 @@ extension Cluster {
     }
 
     /// The keys, and what was refused for want of one.
-    package func writeKeyMetrics(into out: inout MetricsWriter) {
+    func writeKeyMetrics(into out: inout MetricsWriter) {
         out.gauge("keys", "Keys of the cluster in use; 0 if anybody may join.", keys.count)
         out.gauge("key_holders", "Linked members that have the newest key.", keys.first?.holders.count ?? 0)
         out.family("datagrams_refused_total", .counter, "Datagrams that did not count, by reason.")
@@ -70,7 +70,7 @@ extension Cluster {
     }
 
     /// The stamp clock.
-    package func writeClockMetrics(into out: inout MetricsWriter) {
+    func writeClockMetrics(into out: inout MetricsWriter) {
         out.gauge(
             "clock_behind_peers_seconds", "How far the median of the peers' clocks is ahead.",
             microseconds: Int64(clock.medianAheadMs) * 1_000)

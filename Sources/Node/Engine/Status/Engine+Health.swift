@@ -106,7 +106,7 @@ package struct RemovedNode: Equatable, Sendable {
     package let name: String
     package let address: Address
     /// Whether it was still on the roster. If not, a member with this name and address is its successor, and stays.
-    package let wasOnRoster: Bool
+    let wasOnRoster: Bool
 }
 
 /// The health of this node, and its place on the roster.

@@ -5,13 +5,13 @@ import JSON
 /// What a node says about itself and its cluster.
 extension Engine {
     /// Whether this node is in touch with the cluster that it is to join; true for one that begins a cluster.
-    package var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
+    var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
 
     /// Whether this node is to join a cluster, and has never met a member of it.
-    package var isStranger: Bool { cluster.membership.me.isPending && !hasJoined }
+    var isStranger: Bool { cluster.membership.me.isPending && !hasJoined }
 
     /// The number of nodes that majorities assume at least. A node that has never met its cluster is no majority of it.
-    package var leastClusterSize: Int { max(settings.clusterSize, isStranger ? 2 : 1) }
+    var leastClusterSize: Int { max(settings.clusterSize, isStranger ? 2 : 1) }
 
     /// The other members with this name or id; several may have one name.
     func others(named name: String) -> [Member] {

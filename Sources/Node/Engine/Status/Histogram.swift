@@ -13,7 +13,7 @@ package struct Histogram: Equatable, Sendable {
         case bytes
 
         /// The first bucket ends at two to this power.
-        package var firstBit: Int {
+        var firstBit: Int {
             switch self {
             case .seconds: 4
             case .bytes: 6
@@ -22,7 +22,7 @@ package struct Histogram: Equatable, Sendable {
     }
 
     /// How many buckets there are; the last one has no end.
-    package static let bucketCount = 21
+    static let bucketCount = 21
 
     /// What is counted.
     package let unit: Unit

@@ -1,6 +1,6 @@
 /// The checksum of everything on the disk: CRC-32C (Castagnoli; RFC 3720, appendix B.4), eight bytes at a step
 /// ("slicing-by-8", Kounavis and Berry, ISCC 2005).
-package enum CRC32C {
+enum CRC32C {
     /// Table k holds what a byte does that k more bytes follow.
     private static let tables: [UInt32] = {
         var tables = [UInt32](repeating: 0, count: 8 * 256)
@@ -19,7 +19,7 @@ package enum CRC32C {
     }()
 
     /// The checksum of `bytes`, going on from that of what came before them.
-    package static func sum(_ bytes: RawSpan, after before: UInt32 = 0) -> UInt32 {
+    static func sum(_ bytes: RawSpan, after before: UInt32 = 0) -> UInt32 {
         tables.withUnsafeBufferPointer { tables in
             bytes.withUnsafeBytes { bytes in
                 var sum = ~before

@@ -2,11 +2,11 @@
 ///
 /// Effects are held in the order in which they came, in two batches: those that go with the commit under way, and those
 /// that wait for the next. What says nothing about the state passes at once.
-package struct CommitBarrier: Sendable {
+struct CommitBarrier: Sendable {
     /// Held until the commit under way is done.
-    package private(set) var inFlight = Effects()
+    private(set) var inFlight = Effects()
     /// Held until the commit after it is.
-    package var waiting = Effects()
+    var waiting = Effects()
 
     private var requests = (inFlight: HeldRequests(), waiting: HeldRequests())
 
@@ -24,32 +24,32 @@ package struct CommitBarrier: Sendable {
     }
 
     /// Effects held.
-    package var count: Int { inFlight.list.count + waiting.list.count }
+    var count: Int { inFlight.list.count + waiting.list.count }
     /// Bytes that they point to.
-    package var byteCount: Int { inFlight.bytes.count + waiting.bytes.count }
+    var byteCount: Int { inFlight.bytes.count + waiting.bytes.count }
 
     /// What waits goes with the commit that was just given to the disk.
-    package mutating func launch() {
+    mutating func launch() {
         precondition(inFlight.list.isEmpty, "one commit at a time is under way")
         swap(&inFlight, &waiting)
         requests = (requests.waiting, HeldRequests())
     }
 
     /// The commit under way is done.
-    package mutating func release(_ reaction: inout Reaction) {
+    mutating func release(_ reaction: inout Reaction) {
         Self.move(&inFlight, &reaction)
         requests.inFlight = HeldRequests()
     }
 
     /// Nothing is under way, and nothing was noted: what waits waited for what is done.
-    package mutating func releaseAll(_ reaction: inout Reaction) {
+    mutating func releaseAll(_ reaction: inout Reaction) {
         Self.move(&inFlight, &reaction)
         Self.move(&waiting, &reaction)
         requests = (HeldRequests(), HeldRequests())
     }
 
     /// Lets pass what waits from `start` on and need not.
-    package mutating func pass(from start: Int, _ mayPass: (Effect) -> Bool, _ reaction: inout Reaction) {
+    mutating func pass(from start: Int, _ mayPass: (Effect) -> Bool, _ reaction: inout Reaction) {
         var kept = start
         for at in start..<waiting.list.count {
             let effect = waiting.list[at]
@@ -73,7 +73,7 @@ package struct CommitBarrier: Sendable {
 
     /// A session's channel has gone on without it: what is held for it alone comes no more. `waiting` is what waits while
     /// an input is taken.
-    package mutating func cutOff(_ session: SessionID, _ waiting: inout Effects) {
+    mutating func cutOff(_ session: SessionID, _ waiting: inout Effects) {
         func isForIt(_ effect: Effect) -> Bool {
             switch effect {
             case .send(session, _), .tune(session, _), .notify(session): true
@@ -124,7 +124,7 @@ extension Reaction {
 
 extension Effect {
     /// Whether it says nothing about what was written or read. Datagrams carry who is alive and a hash of the logs.
-    package var passesBarrier: Bool {
+    var passesBarrier: Bool {
         switch self {
         case .datagram, .dial, .seek, .wake, .log, .disk: true
         // A request that could not be understood or not be served: nothing was looked at. A 504 waits, because it names

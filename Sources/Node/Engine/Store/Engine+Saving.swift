@@ -12,23 +12,23 @@ import Gossip
 /// | snapshotEnd | how many records came before |
 extension Engine {
     /// A snapshot on its way to the disk.
-    package struct SavingState: Sendable {
-        package let number: UInt64
+    struct SavingState: Sendable {
+        let number: UInt64
         var snapshot: Snapshot
         var parts = 0
         /// The position of the oldest entry held when it began.
-        package let start: Int
+        let start: Int
         /// Bytes given to the disk so far, which are the offset of the next ones.
-        package var bytes = 0
-        package var records = 0
+        var bytes = 0
+        var records = 0
         /// Parts given to the disk since it was last heard of.
-        package var unheard = 0
+        var unheard = 0
         /// When the next part may go; nil while the disk is waited for.
-        package var nextPart: Instant?
-        package var isFinished = false
+        var nextPart: Instant?
+        var isFinished = false
 
         /// Appends a record to bytes that go to the disk next.
-        package mutating func append(_ kind: Record.Kind, _ body: [UInt8], into out: inout [UInt8]) {
+        mutating func append(_ kind: Record.Kind, _ body: [UInt8], into out: inout [UInt8]) {
             let start = Record.begin(kind, into: &out)
             out += body
             Record.end(start, of: number, base: UInt64(bytes), into: &out)
@@ -39,7 +39,7 @@ extension Engine {
     /// So many parts go to the disk before it is waited for.
     private static let partsInARow = 16
 
-    package mutating func beginSaving(_ reaction: inout Reaction) {
+    mutating func beginSaving(_ reaction: inout Reaction) {
         guard let number = journal?.number else { return }
         journal?.beganSnapshot()
         store.saving = SavingState(
@@ -64,7 +64,7 @@ extension Engine {
     }
 
     /// Gives the disk the next parts.
-    package mutating func advanceSaving(_ reaction: inout Reaction) {
+    mutating func advanceSaving(_ reaction: inout Reaction) {
         guard let next = store.saving?.nextPart, next <= reaction.now else { return }
         guard !isLeaving else { return dropSaving(&reaction) }
         var (out, body) = ([UInt8](), [UInt8]())
@@ -95,19 +95,19 @@ extension Engine {
     }
 
     /// The disk is done with what it was given.
-    package mutating func continueSaving(now: Instant) {
+    mutating func continueSaving(now: Instant) {
         guard store.saving?.isFinished == false, store.saving?.nextPart == nil else { return }
         store.saving?.unheard = 0
         store.saving?.nextPart = now
     }
 
-    package mutating func dropSaving(_ reaction: inout Reaction) {
+    mutating func dropSaving(_ reaction: inout Reaction) {
         guard let number = store.saving?.number else { return }
         store.saving = nil
         reaction.effects.append(.disk(.dropSnapshot(number)))
     }
 
-    package mutating func saved(_ number: UInt64, _ reaction: inout Reaction) {
+    mutating func saved(_ number: UInt64, _ reaction: inout Reaction) {
         guard let done = store.saving, done.number == number else { return }
         store.saving = nil
         journal?.savedSnapshot(

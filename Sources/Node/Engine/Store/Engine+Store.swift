@@ -65,7 +65,7 @@ extension Engine {
     // MARK: - Noting
 
     /// Notes the entries that were applied since last time.
-    package mutating func noteEntries() {
+    mutating func noteEntries() {
         guard let noted = journal?.noted else { return }
         for position in noted..<max(noted, cluster.log.end) where cluster.log.holds(position) {
             journal?.note(position, of: cluster.log, sealedBy: &store.recordSeal)
@@ -102,7 +102,7 @@ extension Engine {
     }
 
     /// From here on a new segment is written.
-    package mutating func beginSegment() {
+    mutating func beginSegment() {
         let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
         journal?.beginSegment(head, end: cluster.log.end)
     }
@@ -157,7 +157,7 @@ extension Engine {
     }
 
     /// Refuses writes that could not be kept.
-    package func checkDisk() throws(NodeError) {
+    func checkDisk() throws(NodeError) {
         guard settings.isDurable, journal?.takesMore == false, let journal else { return }
         if !journal.hasRoom {
             throw NodeError(
@@ -175,12 +175,12 @@ extension Engine {
     // MARK: - Time
 
     /// When `tickStore` is due.
-    package var storeWake: Instant? {
+    var storeWake: Instant? {
         guard isDurable else { return nil }
         return .earliest(journal?.wake, store.saving?.nextPart)
     }
 
-    package mutating func tickStore(_ reaction: inout Reaction) {
+    mutating func tickStore(_ reaction: inout Reaction) {
         for (level, text) in store.openingLog { reaction.effects.append(.log(level, text)) }
         store.openingLog.removeAll()
         if !store.leftovers.isEmpty, journal?.isOpened ?? false {

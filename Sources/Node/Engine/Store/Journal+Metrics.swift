@@ -1,6 +1,6 @@
 /// What a durable node says about what it writes down.
 extension Journal {
-    package func writeMetrics(heldBy barrier: CommitBarrier, into out: inout MetricsWriter) {
+    func writeMetrics(heldBy barrier: CommitBarrier, into out: inout MetricsWriter) {
         out.histogram("commit_seconds", "From a commit given to the disk to its sync.", counters.commitTimes)
         out.histogram("commit_bytes", "How long commits are.", counters.commitSizes)
         out.counter("journal_entries_total", "Entries of all logs written down.", counters.entries)

@@ -5,100 +5,100 @@ import Gossip
 ///
 /// Records pile up in a buffer. At the end of a turn they go to the disk as one commit, unless the disk is still busy
 /// with the one before: then they go with the next (group commit). Decides nothing about their meaning.
-package struct Journal: Sendable {
+struct Journal: Sendable {
     /// What the disk is busy with.
-    package struct Flight: Sendable {
-        package let job: DiskJob
+    struct Flight: Sendable {
+        let job: DiskJob
         /// The job is waiting for room to be tried again.
-        package var isStuck = false
+        var isStuck = false
         /// When it was first given to the disk.
-        package let since: Instant
+        let since: Instant
         /// It makes a segment, and holds nothing that anything waits for.
-        package let opensSegment: Bool
+        let opensSegment: Bool
     }
 
     /// A segment behind the newest one.
-    package struct Sealed: Sendable {
-        package let number: UInt64
+    struct Sealed: Sendable {
+        let number: UInt64
         /// One past the position of its last entry in the log of this life.
-        package let end: Int
+        let end: Int
     }
 
     /// A snapshot on the disk.
-    package struct Saved: Sendable {
-        package let number: UInt64
+    struct Saved: Sendable {
+        let number: UInt64
         /// The position of the oldest entry held when it was taken.
-        package let start: Int
-        package let bytes: Int
+        let start: Int
+        let bytes: Int
     }
 
     /// The bounds and times of a journal.
-    package struct Limits: Sendable {
+    struct Limits: Sendable {
         /// A segment ends at about so many bytes.
-        package var segmentBytes = 64 << 20
+        var segmentBytes = 64 << 20
         /// Not synced bytes beyond which nothing more is taken in.
-        package var unsyncedBytes = 64 << 20
+        var unsyncedBytes = 64 << 20
         /// A snapshot is due after so many bytes of records, or as many as the last one had if that is more.
-        package var snapshotEveryBytes = 64 << 20
+        var snapshotEveryBytes = 64 << 20
         /// Room on a full disk is looked for this often, in milliseconds.
-        package var findRoomMs: UInt64 = 1_000
+        var findRoomMs: UInt64 = 1_000
     }
 
-    package let limits: Limits
-    package let cluster: String
+    let limits: Limits
+    let cluster: String
     /// The newest segment: the one that is written, or about to be made.
-    package private(set) var number: UInt64
+    private(set) var number: UInt64
     /// The last commit handed to the disk.
-    package private(set) var commits: UInt64
+    private(set) var commits: UInt64
     /// Records that the disk was not given yet, and the offset of the first in the segment.
-    package private(set) var buffer: [UInt8] = []
+    private(set) var buffer: [UInt8] = []
     private var base: UInt64 = 0
     /// A segment that is to be made before the buffer goes into it: its head, and the commit of that.
     private var opening: [UInt8]?
     /// The segment before one that is not there yet, and how long it is.
     private var previous: (number: UInt64, base: UInt64)?
     /// Something was noted since the last commit was given to the disk.
-    package private(set) var isDirty = false
-    package private(set) var flight: Flight?
+    private(set) var isDirty = false
+    private(set) var flight: Flight?
     /// Nothing at all may leave before the first segment of this life is there.
-    package private(set) var isOpened = false
+    private(set) var isOpened = false
     /// Whether the disk has room for more than what is under way.
-    package private(set) var hasRoom = true
+    private(set) var hasRoom = true
     private var findRoomAt: Instant?
     /// Entries of the log up to this position were noted.
-    package var noted = 0
+    var noted = 0
     /// The highest packed time that is in a record or a commit.
-    package private(set) var lastTime: UInt64 = 0
+    private(set) var lastTime: UInt64 = 0
     /// What was noted last of what the node remembers beside its logs.
-    package var notedMembers: Int?
+    var notedMembers: Int?
     private var members: [UInt8] = []
-    package var sealed: [Sealed] = []
+    var sealed: [Sealed] = []
     /// The newest last.
-    package var saved: [Saved] = []
+    var saved: [Saved] = []
     /// Bytes of records since the last snapshot began.
-    package private(set) var bytesSinceSnapshot = 0
+    private(set) var bytesSinceSnapshot = 0
     /// Of all that was committed in this life, for the metrics.
-    package private(set) var counters = Counters()
+    private(set) var counters = Counters()
 
-    package struct Counters: Sendable {
-        package var commitTimes = Histogram(.seconds)
-        package var commitSizes = Histogram(.bytes)
-        package var entries = 0
-        package var segments = 0
-        package var timesFull = 0
+    struct Counters: Sendable {
+        var commitTimes = Histogram(.seconds)
+        var commitSizes = Histogram(.bytes)
+        var entries = 0
+        var segments = 0
+        var timesFull = 0
     }
 
     /// What was found on the disk, for a journal that goes on from there.
-    package struct Found: Sendable {
-        package var segment: UInt64 = 0
-        package var commits: UInt64 = 0
-        package var sealed: [Sealed] = []
-        package var saved: [Saved] = []
-        package var bytesSinceSnapshot = 0
-        package var members: [UInt8] = []
+    struct Found: Sendable {
+        var segment: UInt64 = 0
+        var commits: UInt64 = 0
+        var sealed: [Sealed] = []
+        var saved: [Saved] = []
+        var bytesSinceSnapshot = 0
+        var members: [UInt8] = []
     }
 
-    package init(_ found: Found, cluster: String, limits: Limits) {
+    init(_ found: Found, cluster: String, limits: Limits) {
         self.limits = limits
         self.cluster = cluster
         number = found.segment
@@ -112,20 +112,20 @@ package struct Journal: Sendable {
     // MARK: - Noting
 
     /// Whether something was noted that is not on the disk.
-    package var isUnsynced: Bool { isDirty || !isOpened || flight?.opensSegment == false }
+    var isUnsynced: Bool { isDirty || !isOpened || flight?.opensSegment == false }
     /// Bytes that are not on the disk.
-    package var unsyncedBytes: Int { buffer.count + (flight?.job.bytes.count ?? 0) }
+    var unsyncedBytes: Int { buffer.count + (flight?.job.bytes.count ?? 0) }
     /// Whether the disk has still to be given the segment that begins.
-    package var owesSegment: Bool { opening != nil }
+    var owesSegment: Bool { opening != nil }
     /// Whether a segment was begun that is not on the disk.
-    package var isOpening: Bool { opening != nil || flight?.opensSegment == true }
+    var isOpening: Bool { opening != nil || flight?.opensSegment == true }
     /// Whether the disk can be given something.
-    package var canLaunch: Bool { flight == nil && (isDirty || opening != nil) }
+    var canLaunch: Bool { flight == nil && (isDirty || opening != nil) }
     /// Whether more can be taken in.
-    package var takesMore: Bool { hasRoom && unsyncedBytes < limits.unsyncedBytes }
+    var takesMore: Bool { hasRoom && unsyncedBytes < limits.unsyncedBytes }
 
     /// Writes one record; `body` appends what belongs in it.
-    package mutating func note(_ kind: Record.Kind, _ body: (inout [UInt8]) -> Void) {
+    mutating func note(_ kind: Record.Kind, _ body: (inout [UInt8]) -> Void) {
         let start = Record.begin(kind, into: &buffer)
         body(&buffer)
         Record.end(start, of: number, base: base, into: &buffer)
@@ -133,7 +133,7 @@ package struct Journal: Sendable {
     }
 
     /// Writes a record that only some may read: sealed, if the cluster has a key.
-    package mutating func note(
+    mutating func note(
         _ kind: Record.Kind, sealedBy seal: inout RecordSeal?, _ body: (inout [UInt8]) -> Void
     ) {
         guard seal != nil else { return note(kind, body) }
@@ -146,7 +146,7 @@ package struct Journal: Sendable {
     }
 
     /// Writes an entry of a log.
-    package mutating func note(_ position: Int, of log: borrowing ReplicatedLog, sealedBy seal: inout RecordSeal?) {
+    mutating func note(_ position: Int, of log: borrowing ReplicatedLog, sealedBy seal: inout RecordSeal?) {
         let record = log.record(at: position)
         let replica = log.replica(in: Int(record.slot))
         log.read(position) { entry in
@@ -162,19 +162,19 @@ package struct Journal: Sendable {
     }
 
     /// Writes who is remembered, if that changed.
-    package mutating func note(members: [UInt8]) {
+    mutating func note(members: [UInt8]) {
         guard members != self.members else { return }
         self.members = members
         note(.members) { $0.append(contentsOf: members) }
     }
 
     /// The next commit is due even if nothing else is noted.
-    package mutating func touch() { isDirty = true }
+    mutating func touch() { isDirty = true }
 
     // MARK: - Segments
 
     /// What is noted from here on goes into a new segment; what came before must be with the disk.
-    package mutating func beginSegment(_ head: SegmentHead, end: Int) {
+    mutating func beginSegment(_ head: SegmentHead, end: Int) {
         precondition(!isDirty && opening == nil, "a segment begins where the one before it has ended")
         if isOpened {
             sealed.append(Sealed(number: number, end: end))
@@ -221,17 +221,17 @@ package struct Journal: Sendable {
     }
 
     /// Whether the segment is long enough.
-    package var isSegmentLong: Bool { hasRoom && base > UInt64(limits.segmentBytes) }
+    var isSegmentLong: Bool { hasRoom && base > UInt64(limits.segmentBytes) }
 
     /// Whether a snapshot is due.
-    package var isSnapshotDue: Bool {
+    var isSnapshotDue: Bool {
         bytesSinceSnapshot > max(limits.snapshotEveryBytes, saved.last?.bytes ?? 0)
     }
 
     // MARK: - The disk
 
     /// Gives the disk what comes next, if it is not busy. Says whether that is what was noted.
-    package mutating func launch(lastTime: UInt64, now: Instant, into list: inout [Effect]) -> Bool {
+    mutating func launch(lastTime: UInt64, now: Instant, into list: inout [Effect]) -> Bool {
         guard canLaunch else { return false }
         if let bytes = opening {
             opening = nil
@@ -254,7 +254,7 @@ package struct Journal: Sendable {
     }
 
     /// The disk has what it was given last.
-    package mutating func committed(hasRoom: Bool, now: Instant) {
+    mutating func committed(hasRoom: Bool, now: Instant) {
         if let flight {
             if flight.opensSegment {
                 previous = nil
@@ -269,14 +269,14 @@ package struct Journal: Sendable {
     }
 
     /// There was no room for what the disk was given last.
-    package mutating func foundFull(now: Instant) {
+    mutating func foundFull(now: Instant) {
         flight?.isStuck = true
         setRoom(false, now: now)
         if flight?.opensSegment == true { keepPrevious() }
     }
 
     /// Whether there is room again. What was stuck is tried again.
-    package mutating func setRoom(_ isThere: Bool, now: Instant, into list: inout [Effect]) {
+    mutating func setRoom(_ isThere: Bool, now: Instant, into list: inout [Effect]) {
         setRoom(isThere, now: now)
         guard isThere, let stuck = flight, stuck.isStuck else { return }
         flight?.isStuck = false
@@ -290,23 +290,23 @@ package struct Journal: Sendable {
     }
 
     /// Looks for room if that is due.
-    package mutating func tick(now: Instant, into list: inout [Effect]) {
+    mutating func tick(now: Instant, into list: inout [Effect]) {
         guard let due = findRoomAt, due <= now else { return }
         findRoomAt = now.advanced(milliseconds: limits.findRoomMs)
         list.append(.disk(.findRoom))
     }
 
     /// When `tick` is due.
-    package var wake: Instant? { findRoomAt }
+    var wake: Instant? { findRoomAt }
 
     // MARK: - Snapshots
 
     /// A snapshot begins: what is noted from here on is not in it.
-    package mutating func beganSnapshot() { bytesSinceSnapshot = 0 }
+    mutating func beganSnapshot() { bytesSinceSnapshot = 0 }
 
     /// A snapshot is on the disk. What is not needed any more is removed: older snapshots than the two newest, and the
     /// segments before the older of these of which every entry had been dropped when it was taken.
-    package mutating func savedSnapshot(_ snapshot: Saved, into list: inout [Effect]) {
+    mutating func savedSnapshot(_ snapshot: Saved, into list: inout [Effect]) {
         saved.append(snapshot)
         var gone: [DataFile] = []
         while saved.count > 2 { gone.append(.snapshot(saved.removeFirst().number)) }

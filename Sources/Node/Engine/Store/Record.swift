@@ -48,7 +48,7 @@ package enum Record {
 
     /// The format's version.
     package static let version: UInt32 = 2
-    package static let preambleBytes = 16
+    static let preambleBytes = 16
     package static let headBytes = 12
     /// No record is longer: a frame of a peer is the longest thing that is kept whole.
     package static let maximumBytes = 32 << 20
@@ -56,7 +56,7 @@ package enum Record {
     private static func magic(_ kind: DataFile.Kind) -> StaticString { kind == .segment ? "HYPHALOG" : "HYPHASNP" }
 
     /// Appends the preamble of a file.
-    package static func appendPreamble(_ kind: DataFile.Kind, into out: inout [UInt8]) {
+    static func appendPreamble(_ kind: DataFile.Kind, into out: inout [UInt8]) {
         let start = out.count
         out.append(constant: magic(kind))
         out.append(littleEndian: version)
@@ -65,7 +65,7 @@ package enum Record {
     }
 
     /// What a preamble says.
-    package enum Preamble: Equatable {
+    enum Preamble: Equatable {
         case ours
         case newer(UInt32)
         /// Version 1 of the format, which Hypha 0.1.0 wrote.
@@ -73,7 +73,7 @@ package enum Record {
         case damaged
     }
 
-    package static func preamble(_ bytes: RawSpan, _ kind: DataFile.Kind) -> Preamble {
+    static func preamble(_ bytes: RawSpan, _ kind: DataFile.Kind) -> Preamble {
         guard bytes.byteCount >= preambleBytes else { return .damaged }
         var cursor = ByteCursor(bytes)
         let magic = magic(kind)
@@ -111,7 +111,7 @@ package enum Record {
         Int(UInt32(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: start, as: UInt32.self)))
     }
 
-    package static func headSum(length: UInt32, sum: UInt32, file: UInt64, offset: UInt64) -> UInt32 {
+    static func headSum(length: UInt32, sum: UInt32, file: UInt64, offset: UInt64) -> UInt32 {
         var reportCount = (file.littleEndian, offset.littleEndian, (UInt64(sum) << 32 | UInt64(length)).littleEndian)
         return withUnsafeBytes(of: &reportCount) { CRC32C.sum(RawSpan(_unsafeBytes: $0)) }
     }
@@ -131,19 +131,19 @@ package enum Record {
 }
 
 /// What a segment's first record says.
-package struct SegmentHead: Equatable {
+struct SegmentHead: Equatable {
     /// The node's id from here on.
-    package var replica: ReplicaID
+    var replica: ReplicaID
     /// How often it was started.
-    package var epoch: UInt64
+    var epoch: UInt64
     /// How many commits came before this segment: those beyond it in earlier segments are void.
-    package var follows: UInt64
+    var follows: UInt64
     /// The highest packed time given out or seen.
-    package var lastTime: UInt64
+    var lastTime: UInt64
     /// The cluster's name.
-    package var cluster: String
+    var cluster: String
 
-    package func encode(into out: inout [UInt8]) {
+    func encode(into out: inout [UInt8]) {
         out.append(replica: replica)
         out.append(varint: epoch)
         out.append(varint: follows)
@@ -151,7 +151,7 @@ package struct SegmentHead: Equatable {
         out.append(text: cluster)
     }
 
-    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         replica = try cursor.replica(bytes)
         epoch = try cursor.varint(bytes)
         follows = try cursor.varint(bytes)
@@ -160,7 +160,7 @@ package struct SegmentHead: Equatable {
     }
 
     /// What a node says at this moment, whose segments so far hold this many commits.
-    package init(_ settings: NodeSettings, _ cluster: borrowing Cluster, follows: UInt64) {
+    init(_ settings: NodeSettings, _ cluster: borrowing Cluster, follows: UInt64) {
         replica = settings.replica
         epoch = settings.epoch
         self.follows = follows
@@ -170,26 +170,26 @@ package struct SegmentHead: Equatable {
 }
 
 /// What ends a batch of records.
-package struct Commit: Equatable {
+struct Commit: Equatable {
     /// The most bytes of its encoding, which is fewer than any entry takes.
     static let maximumBytes = 18
 
     /// Commits are numbered from 1 on, through all segments.
-    package var number: UInt64
+    var number: UInt64
     /// The highest packed time given out or seen when it was written.
-    package var lastTime: UInt64
+    var lastTime: UInt64
 
-    package func encode(into out: inout [UInt8]) {
+    func encode(into out: inout [UInt8]) {
         out.append(varint: number)
         out.append(littleEndian: lastTime)
     }
 
-    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         number = try cursor.varint(bytes)
         lastTime = try cursor.u64(bytes)
     }
 
-    package init(number: UInt64, lastTime: UInt64) {
+    init(number: UInt64, lastTime: UInt64) {
         self.number = number
         self.lastTime = lastTime
     }

@@ -1,9 +1,9 @@
 import CRDT
 
 /// Reads the records of one file, a window at a time, and finds the next valid one behind damage.
-package struct RecordReader {
+struct RecordReader {
     /// What comes next.
-    package enum Item {
+    enum Item {
         /// A valid record: its kind, and where its body lies in the file.
         case record(Record.Kind, Range<Int>)
         /// Nothing valid up to the next record or the end: so many bytes from this offset on.
@@ -14,10 +14,10 @@ package struct RecordReader {
 
     private static let windowBytes = 4 << 20
 
-    package let file: DataFile
-    package let size: UInt64
+    let file: DataFile
+    let size: UInt64
     /// Bytes of the file, at least those since the last `release`.
-    package private(set) var window: [UInt8] = []
+    private(set) var window: [UInt8] = []
     /// The offset in the file of the first byte of the window.
     private var base: UInt64 = 0
     /// The next byte to look at, within the window.
@@ -26,13 +26,13 @@ package struct RecordReader {
     private var released = 0
 
     /// A reader that stands at the beginning of a file.
-    package init(_ file: DataFile, size: UInt64) {
+    init(_ file: DataFile, size: UInt64) {
         self.file = file
         self.size = size
     }
 
     /// Where the reader stands in the file.
-    package var offset: UInt64 { base + UInt64(at) }
+    var offset: UInt64 { base + UInt64(at) }
     private var available: Int { window.count - at }
     private var isAllRead: Bool { base + UInt64(window.count) >= size }
 
@@ -54,13 +54,13 @@ package struct RecordReader {
     }
 
     /// Where a body lies in `window`.
-    package func place(_ body: Range<Int>) -> Range<Int> { body.lowerBound - Int(base)..<body.upperBound - Int(base) }
+    func place(_ body: Range<Int>) -> Range<Int> { body.lowerBound - Int(base)..<body.upperBound - Int(base) }
 
     /// What was read up to here is not needed any more.
-    package mutating func release() { released = at }
+    mutating func release() { released = at }
 
     /// Reads the preamble.
-    package mutating func preamble(_ directory: inout some DataDirectory) throws(StoreError) -> Record.Preamble {
+    mutating func preamble(_ directory: inout some DataDirectory) throws(StoreError) -> Record.Preamble {
         try fill(Record.preambleBytes, &directory)
         let found = Record.preamble(window.span.bytes, file.kind)
         at = min(window.count, Record.preambleBytes)
@@ -68,7 +68,7 @@ package struct RecordReader {
     }
 
     /// The next record, or why there is none right here.
-    package mutating func next(_ directory: inout some DataDirectory) throws(StoreError) -> Item {
+    mutating func next(_ directory: inout some DataDirectory) throws(StoreError) -> Item {
         if let item = try valid(&directory) { return item }
         // Not a record. Where all the rest is zeros, nothing was written.
         let start = offset

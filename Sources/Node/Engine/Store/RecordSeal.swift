@@ -6,7 +6,7 @@ import Gossip
 ///
 /// The form is that of a datagram (`DatagramSeal`): 22 bytes of head, the record's type and body, encrypted with AES-256-GCM, and 16 bytes
 /// of tag. Each start has a salt of its own, and so does a copy of the directory that goes on elsewhere.
-package struct RecordSeal: Sendable {
+struct RecordSeal: Sendable {
     private static let mark: UInt8 = 0x6b
     private static let maximumKnown = 1_024
 
@@ -20,7 +20,7 @@ package struct RecordSeal: Sendable {
     private var counter: UInt64 = 0
     private var known: [Writer: any SenderKey] = [:]
 
-    package init(_ secrets: Cluster.Secrets) {
+    init(_ secrets: Cluster.Secrets) {
         self.secrets = secrets
         let bytes = secrets.cipher.random(12)
         salt = DatagramSalt(

@@ -17,7 +17,7 @@ import Gossip
 /// Subscribers normally get an event in the input that applies it. That work is the product of events and subscriptions,
 /// so it has a limit. At the limit, delivery stops for the rest of the input, and all subscribers continue from that
 /// position as resuming clients do: they read the log in turns, and return to their channels when they have caught up.
-package struct FanOut: Sendable {
+struct FanOut: Sendable {
     /// The most steps of the `Meter` for delivery in one input.
     static let stepsPerInput = Meter.stepsPerUnit / 2
 
@@ -34,7 +34,7 @@ package struct FanOut: Sendable {
 extension Engine {
     /// A quiet client is told so often how far it has come, in milliseconds: a rare filter must not fall behind what is
     /// kept, and proxies close what is silent.
-    package static let heartbeatMs: UInt64 = 15_000
+    private static let heartbeatMs: UInt64 = 15_000
 
     /// Sends an event that was just applied to the subscribers who want it. Services show events of private kinds.
     mutating func deliver(_ event: AppliedEvent, _ reaction: inout Reaction) {
@@ -119,7 +119,7 @@ extension Engine {
     // MARK: - Cursors
 
     /// The cursor of whoever has read everything up to a position, that one included.
-    package mutating func cursorText(through position: Int) -> [UInt8] {
+    mutating func cursorText(through position: Int) -> [UInt8] {
         guard position + 1 < cluster.log.end else { return latestCursorText() }
         var text: [UInt8] = []
         CompactVector(cluster.log.seen(through: position)).encode(into: &text)
@@ -137,7 +137,7 @@ extension Engine {
     }
 
     /// How far a session has come: on its channel as far as this node, while it is resumed as far as it was sent.
-    package mutating func cursorText(of session: SessionID) -> [UInt8] {
+    mutating func cursorText(of session: SessionID) -> [UInt8] {
         guard let resume = sessions[session]?.resume else {
             return fanOut.stoppedAt.map { cursorText(through: $0 - 1) } ?? latestCursorText()
         }
@@ -145,7 +145,7 @@ extension Engine {
     }
 
     /// Tells quiet clients how far they have come.
-    package mutating func sendHeartbeats(_ reaction: inout Reaction) {
+    mutating func sendHeartbeats(_ reaction: inout Reaction) {
         guard sessions.needsHeartbeat else { return delivery.heartbeatDue = nil }
         guard let due = delivery.heartbeatDue else {
             return delivery.heartbeatDue = reaction.now.advanced(milliseconds: Self.heartbeatMs)
@@ -209,7 +209,7 @@ extension Engine {
         ",\"message\":\"the other nodes serve only clients on their own machines; give one an --http address in the network\""
 
     /// Sends every client away: to other nodes, with how far it has come.
-    package mutating func dismissSessions(_ reaction: inout Reaction) {
+    mutating func dismissSessions(_ reaction: inout Reaction) {
         let others = cluster.membership.members.filter { $0.state == .alive && $0.replica != settings.replica }
         let (nodes, hasOthers) = (others.compactMap(\.url), !others.isEmpty)
         for session in sessions.ids {
@@ -235,7 +235,7 @@ extension Engine {
 
     /// This node has read the state of a peer in place of entries that it missed, and cannot show them. Clients with cursors
     /// go on where they are: there, or here, they are told what is gone.
-    package mutating func dismissReaders(_ reaction: inout Reaction) {
+    mutating func dismissReaders(_ reaction: inout Reaction) {
         for session in sessions.ids where sessions[session]?.wantsCursors == true {
             end(session, code: 1_012, "this node skips what it missed; resume from the last cursor", &reaction)
         }

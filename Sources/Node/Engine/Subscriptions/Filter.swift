@@ -6,9 +6,9 @@ import CRDT
 /// is just `Messages`, and direct messages between agents if it is `DirectMessages`.
 package struct Filter: Hashable, Sendable {
     /// The most entries of `types` or `agents`.
-    package static let maximumChoices = 64
+    static let maximumChoices = 64
     /// The most pairs of a type and an agent: each is an entry of the index.
-    package static let maximumPairs = 1_024
+    static let maximumPairs = 1_024
 
     package var kind = EventKind.semp
     /// Of scopes or topics.

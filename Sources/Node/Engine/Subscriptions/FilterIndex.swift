@@ -47,7 +47,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
     package init() {}
 
     /// How many places of patterns are in use.
-    package var nodeCount: Int { nodes.count - free.count }
+    var nodeCount: Int { nodes.count - free.count }
     /// Whether nobody wants anything.
     package var isEmpty: Bool { count == 0 }
 

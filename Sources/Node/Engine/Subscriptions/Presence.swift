@@ -19,11 +19,11 @@ package struct ConsumerID: Hashable, Comparable, Sendable {
 /// so that an agent that connects elsewhere meanwhile is never seen to go.
 package struct Presence: Sendable {
     /// The most sessions that are kept of one peer.
-    package static let maximumSessions = 65_536
+    static let maximumSessions = 65_536
     /// The most sessions shown although their node is gone.
-    package static let maximumLingering = 65_536
+    static let maximumLingering = 65_536
     /// The most bytes of an agent's name, and the most groups of one session.
-    package static let maximumAgentBytes = 1_024
+    static let maximumAgentBytes = 1_024
     package static let maximumGroups = 64
     /// The most bytes of a queue group's name, and the most events that a session takes of one group at once.
     package static let maximumGroupBytes = 128
@@ -49,9 +49,9 @@ package struct Presence: Sendable {
         package var isLinked = true
         package var sessions: [SessionID: Session] = [:]
         /// The parts that came of a whole session list that is still coming.
-        package var coming: [SessionID: Session]?
+        var coming: [SessionID: Session]?
         /// Since when it is no member that is present.
-        package var goneSince: Instant?
+        var goneSince: Instant?
     }
 
     private struct Lingering: Sendable {
@@ -70,9 +70,9 @@ package struct Presence: Sendable {
 
     /// What was done since the start.
     package struct Counters: Sendable {
-        package var rosters = 0
+        var rosters = 0
         package var refused = 0
-        package var lingered = 0
+        var lingered = 0
     }
 
     package var me: ReplicaID
@@ -107,10 +107,10 @@ package struct Presence: Sendable {
     /// Whether queue groups have to follow changes.
     package var hasChanges: Bool { !changes.isEmpty }
     /// Own sessions that others are told of.
-    package var namedCount: Int { mine.values.count(where: \.isNamed) }
+    var namedCount: Int { mine.values.count(where: \.isNamed) }
     /// Sessions of others, and those that are shown although their node is gone.
-    package var remoteCount: Int { peers.values.reduce(0) { $0 + $1.sessions.count } }
-    package var lingeringCount: Int { lingering.count }
+    var remoteCount: Int { peers.values.reduce(0) { $0 + $1.sessions.count } }
+    var lingeringCount: Int { lingering.count }
 
     package mutating func takeChanges() -> [Change] {
         let taken = changes
@@ -160,7 +160,7 @@ package struct Presence: Sendable {
     // MARK: - Telling
 
     /// Encodes what the linked peers are to be told; nothing if nothing changed.
-    package mutating func takeDelta() -> [[UInt8]] {
+    mutating func takeDelta() -> [[UInt8]] {
         guard !changed.isEmpty else { return [] }
         let ids = changed.sorted()
         changed.removeAll()
@@ -353,7 +353,7 @@ package struct Presence: Sendable {
     }
 
     /// Agents that are shown no more since this was asked last, because their nodes are gone; in order.
-    package mutating func takeDeparted() -> [Name] {
+    mutating func takeDeparted() -> [Name] {
         guard !departed.isEmpty else { return [] }
         defer { departed.removeAll() }
         return departed.sorted()

@@ -18,9 +18,9 @@ package struct Resume: Sendable {
     package var positions: [Int] = []
     package var at = 0
     /// It was sent as much as one turn may send, and has not taken it yet.
-    package var isWaiting = false
+    var isWaiting = false
     /// Bytes that it was sent since it last had taken everything.
-    package var sentBytes = 0
+    var sentBytes = 0
     /// Steps of the meter that were spent on finding its events since then.
     package var steps = 0
     /// Entries that it might have missed were dropped, and it was told.
@@ -41,7 +41,7 @@ package struct Resume: Sendable {
     package var next: Int { at < positions.count ? positions[at] : through }
 
     /// How far it has come.
-    package func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
+    func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
         var text: [UInt8] = []
         var shown = log.seen(through: next - 1)
         // The client's old cursor may name a log that is retired by now. That number must rise, too: a node without the
@@ -64,7 +64,7 @@ extension Engine {
     private static let resumeBytes = 256 << 10
 
     /// How a client that has seen this goes on here. With nil it asks for all that is kept, and misses nothing.
-    package mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
+    mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
         // Peers that know a log may not have found this node yet.
@@ -119,7 +119,7 @@ extension Engine {
     var settlingMs: UInt64 { settings.profile.dialIntervalMs * 3 / 2 }
 
     /// The first frame after a resume.
-    package mutating func sendResumed(_ session: SessionID, _ reaction: inout Reaction) {
+    mutating func sendResumed(_ session: SessionID, _ reaction: inout Reaction) {
         guard let resume = sessions[session]?.resume else { return }
         sendResumed(session, gaps: resume.gaps, lost: resume.lost, &reaction)
     }
@@ -171,7 +171,7 @@ extension Engine {
     }
 
     /// Shows a client more of what it has missed. At the end it joins the channel of those that want the same.
-    package mutating func nextMissed(_ session: SessionID, _ reaction: inout Reaction) -> ResumeStep {
+    mutating func nextMissed(_ session: SessionID, _ reaction: inout Reaction) -> ResumeStep {
         guard let state = sessions[session], var resume = state.resume, !resume.isWaiting else { return .done }
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
         // Logs may have become known since.
@@ -257,7 +257,7 @@ extension Engine {
     }
 
     /// Sends a private event to a client that is being resumed: `event` appends its JSON.
-    package mutating func sendMissed(
+    mutating func sendMissed(
         to session: SessionID, _ reaction: inout Reaction, _ event: (inout [UInt8]) -> Void
     ) {
         guard let state = sessions[session], var resume = state.resume else { return }
@@ -308,7 +308,7 @@ extension Engine {
     }
 
     /// Whether a client that is being resumed has seen another copy of an event, or was just shown it.
-    package func isKnown(_ id: UUID, besides position: Int, _ resume: Resume) -> Bool {
+    func isKnown(_ id: UUID, besides position: Int, _ resume: Resume) -> Bool {
         index.positions(of: id).contains { isKnown($0, besides: position, resume) }
     }
 

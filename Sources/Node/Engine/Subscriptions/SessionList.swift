@@ -11,20 +11,20 @@ import JSON
 /// | agent | varint length and UTF-8 | empty for none |
 /// | since | varint | milliseconds since the Unix epoch |
 /// | groups | varint count, then each: | its name as varint length and UTF-8, a varint of what is taken at once |
-package enum SessionList {
-    package struct Flags: OptionSet {
-        package let rawValue: UInt8
-        package init(rawValue: UInt8) { self.rawValue = rawValue }
-        package static let whole = Flags(rawValue: 1)
-        package static let first = Flags(rawValue: 2)
-        package static let last = Flags(rawValue: 4)
+enum SessionList {
+    struct Flags: OptionSet {
+        let rawValue: UInt8
+        init(rawValue: UInt8) { self.rawValue = rawValue }
+        static let whole = Flags(rawValue: 1)
+        static let first = Flags(rawValue: 2)
+        static let last = Flags(rawValue: 4)
     }
 
     /// A frame is about so large.
-    package static let frameBytes = 64 << 10
+    static let frameBytes = 64 << 10
 
     /// One frame or more; at least one where it is everything.
-    package static func encode(_ sessions: [(SessionID, Presence.Session?)], isWhole: Bool) -> [[UInt8]] {
+    static func encode(_ sessions: [(SessionID, Presence.Session?)], isWhole: Bool) -> [[UInt8]] {
         var frames: [[UInt8]] = []
         var frame: [UInt8] = [0]
         for (id, session) in sessions {
@@ -57,7 +57,7 @@ package enum SessionList {
         return frames
     }
 
-    package static func decode(_ bytes: RawSpan) throws(DecodeError) -> (Flags, [(SessionID, Presence.Session?)]) {
+    static func decode(_ bytes: RawSpan) throws(DecodeError) -> (Flags, [(SessionID, Presence.Session?)]) {
         var cursor = ByteCursor(bytes)
         let flags = Flags(rawValue: try cursor.u8(bytes))
         var sessions: [(SessionID, Presence.Session?)] = []

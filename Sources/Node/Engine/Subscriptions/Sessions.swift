@@ -26,7 +26,7 @@ package struct Sessions: Sendable {
         package var filters: Set<Filter>
         package var form = Form.webSocket
         /// Whether each event comes with a cursor to resume from.
-        package var wantsCursors = false
+        var wantsCursors = false
         /// Whose messages in chats it wants, if it wants any: what one agent may read is another's secret.
         package var agent: Name?
         /// What they may see; nil for all events.
@@ -44,7 +44,7 @@ package struct Sessions: Sendable {
         package var caller: Caller
         /// What it subscribed to; nil until it first does: until then it gets every SEMP event, and no bus event.
         package var filters: Set<Filter>?
-        package var wantsCursors = false
+        var wantsCursors = false
         package var channel: ChannelID?
         /// It is being given what it has missed, and is on no channel.
         package var resume: Resume?
@@ -74,7 +74,7 @@ package struct Sessions: Sendable {
     /// The channels on which an agent gets the messages of its chats, by the bytes of its name.
     package private(set) var chatChannels: [Name: Set<ChannelID>] = [:]
     /// How many channels show only some events, as their callers may not see all.
-    package private(set) var restrictedChannels = 0
+    private(set) var restrictedChannels = 0
     /// The channels whose sessions get cursors, so that a quiet stream is told how far it has come.
     private var cursorChannels: Set<ChannelID> = []
 
@@ -85,15 +85,15 @@ package struct Sessions: Sendable {
     /// Every connected client, in order.
     package var ids: [SessionID] { sessions.keys.sorted() }
     /// How many different subscriptions there are.
-    package var channelCount: Int { numbers.count + 1 }
+    var channelCount: Int { numbers.count + 1 }
     /// How many filters the channels have.
-    package var filterCount: Int { index.count }
+    var filterCount: Int { index.count }
     /// Whether nobody listens to any channel.
     package var isSilent: Bool { index.isEmpty && channels[0]?.listeners == 0 }
     /// Channels whose sessions get cursors, in order.
-    package var channelsWithCursors: [ChannelID] { cursorChannels.sorted() }
+    var channelsWithCursors: [ChannelID] { cursorChannels.sorted() }
     /// Whether a session is to be told now and then how far it has come.
-    package var needsHeartbeat: Bool { !cursorChannels.isEmpty || !resuming.isEmpty }
+    var needsHeartbeat: Bool { !cursorChannels.isEmpty || !resuming.isEmpty }
 
     package subscript(id: SessionID) -> Session? { sessions[id] }
 
@@ -163,7 +163,7 @@ package struct Sessions: Sendable {
     }
 
     /// What a client may do has changed.
-    package mutating func setCaller(_ id: SessionID, _ caller: Caller, into effects: inout [Effect]) {
+    mutating func setCaller(_ id: SessionID, _ caller: Caller, into effects: inout [Effect]) {
         sessions[id]?.caller = caller
         tune(id, into: &effects)
     }
@@ -210,7 +210,7 @@ package struct Sessions: Sendable {
     }
 
     /// How far a session is with what it has missed; nil once it has all of it.
-    package mutating func setResume(_ id: SessionID, _ resume: Resume?) {
+    mutating func setResume(_ id: SessionID, _ resume: Resume?) {
         guard sessions[id] != nil else { return }
         sessions[id]?.resume = resume
         if resume == nil { resuming.remove(id) } else { resuming.insert(id) }
@@ -218,7 +218,7 @@ package struct Sessions: Sendable {
     }
 
     /// Which signals a session wants to hear of; nil for none.
-    package mutating func setSignals(_ id: SessionID, _ watch: SignalWatch?) {
+    mutating func setSignals(_ id: SessionID, _ watch: SignalWatch?) {
         guard sessions[id] != nil else { return }
         sessions[id]?.signals = watch
         if watch == nil { watchers.remove(id) } else { watchers.insert(id) }

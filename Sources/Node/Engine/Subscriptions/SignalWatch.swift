@@ -22,14 +22,14 @@ package struct SignalWatch: Sendable {
     }
 
     /// The most signals that one client is owed; beyond that it reads too slowly.
-    package static let maximumPending = 65_536
+    static let maximumPending = 65_536
 
     /// Scopes; empty for all.
     package var scopes: Set<AddressPattern>
     /// What changed and was not told.
     var pending = UniqueQueue<Key>()
     /// It was told something and has not taken it yet.
-    package var isWaiting = false
+    var isWaiting = false
 
     /// Notes that a signal has changed.
     package mutating func note(_ key: Key) {

@@ -1,12 +1,12 @@
 /// A first-in, first-out queue that holds each element at most once. All operations take amortized constant time.
-package struct UniqueQueue<Element: Hashable & Sendable>: Sendable {
+struct UniqueQueue<Element: Hashable & Sendable>: Sendable {
     /// The oldest elements, the next one last.
     private var front: [Element] = []
     private var back: [Element] = []
     private var members: Set<Element> = []
 
-    package var count: Int { members.count }
-    package var isEmpty: Bool { members.isEmpty }
+    var count: Int { members.count }
+    var isEmpty: Bool { members.isEmpty }
 
     /// Does nothing if the queue already holds the element.
     mutating func append(_ element: Element) {

@@ -10,22 +10,22 @@ extension Engine {
 
     /// Notes what two sides of a partition did that cannot both stay. Outside a partition it is no more than two who acted
     /// within the same moment, and is not told.
-    package mutating func noteConflict(_ conflict: Conflict) {
+    mutating func noteConflict(_ conflict: Conflict) {
         if partitions.isWatching { partitions.note(conflict) }
     }
 
     /// The report of the present heal will not list everything.
-    package mutating func notePartialHeal() { partitions.isPartial = true }
+    mutating func notePartialHeal() { partitions.isPartial = true }
 
     /// Whether retention has dropped entries that were written since a member was lost.
-    package var lacksPartitionHistory: Bool {
+    var lacksPartitionHistory: Bool {
         partitions.separations.values.contains { !cluster.log.gaps(behind: cluster.log.expanded($0.known)).isEmpty }
     }
 
     // MARK: - Watching
 
     /// An entry of a peer's is about to be applied while members are lost or have just come back.
-    package mutating func watch(_ position: Int, _ kind: EntryKind, _ body: Range<Int>, at stamp: HybridTimestamp) {
+    mutating func watch(_ position: Int, _ kind: EntryKind, _ body: Range<Int>, at stamp: HybridTimestamp) {
         let sequence = cluster.log.record(at: position).sequence
         let node = writer(of: stamp)
         guard let before = partitions.separations[node]?.known,
@@ -101,7 +101,7 @@ extension Engine {
     }
 
     /// Follows the members, and tells of a heal when it is time.
-    package mutating func advancePartitions(_ reaction: inout Reaction) {
+    mutating func advancePartitions(_ reaction: inout Reaction) {
         if partitions.seenMembers != cluster.memberChanges {
             partitions.seenMembers = cluster.memberChanges
             let (log, replication) = (cluster.log, cluster.replication)
@@ -168,7 +168,7 @@ extension Engine {
     }
 
     /// The topic of events about the cluster itself.
-    package static let clusterTopic = "ClusterEvents"
+    private static let clusterTopic = "ClusterEvents"
 
     /// A node has published the report of a heal: no other node has to.
     mutating func noteHealed(_ position: Int, _ view: EventView) {

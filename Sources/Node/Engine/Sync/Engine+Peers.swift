@@ -38,7 +38,7 @@ extension Engine {
     }
 
     /// Tells all members a change of this node, or everything: frames of this type, which each of them gets from this node.
-    package mutating func announce(
+    mutating func announce(
         _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, _ reaction: inout Reaction
     ) {
         cluster.announce(type, bodies, isWhole: isWhole, into: &clusterEffects, &reaction.bytes)
@@ -46,7 +46,7 @@ extension Engine {
     }
 
     /// Tells a peer everything, when it has been linked.
-    package mutating func introduce(
+    mutating func introduce(
         _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ state: () -> [[UInt8]]
     ) {
         cluster.introduce(type, to: peer, into: &clusterEffects, &reaction.bytes, state)

@@ -11,14 +11,14 @@ import JSON
 /// | 2 signals | a chunk of `SignalMap.encodeChunk` |
 /// | 3 ids | for each event that is only remembered: 16 of its id, 8 of its log, a varint of its number, 8 of packed time |
 /// | 4 entries | the held entries that the receiver lacks, as `EntryWriter` writes them |
-package struct SnapshotPart: Sendable {
-    package enum Kind: UInt8, Sendable { case begin, documents, signals, ids, entries }
+struct SnapshotPart: Sendable {
+    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, entries }
 
     /// The usual size of a part, in bytes.
-    package static let byteCount = 64 << 10
+    static let byteCount = 64 << 10
 
-    package let kind: Kind
-    package let bytes: [UInt8]
+    let kind: Kind
+    let bytes: [UInt8]
 }
 
 extension SnapshotPart {
@@ -38,7 +38,7 @@ extension SnapshotPart {
 ///
 /// Walking the live state instead would mix writes from before and after the context. The copies share their memory with
 /// the live state, so a snapshot costs only the chunks that are written while it exists.
-package struct Snapshot: Sendable {
+struct Snapshot: Sendable {
     let heads: Heads
     private var documents: (map: DocumentMap, walk: DocumentMap.Walk)?
     private var signals: (map: SignalMap, walk: SignalMap.Walk)?

@@ -26,7 +26,7 @@ extension Engine {
     package var isStale: Bool { staleness.isStale }
 
     /// Whether this node returns from a long absence, and is still reading a peer's writes. Those may revoke any token.
-    package var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }
+    var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }
 
     /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its work.
     ///

@@ -24,7 +24,7 @@ struct MajorityCopies: Sendable {
 extension Engine {
     /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once, and
     /// `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
-    package mutating func isStoredByMajority(
+    mutating func isStoredByMajority(
         _ field: String, of kind: DocumentKind, _ key: Name, _ reaction: inout Reaction
     ) -> Bool {
         guard let stamp = documents.field(field, of: kind.name(key))?.stamp else { return false }

@@ -56,10 +56,10 @@ struct MajorityLease: Sendable {
 
 extension Engine {
     /// The majority by the failure detector. A suspect does not count.
-    package var majority: Majority { majority { $0.state == .alive || $0.replica == settings.replica } }
+    var majority: Majority { majority { $0.state == .alive || $0.replica == settings.replica } }
 
     /// The votes of these members, or their number if they are too few for `--cluster-size`.
-    package func majority(of isReachable: (Member) -> Bool) -> Majority {
+    func majority(of isReachable: (Member) -> Bool) -> Majority {
         let roster = cluster.roster
         let (reachable, needed) = roster.votes(where: isReachable)
         let nodes = Majority(reachable: roster.members.count(where: isReachable), needed: leastClusterSize / 2 + 1)
@@ -69,7 +69,7 @@ extension Engine {
 
     /// The majority for a strict decision, which counts only members that have granted the lease. If they are too few,
     /// `Occurrence.membersChanged` follows once there are enough.
-    package mutating func leasedMajority(at now: Instant) -> Majority {
+    mutating func leasedMajority(at now: Instant) -> Majority {
         let leased = grantedMajority(at: now)
         lease.lastUse = now
         if !leased.isHere { lease.awaitedSince = lease.awaitedSince ?? now }

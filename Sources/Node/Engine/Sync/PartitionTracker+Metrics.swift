@@ -1,6 +1,6 @@
 /// What partitions left behind.
 extension PartitionTracker {
-    package func writeMetrics(into out: inout MetricsWriter) {
+    func writeMetrics(into out: inout MetricsWriter) {
         out.gauge("rifts", "Members that were found dead and have not come back, or not been read.", separations.count)
         out.counter("heals_total", "Members that were found dead and came back.", counters.heals)
         out.counter("heal_reports_total", "Events cluster.healed written by this node.", counters.reports)

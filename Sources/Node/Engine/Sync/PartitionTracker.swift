@@ -6,24 +6,24 @@ import Gossip
 ///
 /// Two writes are concurrent if neither writer had read the other's (Lamport, 1978). What a lost member wrote after it was
 /// lost says itself what it had read: each entry names what its writer had read of other logs.
-package struct PartitionTracker: Sendable {
+struct PartitionTracker: Sendable {
     /// The most conflicts that are kept for one report; the others are counted.
-    package static let maximumConflicts = 1_000
+    static let maximumConflicts = 1_000
 
     /// A member that was found dead, until it is back and everything it wrote was read.
-    package struct Separation: Sendable {
-        package let name: String
+    struct Separation: Sendable {
+        let name: String
         /// Nil for a member that this node remembers from before its own start, and has not lost since.
-        package let epoch: UInt64?
-        package let sinceMs: UInt64
+        let epoch: UInt64?
+        let sinceMs: UInt64
         /// What this node had read when the member was lost.
-        package let known: VersionVector
+        let known: VersionVector
         /// What it has read: what it said last, and what its later entries say.
-        package var read: VersionVector
+        var read: VersionVector
         /// Since when it is a member that is present again.
-        package var returned: Instant?
+        var returned: Instant?
         /// It or this node has started again meanwhile: perhaps one was only down.
-        package var wasRestarted = false
+        var wasRestarted = false
     }
 
     /// What a conflict is told by once, however often both sides wrote.
@@ -33,41 +33,41 @@ package struct PartitionTracker: Sendable {
         let detail: [UInt8]
     }
 
-    package private(set) var separations: [ReplicaID: Separation] = [:]
+    private(set) var separations: [ReplicaID: Separation] = [:]
     /// What was found since members came back, in the order in which it was found.
-    package private(set) var conflicts: [Conflict] = []
+    private(set) var conflicts: [Conflict] = []
     private var places: [Key: Int] = [:]
     /// How many more there were than are kept.
-    package private(set) var excess = 0
+    private(set) var excess = 0
     /// When what was found is told, if nobody else does so first.
-    package private(set) var due: Instant?
+    private(set) var due: Instant?
     /// What the membership had changed to when it was followed last.
-    package var seenMembers = -1
+    var seenMembers = -1
     private var hasFollowed = false
     /// Some conflicts were not looked at.
-    package var isPartial = false
-    package var counters = Counters()
+    var isPartial = false
+    var counters = Counters()
 
     /// What was done since the start.
-    package struct Counters: Sendable {
+    struct Counters: Sendable {
         /// Members lost and back again; reports of this node's.
-        package var heals = 0
-        package var reports = 0
+        var heals = 0
+        var reports = 0
         /// Conflicts found, by kind.
-        package var conflicts = Array(repeating: 0, count: Conflict.Kind.allCases.count)
+        var conflicts = Array(repeating: 0, count: Conflict.Kind.allCases.count)
     }
 
     /// Whether what peers write is to be compared with what is here.
-    package var isWatching: Bool { !separations.isEmpty }
+    var isWatching: Bool { !separations.isEmpty }
     /// Since when the first of them was lost, in milliseconds since the Unix epoch; nil if nobody was.
-    package var sinceMs: UInt64? { separations.values.map(\.sinceMs).min() }
+    var sinceMs: UInt64? { separations.values.map(\.sinceMs).min() }
     /// Members that are back.
-    package var returned: [ReplicaID] { separations.filter { $0.value.returned != nil }.keys.sorted() }
+    var returned: [ReplicaID] { separations.filter { $0.value.returned != nil }.keys.sorted() }
 
     // MARK: - Members
 
     /// Follows the membership. `read` says what a member has read, by its last word; `vector` is this node's.
-    package mutating func follow(
+    mutating func follow(
         _ members: [Member], me: ReplicaID, nowMs: UInt64, now: Instant, known vector: VersionVector,
         read: (ReplicaID) -> VersionVector
     ) {
@@ -96,7 +96,7 @@ package struct PartitionTracker: Sendable {
     }
 
     /// Notes the causes of an entry that a member wrote after it was lost. Returns all that it had read by then.
-    package mutating func note(_ node: ReplicaID, hasRead causes: [VersionVector.Entry]) -> VersionVector {
+    mutating func note(_ node: ReplicaID, hasRead causes: [VersionVector.Entry]) -> VersionVector {
         for entry in causes { separations[node]?.read.advance(entry.replica, to: entry.sequence) }
         return separations[node]?.read ?? VersionVector()
     }
@@ -104,7 +104,7 @@ package struct PartitionTracker: Sendable {
     // MARK: - Conflicts
 
     /// Notes a conflict; of one thing the last one found counts.
-    package mutating func note(_ conflict: Conflict) {
+    mutating func note(_ conflict: Conflict) {
         let key = Key(kind: conflict.kind, subject: Array(conflict.subject.utf8), detail: Array(conflict.detail.utf8))
         if let place = places[key] {
             conflicts[place] = conflict
@@ -120,24 +120,24 @@ package struct PartitionTracker: Sendable {
 
     /// Sets when to tell: once everything of those that are back was read, after a pause, and later the more nodes there
     /// are that might tell first.
-    package mutating func schedule(now: Instant, pauseMs: UInt64, rank: Int, isRead: (ReplicaID) -> Bool) {
+    mutating func schedule(now: Instant, pauseMs: UInt64, rank: Int, isRead: (ReplicaID) -> Bool) {
         let back = returned
         guard !back.isEmpty, back.allSatisfy(isRead) else { return due = nil }
         if due == nil { due = now.advanced(milliseconds: pauseMs * UInt64(rank + 1)) }
     }
 
     /// Something was read that belongs to it: the pause begins again.
-    package mutating func postpone() { due = nil }
+    mutating func postpone() { due = nil }
 
     /// Somebody has told of a heal between all of these.
-    package mutating func reported(_ members: Set<ReplicaID>) {
+    mutating func reported(_ members: Set<ReplicaID>) {
         let told = returned
         guard !told.isEmpty, told.allSatisfy(members.contains) else { return }
         finish(told)
     }
 
     /// What is to be told now; from now on it is.
-    package mutating func takeReport() -> Report? {
+    mutating func takeReport() -> Report? {
         let told = returned
         guard !told.isEmpty else { return nil }
         let separations = told.compactMap { id in self.separations[id].map { (id, $0) } }
@@ -158,15 +158,15 @@ package struct PartitionTracker: Sendable {
     }
 
     /// What one node has seen of a heal.
-    package struct Report: Sendable {
-        package struct Returned: Sendable {
-            package let replica: ReplicaID
-            package let name: String
-            package let sinceMs: UInt64
+    struct Report: Sendable {
+        struct Returned: Sendable {
+            let replica: ReplicaID
+            let name: String
+            let sinceMs: UInt64
         }
-        package let returned: [Returned]
-        package let conflicts: [Conflict]
-        package let excess: Int
-        package let isPartial: Bool
+        let returned: [Returned]
+        let conflicts: [Conflict]
+        let excess: Int
+        let isPartial: Bool
     }
 }

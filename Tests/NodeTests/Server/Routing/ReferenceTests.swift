@@ -1,5 +1,5 @@
 import Kit
-import Engine
+@testable import Engine
 import Foundation
 import NodeCore
 import Testing

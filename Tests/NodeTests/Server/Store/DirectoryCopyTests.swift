@@ -1,6 +1,6 @@
 import CRDT
 import Client
-import Engine
+@testable import Engine
 import Foundation
 import Glibc
 import Gossip

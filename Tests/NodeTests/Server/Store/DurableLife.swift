@@ -1,5 +1,5 @@
 import CRDT
-import Engine
+@testable import Engine
 import Foundation
 import Gossip
 import NodeCore

@@ -7,7 +7,7 @@ extension Engine {
     /// Writes a put and applies it; says under which stamp. All of it has that one stamp, so of several changes of one field
     /// only the last is written.
     @discardableResult
-    package mutating func put(
+    mutating func put(
         _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
         // Peers would refuse the put, and names are made of what clients say: ids of some length, with those of others.
@@ -82,7 +82,7 @@ extension Engine {
 
     /// Writes to a document, which is created if it does not exist.
     @discardableResult
-    package mutating func putOrCreate(
+    mutating func putOrCreate(
         _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
         documents.exists(document)
@@ -93,7 +93,7 @@ extension Engine {
     ///
     /// For documents that each request reads or shows whole, and that clients can extend field by field. A document above the
     /// limit, which the two sides of a partition can produce, may still shrink. `subject` names it in the error message.
-    package func checkSize(
+    func checkSize(
         of document: String, after changes: [DocumentMap.Change], atMost limit: Int, _ subject: String
     ) throws(NodeError) {
         var growth = 0
@@ -127,7 +127,7 @@ extension Engine {
     }
 
     /// The keys of all documents of a kind.
-    package func keys(of kind: DocumentKind) -> [Name] {
+    func keys(of kind: DocumentKind) -> [Name] {
         let keys = documents.names(prefix: kind.prefix).map { Name(bytes: $0) }
         meter.charge(steps: documents.count / 8 + 4 * keys.count)
         return keys

@@ -34,15 +34,15 @@ extension Engine {
 
     /// The most bytes of log entries that one request may write: what fits into a frame (`Cluster.maximumRequestBytes`)
     /// even if the first entry depends on every log that a vector can name.
-    package static let maximumRequestBytes = Cluster.maximumRequestBytes - (2 << 20)
+    private static let maximumRequestBytes = Cluster.maximumRequestBytes - (2 << 20)
     /// What an entry takes besides its body, dependencies aside, and the members that a node adds to an event.
     private static let entryOverheadBytes = 512
 
     /// From now on writes are only tried.
-    package mutating func beginRehearsal() { rehearsal = Rehearsal(documents: documents, counters: counters) }
+    mutating func beginRehearsal() { rehearsal = Rehearsal(documents: documents, counters: counters) }
 
     /// Takes back what was tried.
-    package mutating func endRehearsal() {
+    mutating func endRehearsal() {
         guard let tried = rehearsal.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
         // The first stamp of a rehearsal may have begun a log with a lead.
@@ -50,13 +50,13 @@ extension Engine {
     }
 
     /// From now on writes are staged. Call `commitTransaction` to write them, or `endRehearsal` to discard them.
-    package mutating func beginTransaction() {
+    mutating func beginTransaction() {
         beginRehearsal()
         rehearsal?.staged = []
     }
 
     /// Writes all that was staged. Returns the final stamp for each provisional stamp of a put.
-    package mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
+    mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
         let staged = rehearsal?.staged ?? []
         // The counters stay, as they have counted these writes.
         let counted = counters

@@ -3,13 +3,13 @@ import CRDT
 
 /// The scopes and topics of the events that are held, each once. With the index's chains they make an index by address, so
 /// that whoever resumes with a pattern reads only what matches.
-package struct Addresses: Sendable {
+struct Addresses: Sendable {
     /// One scope or topic.
-    package struct Address: Sendable {
+    struct Address: Sendable {
         /// Of the kind of event and the text.
-        package let hash: UInt64
-        package let kind: EventKind
-        package let text: [UInt8]
+        let hash: UInt64
+        let kind: EventKind
+        let text: [UInt8]
     }
 
     private var known: [UInt64: Address] = [:]
@@ -19,10 +19,10 @@ package struct Addresses: Sendable {
     private var sweepAt = 4_096
 
     /// How many there are, some of which may have no event left.
-    package var count: Int { known.count }
+    var count: Int { known.count }
 
     /// Notes an event.
-    package mutating func note(_ hash: UInt64, _ kind: EventKind, _ text: RawSpan) {
+    mutating func note(_ hash: UInt64, _ kind: EventKind, _ text: RawSpan) {
         let place = Int(truncatingIfNeeded: hash) & (recent.count - 1)
         guard recent[place] != hash else { return }
         recent[place] = hash
@@ -31,19 +31,19 @@ package struct Addresses: Sendable {
     }
 
     /// Whether it is worth looking at all of them for those on which no event is held any more.
-    package var isSweepDue: Bool { known.count >= sweepAt }
+    var isSweepDue: Bool { known.count >= sweepAt }
     /// All of them.
-    package var all: some Collection<Address> { known.values }
+    var all: some Collection<Address> { known.values }
 
     /// Forgets all but these.
-    package mutating func keep(_ held: [Address]) {
+    mutating func keep(_ held: [Address]) {
         known = Dictionary(uniqueKeysWithValues: held.map { ($0.hash, $0) })
         recent = ContiguousArray(repeating: 0, count: recent.count)
         sweepAt = max(4_096, known.count * 2)
     }
 
     /// Those that some filter wants.
-    package func matching(_ filters: [Filter]) -> [Address] {
+    func matching(_ filters: [Filter]) -> [Address] {
         known.values.filter { address in
             filters.contains {
                 $0.kind == address.kind && ($0.address?.matches(address.text.span.bytes) ?? true)

@@ -40,7 +40,7 @@ extension EventView {
 
 extension Engine {
     /// Writes a dead letter with the node's authority. The JSON may be nested more deeply than a client's event.
-    package mutating func publish(deadLetter json: RawSpan, id: UUID, _ reaction: inout Reaction) throws(NodeError) {
+    mutating func publish(deadLetter json: RawSpan, id: UUID, _ reaction: inout Reaction) throws(NodeError) {
         try checkWritable()
         let draft = try busDraft(BusFields(json, isStored: true), json)
         try writeEvent(draft, json, id: id, &reaction)
@@ -48,7 +48,7 @@ extension Engine {
     }
 
     /// Whether a reader may see the event in the `data` of a dead letter.
-    package func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, for reader: Caller) -> Bool {
+    func mayRead(enclosed event: EnclosedEvent, in data: RawSpan, for reader: Caller) -> Bool {
         guard let grants = reader.grants else { return true }
         return mayRead(enclosed: event, in: data, with: grants)
     }

@@ -5,7 +5,7 @@ import JSON
 /// Accepting several events with one request.
 extension Engine {
     /// The most events of one list.
-    package static let maximumListedEvents = 1_000
+    static let maximumListedEvents = 1_000
 
     /// Events as a client sent them. Each kind has an array of its own, because copying an enum of drafts costs as much as reading one.
     private struct Drafts {
@@ -22,7 +22,7 @@ extension Engine {
     }
 
     /// Accepts a JSON array of events, all of them or none. Returns a JSON array with the result of each.
-    package mutating func postList(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
+    mutating func postList(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
         try checkWritable()
         let drafts = try readList(bytes)
         // What may still be refused is tried first.
@@ -48,7 +48,7 @@ extension Engine {
     }
 
     /// Accepts the events on the lines of the bytes, each on its own. Returns a JSON array with the result of each.
-    package mutating func postLines(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
+    mutating func postLines(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
         try checkWritable()
         var out = [UInt8(ascii: "[")]
         var drafts = Drafts()

@@ -5,7 +5,7 @@ import JSON
 /// The events that a search has found, the newest first.
 package struct EventPage {
     /// The most steps of one search. The rest of a request's work is left for the response.
-    package static let searchSteps = Meter.stepsPerUnit * 3 / 4
+    static let searchSteps = Meter.stepsPerUnit * 3 / 4
 
     package var positions: [Int] = []
     /// If the search stopped before it was complete: the stamp before which it continues.
@@ -20,7 +20,7 @@ extension Engine {
 
     /// Accepts one SEMP or bus event: returns 201 and where its JSON lies in the reaction's bytes, or 200 and the event as
     /// first stored if its id is known.
-    package mutating func postEvent(
+    mutating func postEvent(
         _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
         try checkWritable()
@@ -474,7 +474,7 @@ extension Engine {
     }
 
     /// The positions of all held events of a kind, copies included, in the order of the log.
-    package func positions(of kind: EventKind) -> [Int] { index.positions(of: kind) }
+    func positions(of kind: EventKind) -> [Int] { index.positions(of: kind) }
 
     /// Where the event of an id stands in the logs.
     package func entry(of event: UUID) -> (log: ReplicaID, sequence: UInt64)? {
@@ -513,7 +513,7 @@ extension Engine {
     }
 
     /// The positions of the first page, for responses that show only the newest events.
-    package func newest(
+    func newest(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
     ) -> [Int] {
         page(candidates, before: before, most: most, where: matches).positions

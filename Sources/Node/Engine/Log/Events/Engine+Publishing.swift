@@ -6,7 +6,7 @@ extension Engine {
     /// Publishes a bus event of this node's own, which tells everybody that something has happened. `source` is the agent
     /// that did it. `data` holds `eventType`, these fields and `timestamp`. Events with one `correlation` are found together;
     /// `replies` is the topic on which this node waits for an answer; `subject` is described at `Report.Subject.field`.
-    package mutating func publish(
+    mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
         id: UUID? = nil, subject: String? = nil,
         _ fields: [(key: String, value: JSONValue)], _ reaction: inout Reaction
@@ -29,7 +29,7 @@ extension Engine {
     }
 
     /// Strengthens a signal, or weakens it by an amount below zero, as this node's own judgement. `trace` is what led to it.
-    package mutating func judge(
+    mutating func judge(
         _ pattern: String, in scope: String, by amount: Double, trace: String, _ reaction: inout Reaction
     ) throws(NodeError) {
         let event = JSONValue.object([

@@ -4,7 +4,7 @@ import JSON
 
 extension Engine {
     /// The signals that an event has changed, as the API shows them now, each with the canonical text of its scope.
-    package func readSignals(at position: Int, atMs: UInt64) -> [(scope: [UInt8], json: [UInt8])] {
+    func readSignals(at position: Int, atMs: UInt64) -> [(scope: [UInt8], json: [UInt8])] {
         readEvent(at: position) { json in
             var found: [(scope: [UInt8], json: [UInt8])] = []
             guard let view = EventView(json) else { return found }

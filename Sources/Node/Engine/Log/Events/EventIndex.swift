@@ -8,7 +8,7 @@ import Gossip
 /// alone, so nodes that hold the same copies agree, in whatever order they came.
 package struct EventIndex: Sendable {
     /// Copies stamped within this many milliseconds of the lowest stamp are one event.
-    package static let sameEventMs: UInt64 = 600_000
+    static let sameEventMs: UInt64 = 600_000
 
     private struct Record: BitwiseCopyable, Sendable {
         var idHigh: UInt64 = 0
@@ -41,7 +41,7 @@ package struct EventIndex: Sendable {
     /// Which scopes and topics there are.
     private var addresses = Addresses()
     /// How many positions hold the event itself, later copies not counted.
-    package private(set) var eventCount = 0
+    private(set) var eventCount = 0
     /// Before this position entries are only remembered, not held.
     private var heldStart: Int
 
@@ -59,11 +59,11 @@ package struct EventIndex: Sendable {
     /// What another copy of a known id changes.
     package struct Outcome {
         /// Copies that were the event and no longer are.
-        package var demoted: [Int] = []
+        var demoted: [Int] = []
         /// Copies that now are the event.
-        package var promoted: [Int] = []
+        var promoted: [Int] = []
         /// Another copy of the same event that was read here. A peer's state may tell of one that is still to come.
-        package var sibling: Int?
+        var sibling: Int?
     }
 
     /// Stands for the place of the JSON of an event that is only remembered.

@@ -14,7 +14,7 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
     case chat
 
     /// The kind of the entries that hold such events.
-    package var entryKind: EntryKind {
+    var entryKind: EntryKind {
         switch self {
         case .semp: .sempEvent
         case .bus: .busEvent
@@ -68,13 +68,13 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
 
 extension EntryKind {
     /// A SEMP event, as JSON.
-    package static let sempEvent = EntryKind(rawValue: 1)
+    static let sempEvent = EntryKind(rawValue: 1)
     /// Fields of one document written or removed.
     package static let put = EntryKind(rawValue: 2)
     /// A bus event, as JSON.
     package static let busEvent = EntryKind(rawValue: 3)
     /// A message in a chat, as JSON.
-    package static let chatMessage = EntryKind(rawValue: 4)
+    static let chatMessage = EntryKind(rawValue: 4)
     /// A message from one agent to another or to all, as JSON.
     package static let message = EntryKind(rawValue: 8)
 }

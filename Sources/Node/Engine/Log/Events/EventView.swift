@@ -132,7 +132,7 @@ package struct EventView: Equatable {
     }
 
     /// Calls `body` with the canonical text of each pattern, in order.
-    package func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {
+    func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {
         guard signals.count > 2 else { return }
         JSONScanner.eachString(in: signals, json) { body(json.extracting($0.inner)) }
     }

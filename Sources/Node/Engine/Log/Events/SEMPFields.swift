@@ -38,15 +38,15 @@ package enum SEMPType: UInt8, CaseIterable {
 }
 
 /// Where the fields of one event lie in its JSON: the one scan that accepting, replicating and reading an event share.
-package struct SEMPFields: ~Copyable {
-    package enum Name: Int, CaseIterable {
+struct SEMPFields: ~Copyable {
+    enum Name: Int, CaseIterable {
         case id, type, scope, traceID, agentID, parentIDs, payload
         // Ours from here on: what a client sends under these names is replaced.
         case timestamp, origin, replica, seq, stamp, signals
         /// The factor of the signal's own, where a reward names none.
         case alpha
 
-        @inline(__always) package var word: StaticString {
+        @inline(__always) var word: StaticString {
             switch self {
             case .id: "id"
             case .type: "type"
@@ -67,17 +67,17 @@ package struct SEMPFields: ~Copyable {
     }
 
     /// What signals need to know of the payload.
-    package struct Payload: Sendable {
-        package var pattern: JSONScanner.Value?
-        package var action: JSONScanner.Value?
-        package var value: JSONScanner.Value?
+    struct Payload: Sendable {
+        var pattern: JSONScanner.Value?
+        var action: JSONScanner.Value?
+        var value: JSONScanner.Value?
         /// The Greek letter is the field's name; the Latin spelling is accepted where it is not given.
-        package var greekAlpha: JSONScanner.Value?
-        package var latinAlpha: JSONScanner.Value?
-        package var lambda: JSONScanner.Value?
+        var greekAlpha: JSONScanner.Value?
+        var latinAlpha: JSONScanner.Value?
+        var lambda: JSONScanner.Value?
 
-        package var alpha: JSONScanner.Value? { greekAlpha ?? latinAlpha }
-        package var alphaName: StaticString { greekAlpha == nil ? "payload.alpha" : "payload.α" }
+        var alpha: JSONScanner.Value? { greekAlpha ?? latinAlpha }
+        var alphaName: StaticString { greekAlpha == nil ? "payload.alpha" : "payload.α" }
 
         /// The rates that a signal is given, if any; nil where one of them is none.
         func rates(_ bytes: RawSpan) -> SignalRates? {
@@ -92,7 +92,7 @@ package struct SEMPFields: ~Copyable {
         }
 
         /// What an event of this type does to each signal that it touches. `own` is the factor of the signal's own.
-        package func operation(of type: SEMPType, _ bytes: RawSpan, own: Double?) -> SignalOperation {
+        func operation(of type: SEMPType, _ bytes: RawSpan, own: Double?) -> SignalOperation {
             func number(_ value: JSONScanner.Value?) -> Double? {
                 value.flatMap { $0.kind == .number ? JSONText.double(bytes, $0.range) : nil }
             }
@@ -107,18 +107,18 @@ package struct SEMPFields: ~Copyable {
 
     private var known: InlineArray<14, JSONScanner.Value?> = .init(repeating: nil)
     /// Where the key `timestamp` starts: the end of what the client said, in an event that this node wrote.
-    package private(set) var timestampKey = 0
-    package private(set) var payload = Payload()
+    private(set) var timestampKey = 0
+    private(set) var payload = Payload()
     /// The entries of `parent_ids`, and whether one of them is no string of 1 to 256 bytes.
     private(set) var parentCount = 0
     private(set) var hasBadParent = false
     /// Members that are kept though nobody here knows them.
-    package private(set) var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
+    private(set) var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
 
-    package subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
+    subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
 
     /// Scans the one object that `bytes` must be.
-    package init(_ bytes: RawSpan) throws(NodeError) { try read(bytes) }
+    init(_ bytes: RawSpan) throws(NodeError) { try read(bytes) }
 
     /// No fields yet.
     init() {}

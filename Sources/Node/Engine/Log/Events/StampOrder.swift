@@ -3,13 +3,13 @@ import Gossip
 
 /// Positions in stamp order. The stamps of one log rise, so each log has a queue that is only appended to, and reading merges
 /// the queues.
-package struct StampOrder: Sendable {
+struct StampOrder: Sendable {
     /// A position and the stamp it sorts by.
-    package struct Key: Comparable, Sendable {
-        package let stamp: HybridTimestamp
-        package let position: Int
+    struct Key: Comparable, Sendable {
+        let stamp: HybridTimestamp
+        let position: Int
 
-        package static func < (a: Self, b: Self) -> Bool { a.stamp < b.stamp }
+        static func < (a: Self, b: Self) -> Bool { a.stamp < b.stamp }
     }
 
     /// The queue of each log, by its slot, and the packed time that was added last.
