@@ -42,7 +42,12 @@ struct ServiceSet: Sendable {
     ) throws(NodeError) {
         guard case .direct(let handler) = handler else {
             due = nil
-            return try dispatcher.start(Job(source(), call, body: body), body, &engine, &reaction)
+            let source = source()
+            // A node that cannot write says so before it reads the body.
+            if case .route(let endpoint, _) = source, endpoint.operation.traits.needsWritable {
+                try engine.checkWritable()
+            }
+            return try dispatcher.start(Job(source, call, body: body), body, &engine, &reaction)
         }
         // No service changes, so events that none follows need not be listed for them.
         engine.news.followed = due?.events ?? .all

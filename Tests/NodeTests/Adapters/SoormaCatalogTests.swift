@@ -120,7 +120,10 @@ struct SoormaCatalogTests {
     @Test("At a bound what is new is refused with 507 and counted, what is there may change")
     mutating func bounds() {
         world.tamper(0) {
-            ($0.services.directory[SoormaRegistry.self].service.eventTypes.maximum, $0.services.directory[SoormaRegistry.self].service.schemas.maximum) = (1, 1)
+            (
+                $0.services.directory[SoormaRegistry.self].service.eventTypes.maximum,
+                $0.services.directory[SoormaRegistry.self].service.schemas.maximum
+            ) = (1, 1)
             $0.services.directory[SoormaRegistry.self].service.schemas.maximumVariants = 2
         }
         _ = event(0, #"{"eventName":"a","topic":"t"}"#)

@@ -47,7 +47,9 @@ private struct EnvelopeWorld {
     ) -> Answer? {
         let request = Request.get(
             "/v1/events/stream",
-            query: ["topics": topics.joined(separator: ","), "agent_id": agent ?? "\(name)-\(session)", "agent_name": name])
+            query: [
+                "topics": topics.joined(separator: ","), "agent_id": agent ?? "\(name)-\(session)", "agent_name": name,
+            ])
         let answer = world.give(.request(RequestID(session), request, by: .local), [], to: node)
         run(50)
         return answer

@@ -267,23 +267,25 @@ struct SoormaMemoryTests {
         refused(.createPlan, #"{"planId":"p","goalEvent":"g","goalData":1}"#, 422, "goalData: expected an object")
         refused(.updatePlan("p"), #"{"status":"x"}"#, 404, "POST /v1/memory/plans")
         refused(.updatePlan("p"), "{}", 422, "status: required")
-        refused(.storePlanContext, #"{"planId":"p","goalEvent":"g","correlationIds":[1]}"#, 422, "expected strings")
+        refused(
+            .storePlanContext, #"{"planId":"p","goalEvent":"g","correlationIds":[1]}"#, 422,
+            "correlationIds[0]: expected a string")
         refused(.storePlanContext, #"{"planId":"p","goalEvent":"g","state":[]}"#, 422, "state: expected an object")
         refused(.createSession, #"{"name":"n"}"#, 422, "sessionId: required")
         refused(.createSession, #"{"sessionId":"s","metadata":"m"}"#, 422, "metadata: expected an object")
-        refused(.setWorking(plan: "p", key: "k"), "{}", 422, "value: required, any JSON value")
+        refused(.setWorking(plan: "p", key: "k"), "{}", 422, "value: required, a JSON value")
         let name = String(repeating: "n", count: 1_025)
-        refused(.setWorking(plan: "p", key: name), #"{"value":1}"#, 422, "key: must have 1 to 1024 bytes")
+        refused(.setWorking(plan: "p", key: name), #"{"value":1}"#, 422, "key: expected a string of 1 to 1024 bytes")
         let long = String(repeating: "x", count: 512 << 10)
         refused(.setWorking(plan: "p", key: "k"), #"{"value":"\#(long)"}"#, 413, "spread it over several keys")
-        refused(.createSession, #"{"sessionId":"\#(name)"}"#, 422, "sessionId: must have 1 to 1024 bytes")
+        refused(.createSession, #"{"sessionId":"\#(name)"}"#, 422, "sessionId: expected a string of 1 to 1024 bytes")
         // With its tenant, and slashes that take three bytes, an id of a path may be longer than a name of a document.
         for plan in [String(repeating: "p", count: 5_000), String(repeating: "/", count: 1_400)] {
             refused(.setWorking(plan: plan, key: "k"), #"{"value":1}"#, 422, "use shorter ids")
             refused(.working(plan: plan, key: "k"), "", 404, "PUT sets one")
             refused(.updatePlan(plan), #"{"status":"x"}"#, 404, "no plan")
         }
-        refused(.createPlan, #"{"planId":"p","plan_id":"p","goalEvent":"g"}"#, 422, "planId: stands twice")
+        refused(.createPlan, #"{"planId":"p","plan_id":"p","goalEvent":"g"}"#, 422, "planId: appears twice")
         #expect(world.written(0) == 0)
 
         world.tamper(0) { node in

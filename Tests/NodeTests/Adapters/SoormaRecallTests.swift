@@ -198,7 +198,9 @@ struct SoormaRecallTests {
         #expect(world.learn(0, "d").status == 507 && world.learn(0, "a", #","source":"s""#).status == 200)
         #expect(world.metric(0, "recall_refused_total") == 1)
         world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.maximumDocuments = 9 }
-        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.maximumVectorBytes = VectorIndex.bytes(3) * 2 }
+        world.tamper(0) {
+            $0.services.directory[SoormaMemory.self].service.searchable.maximumVectorBytes = VectorIndex.bytes(3) * 2
+        }
         for name in ["e", "f"] { #expect(world.learn(0, name, #","embedding":[1,2,3]"#).status == 200) }
         _ = world.query(0, "a")
         #expect(world.learn(0, "g", #","embedding":[1,2,3]"#).status == 507 && world.learn(0, "g").status == 200)
@@ -214,7 +216,10 @@ struct SoormaRecallTests {
         _ = world.log(0, "hello there")
         world.deliver()
         world.tamper(1) {
-            ($0.services.directory[SoormaMemory.self].service.searchable.queryBytes, $0.services.directory[SoormaMemory.self].service.searchable.turnBytes) = (
+            (
+                $0.services.directory[SoormaMemory.self].service.searchable.queryBytes,
+                $0.services.directory[SoormaMemory.self].service.searchable.turnBytes
+            ) = (
                 1_024, 2_048
             )
         }
@@ -300,7 +305,9 @@ struct SoormaRecallTests {
 
     @Test("Beyond the bound the oldest go, in the documents and in the index")
     mutating func dropped() {
-        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumInteractions = 5 }
+        world.tamper(0) {
+            $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumInteractions = 5
+        }
         _ = world.log(0, "word 0")
         #expect(world.recall(0, .searchInteractions(agent: "bot", "word", limit: 10)).list.count == 1)
         for n in 1..<8 { _ = world.log(0, "word \(n)") }
@@ -333,7 +340,9 @@ struct SoormaRecallTests {
         #expect(world.recall(0, .logInteraction, #"{"agent_id":"b","role":"tool","content":"a"}"#).status == 200)
         let long = String(repeating: "/", count: 1_000)
         #expect(world.log(0, "a", agent: long, as: long).status == 422)
-        world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumDocuments = 2 }
+        world.tamper(0) {
+            $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumDocuments = 2
+        }
         #expect(world.log(0, "a", agent: "b2").status == 200 && world.log(0, "a", agent: "b3").status == 507)
         #expect(world.log(0, "a", agent: "b2").status == 200)
     }

@@ -200,7 +200,8 @@ struct SoormaTaskContextTests {
         world.later()
         #expect(world.soorma(1, .taskContextOf(subTask: "o")).status == 404)
         #expect(world.soorma(1, .taskContextOf(subTask: "a"), of: other).object["tenantId"] as? String == "other")
-        #expect(world.soorma(1, .taskContextOf(subTask: "a")).object["tenantId"] as? String == Tenancy.defaultTenant.text)
+        #expect(
+            world.soorma(1, .taskContextOf(subTask: "a")).object["tenantId"] as? String == Tenancy.defaultTenant.text)
         world.rebuild(1)
         #expect(world.soorma(1, .taskContextOf(subTask: "b")).object["taskId"] as? String == "t/2")
         #expect(world.soorma(1, .taskContextOf(subTask: "é")).object["taskId"] as? String == "t")
@@ -219,17 +220,20 @@ struct SoormaTaskContextTests {
         "is refused with what to do",
         arguments: [
             (#"{"eventType":"e"}"#, 422, "taskId: required"),
-            (#"{"taskId":"","eventType":"e"}"#, 422, "taskId: must have 1 to"),
-            (#"{"taskId":7,"eventType":"e"}"#, 422, "taskId: expected a non-empty string, found the number 7"),
+            (#"{"taskId":"","eventType":"e"}"#, 422, "taskId: expected a string of 1 to"),
+            (#"{"taskId":7,"eventType":"e"}"#, 422, "taskId: expected a string of 1 to 1024 bytes, found the number 7"),
             (#"{"taskId":"t"}"#, 422, "eventType: required"),
             (#"{"taskId":"t","eventType":"e","data":[]}"#, 422, "data: expected an object, found an array"),
             (#"{"taskId":"t","eventType":"e","subTasks":"s"}"#, 422, "subTasks: expected an array"),
-            (#"{"taskId":"t","eventType":"e","subTasks":[1]}"#, 422, "subTasks: expected strings"),
-            (#"{"taskId":"t","eventType":"e","subTasks":[""]}"#, 422, "subTasks: expected strings of 1 to"),
+            (#"{"taskId":"t","eventType":"e","subTasks":[1]}"#, 422, "subTasks[0]: expected a string"),
+            (#"{"taskId":"t","eventType":"e","subTasks":[""]}"#, 422, "subTasks[0]: expected a string of 1 to"),
             (#"{"taskId":"t","eventType":"e","state":1}"#, 422, "state: expected an object"),
             (#"{"taskId":"t","eventType":"e","state":{"_sub_tasks":[]}}"#, 422, "state._sub_tasks: expected an object"),
-            (#"{"taskId":"t","eventType":"e","state":{"a":1,"a":2}}"#, 422, "stands twice"),
-            (#"{"taskId":"t","eventType":"e","state":{"_sub_tasks":{"":{}}}}"#, 422, "ids of sub-tasks have 1 to"),
+            (#"{"taskId":"t","eventType":"e","state":{"a":1,"a":2}}"#, 422, "state.a: appears twice"),
+            (
+                #"{"taskId":"t","eventType":"e","state":{"_sub_tasks":{"":{}}}}"#, 422,
+                "state._sub_tasks: expected keys of 1 to"
+            ),
             (#"{"taskId":"t","eventType":"e","planId":1}"#, 422, "planId: expected a string"),
             ("[]", 422, "must be one JSON object"), ("{", 422, "invalid JSON"),
         ])

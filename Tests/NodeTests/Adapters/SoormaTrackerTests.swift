@@ -219,7 +219,8 @@ struct SoormaTrackerTests {
         #expect(actions().first?["progress"] as? Double == 0.5 && states() == ["t1 task.progress running"])
         let event = world.ask(0, .get("/api/events/topic/task-events?limit=9")).list[0]
         #expect(event["source"] as? String == "pl" && event["plan_id"] as? String == "p")
-        #expect(event["correlation_id"] as? String == "p" && event["tenant_id"] as? String == Tenancy.defaultTenant.text)
+        #expect(
+            event["correlation_id"] as? String == "p" && event["tenant_id"] as? String == Tenancy.defaultTenant.text)
         for task in ["t1", "t2"] {
             world.pass(milliseconds: 1_000)
             _ = world.soorma(0, .progress(plan: "p"), report(task, "completed", "1.0"))

@@ -16,11 +16,22 @@ struct SoormaRequest: Sendable {
     // MARK: - Registry
 
     static let registerAgent = Self(.post, "/v1/agents")
-    static func agents(id: String?, name: String?, consumedEvent: String?, producedEvent: String?, includeExpired: Bool) -> Self { Self(.get, "/v1/agents", ["agent_id": id, "name": name, "consumed_event": consumedEvent, "produced_event": producedEvent, "include_expired": includeExpired]) }
+    static func agents(id: String?, name: String?, consumedEvent: String?, producedEvent: String?, includeExpired: Bool)
+        -> Self
+    {
+        Self(
+            .get, "/v1/agents",
+            [
+                "agent_id": id, "name": name, "consumed_event": consumedEvent, "produced_event": producedEvent,
+                "include_expired": includeExpired,
+            ])
+    }
     static func heartbeat(agent: String) -> Self { Self(.put, "/v1/agents/\(agent)/heartbeat") }
     static func removeAgent(_ agent: String) -> Self { Self(.delete, "/v1/agents/\(agent)") }
     static let registerEvent = Self(.post, "/v1/events")
-    static func events(name: String?, topic: String?) -> Self { Self(.get, "/v1/events", ["event_name": name, "topic": topic]) }
+    static func events(name: String?, topic: String?) -> Self {
+        Self(.get, "/v1/events", ["event_name": name, "topic": topic])
+    }
     static let registerSchema = Self(.post, "/v1/schemas")
     static func schemas(owner: String?) -> Self { Self(.get, "/v1/schemas", ["owner_agent_id": owner]) }
     static func schema(name: String) -> Self { Self(.get, "/v1/schemas/\(name)") }
@@ -37,9 +48,13 @@ struct SoormaRequest: Sendable {
     static func planContext(_ id: String) -> Self { Self(.get, "/v1/memory/plan-context/\(id)") }
     static func updatePlanContext(_ id: String) -> Self { Self(.put, "/v1/memory/plan-context/\(id)") }
     static func deletePlanContext(_ id: String) -> Self { Self(.delete, "/v1/memory/plan-context/\(id)") }
-    static func planContextOf(correlation: String) -> Self { Self(.get, "/v1/memory/plan-context/by-correlation/\(correlation)") }
+    static func planContextOf(correlation: String) -> Self {
+        Self(.get, "/v1/memory/plan-context/by-correlation/\(correlation)")
+    }
     static let createPlan = Self(.post, "/v1/memory/plans")
-    static func plans(status: String?, session: String?, limit: Int) -> Self { Self(.get, "/v1/memory/plans", ["status": status, "session_id": session, "limit": limit]) }
+    static func plans(status: String?, session: String?, limit: Int) -> Self {
+        Self(.get, "/v1/memory/plans", ["status": status, "session_id": session, "limit": limit])
+    }
     static func updatePlan(_ id: String) -> Self { Self(.put, "/v1/memory/plans/\(id)") }
     static func deletePlan(_ id: String) -> Self { Self(.delete, "/v1/memory/plans/\(id)") }
     static let createSession = Self(.post, "/v1/memory/sessions")
@@ -52,13 +67,21 @@ struct SoormaRequest: Sendable {
     // MARK: - Searches
 
     static let storeKnowledge = Self(.post, "/v1/memory/semantic")
-    static func queryKnowledge(_ words: String, limit: Int, includePublic: Bool) -> Self { Self(.post, "/v1/memory/semantic/query", ["query": words, "limit": limit, "include_public": includePublic]) }
+    static func queryKnowledge(_ words: String, limit: Int, includePublic: Bool) -> Self {
+        Self(.post, "/v1/memory/semantic/query", ["query": words, "limit": limit, "include_public": includePublic])
+    }
     static func deleteKnowledge(_ id: String) -> Self { Self(.delete, "/v1/memory/semantic/\(id)") }
     static let logInteraction = Self(.post, "/v1/memory/episodic")
-    static func recentInteractions(agent: String, limit: Int) -> Self { Self(.get, "/v1/memory/episodic/recent", ["agent_id": agent, "limit": limit]) }
-    static func searchInteractions(agent: String, _ words: String, limit: Int) -> Self { Self(.get, "/v1/memory/episodic/search", ["agent_id": agent, "q": words, "limit": limit]) }
+    static func recentInteractions(agent: String, limit: Int) -> Self {
+        Self(.get, "/v1/memory/episodic/recent", ["agent_id": agent, "limit": limit])
+    }
+    static func searchInteractions(agent: String, _ words: String, limit: Int) -> Self {
+        Self(.get, "/v1/memory/episodic/search", ["agent_id": agent, "q": words, "limit": limit])
+    }
     static let storeProcedure = Self(.post, "/v1/memory/procedural")
-    static func procedures(agent: String, _ words: String, limit: Int) -> Self { Self(.get, "/v1/memory/procedural/context", ["agent_id": agent, "q": words, "limit": limit]) }
+    static func procedures(agent: String, _ words: String, limit: Int) -> Self {
+        Self(.get, "/v1/memory/procedural/context", ["agent_id": agent, "q": words, "limit": limit])
+    }
     static func deleteProcedure(_ id: String) -> Self { Self(.delete, "/v1/memory/procedural/\(id)") }
 
     // MARK: - Tracker
@@ -68,7 +91,9 @@ struct SoormaRequest: Sendable {
     static func timeline(plan: String) -> Self { Self(.get, "/v1/tracker/plans/\(plan)/timeline") }
     static func subPlans(plan: String) -> Self { Self(.get, "/v1/tracker/plans/\(plan)/sub-plans") }
     static func sessionPlans(_ id: String) -> Self { Self(.get, "/v1/tracker/sessions/\(id)/plans") }
-    static func metrics(agent: String, period: String) -> Self { Self(.get, "/v1/tracker/metrics", ["agent_id": agent, "period": period]) }
+    static func metrics(agent: String, period: String) -> Self {
+        Self(.get, "/v1/tracker/metrics", ["agent_id": agent, "period": period])
+    }
     static func delegationGroup(_ id: String) -> Self { Self(.get, "/v1/tracker/delegation-groups/\(id)") }
     static let startPlan = Self(.post, "/v1/plans")
     static func progress(plan: String) -> Self { Self(.post, "/v1/plans/\(plan)/progress") }
