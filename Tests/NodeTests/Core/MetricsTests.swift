@@ -28,7 +28,8 @@ private let pagePath = "docs/reference/metrics.md"
 
 /// The rows of that page.
 private func documented() throws -> [Family] {
-    let root = URL(filePath: #filePath).appending(path: "../../../..").standardized
+    let root = URL(filePath: #filePath).absoluteURL.deletingLastPathComponent().deletingLastPathComponent()
+        .deletingLastPathComponent().deletingLastPathComponent()
     let text = try String(contentsOf: root.appending(path: pagePath), encoding: .utf8)
     return text.split(separator: "\n").filter { $0.hasPrefix("| `hypha_") }.map { row in
         let cells = row.split(separator: "|", omittingEmptySubsequences: false).map {

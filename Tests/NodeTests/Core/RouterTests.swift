@@ -123,7 +123,8 @@ struct RouterTests {
     @Test("Soorma's routes refuse with 422, and give the reason as `detail` too")
     func dialects() {
         var world = NodeWorld()
-        let tenant = world.ask(0, .make(.get, "/v1/agents", headers: ["X-Tenant-ID": String(repeating: "t", count: 257)]))
+        let tenant = world.ask(
+            0, .make(.get, "/v1/memory/plans", headers: ["X-Tenant-ID": String(repeating: "t", count: 257)]))
         #expect(tenant.status == 422 && tenant.object["detail"] != nil)
         let method = world.ask(0, .delete("/v1/schemas"))
         #expect(method.status == 405 && method.object["detail"] != nil)
@@ -139,9 +140,10 @@ struct UnknownInputTests {
         let unknown = problem(.get("/api/stream?topics=a"))
         #expect(unknown?.status == 400)
         #expect(
-            unknown?.message.hasPrefix("query parameter topics: unknown parameter; the known ones are scope, topic,") == true)
+            unknown?.problem.hasPrefix("query parameter topics: unknown parameter; the known ones are scope, topic,")
+                == true)
         #expect(
-            problem(.get("/api/cluster?x=1"))?.message == "query parameter x: unknown parameter; this route takes none")
+            problem(.get("/api/cluster?x=1"))?.problem == "query parameter x: unknown parameter; this route takes none")
         #expect(problem(.get("/api/events?limit=1&limit=2"))?.status == 400)
         #expect(problem(.post("/api/events?ack=1")) == nil, "all writes have it")
         #expect(problem(.get("/v1/events/stream?x=1"))?.message.contains("unknown") != true, "Soorma's own rules")
@@ -157,9 +159,9 @@ struct UnknownInputTests {
 
     @Test("A field of a body whose shape is closed")
     func fields() {
-        let unknown = problem(.post("/api/groups/g/ack"), #"{"id":"x","idd":1}"#)
-        #expect(unknown?.message == "idd: unknown field; the known ones are id, ids")
-        #expect(problem(.post("/api/groups/g/nack"), #"{"id":"x","delay_ms":1}"#) == nil)
+        let unknown = problem(.post("/api/groups/g/ack"), #"{"id":"\#(id(1))","idd":1}"#)
+        #expect(unknown?.problem == "idd: unknown field; the known ones are id, ids")
+        #expect(problem(.post("/api/groups/g/nack"), #"{"id":"\#(id(1))","delay_ms":1}"#) == nil)
         #expect(problem(.post("/api/tasks"), #"{"description":"x","mine":1}"#) == nil, "tasks keep what is added")
         #expect(problem(.post("/api/tasks/t/claim"), #"{"lease":1}"#)?.status == 400)
     }

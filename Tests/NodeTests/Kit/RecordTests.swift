@@ -31,21 +31,27 @@ struct RecordTests {
     @Test(
         "An error names the path of the field at fault",
         arguments: [
-            ("{}", "id: required, a string of 1 to 1024 bytes"), (#"{"id":null}"#, "id: required, a string of 1 to 1024 bytes"),
+            ("{}", "id: required, a string of 1 to 1024 bytes"),
+            (#"{"id":null}"#, "id: required, a string of 1 to 1024 bytes"),
             (#"{"id":7}"#, "id: expected a string of 1 to 1024 bytes, found the number 7"),
             (#"{"id":"a","id":"b"}"#, "id: appears twice; send it once"),
             (#"{"id":"a","tag":null}"#, "tag: unknown field; the known ones are id, tags, note, least, most, parts"),
             (#"{"id":"a","tags":["b",""]}"#, #"tags[1]: expected a string of 1 to 1024 bytes, found """#),
             (#"{"id":"a","tags":[1,2,3]}"#, "tags: expected an array of at most 2 values, found an array of 3 values"),
             (#"{"id":"a","least":11}"#, "least: is above most"),
-            (#"{"id":"a","parts":[{"most":1.5}]}"#, "parts[0].most: expected a whole number from 0 on, found the number 1.5"),
+            (
+                #"{"id":"a","parts":[{"most":1.5}]}"#,
+                "parts[0].most: expected a whole number from 0 on, found the number 1.5"
+            ),
             (#"{"id":"a","parts":[{},{"mots":1}]}"#, "parts[1].mots: unknown field; the known ones are least, most"),
         ])
     func errors(text: String, problem: String) {
         #expect(#expect(throws: NodeError.self) { try order(text) }?.problem == problem)
     }
 
-    @Test("A patch tells a missing field from null, also after it is written and read again", arguments: ["", #","note":null"#, #","note":"x""#])
+    @Test(
+        "A patch tells a missing field from null, also after it is written and read again",
+        arguments: ["", #","note":null"#, #","note":"x""#])
     func patches(note: String) throws {
         let read = try order(#"{"id":"a"\#(note)}"#)
         #expect(read.note == (note.isEmpty ? nil : note.contains("null") ? .some(nil) : "x"))

@@ -161,11 +161,13 @@ struct AccessTests {
     func roles() {
         var world = NodeWorld()
         #expect(
-            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic a","act agent {me}"]}"#).status == 201)
+            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic a","act agent {me}"]}"#).status
+                == 201)
         _ = create(&world, at: 0, #"{"subject":"ada","roles":["clerk"]}"#)
         #expect(ask(&world, 0, .postEvent, event("a", by: "ada")).status == 201)
         #expect(
-            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic b","act agent {me}"]}"#).status == 200)
+            world.ask(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic b","act agent {me}"]}"#).status
+                == 200)
         #expect(ask(&world, 0, .postEvent, event("a", by: "ada")).status == 403)
         #expect(ask(&world, 0, .postEvent, event("b", by: "ada")).status == 201)
         #expect(world.ask(0, .delete("/api/access/roles/clerk")).status == 204)

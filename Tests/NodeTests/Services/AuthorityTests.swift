@@ -53,7 +53,9 @@ struct AuthorityTests {
     func signers() {
         var world = NodeWorld(clocksAheadMs: [0])
         let claim = Claim(nil, .statement(.init(subject: "ada", roles: ["agent"], untilMs: 1 << 50, signers: ["k"])))
-        func status() -> UInt16? { world.give(.request(RequestID(1), .get("/api/access/me"), by: claim), [], to: 0)?.status }
+        func status() -> UInt16? {
+            world.give(.request(RequestID(1), .get("/api/access/me"), by: claim), [], to: 0)?.status
+        }
         #expect(status() == 401)
         world.give(.signers(.webTokens, ["k"]), [], to: 0)
         world.give(.sessionOpened(SessionID(5), by: claim), [], to: 0)

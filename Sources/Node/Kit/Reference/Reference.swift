@@ -125,7 +125,7 @@ extension Operation {
         var found: [String] = []
         if kind != .status { found += ["Hypha-Clock", "Hypha-Clock-Behind", "Hypha-Clock-Lost"] }
         if kind == .write { found += ["Hypha-Ack", "Hypha-Stamp"] }
-        if method == .get, case .array? = answer.schema { found.append("Hypha-Reachable") }
+        if traits.isList { found.append("Hypha-Reachable") }
         return found + headers
     }
 

@@ -14,14 +14,14 @@ extension Workflows {
     struct ByName: JSONRecord {
         var name: Name = ""
 
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName)]
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName, "Its name.")]
     }
 
     struct Define: JSONRecord {
         var name: Name = ""
         var definition = WorkflowDefinition()
 
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName), .inline(\.definition)]
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName, "The workflow's name."), .inline(\.definition)]
 
         mutating func validate() throws(NodeError) {
             guard definition.name ?? name == name else {
@@ -82,7 +82,7 @@ extension Workflows {
         var name: Name = ""
         var start = Start()
 
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName), .inline(\.start)]
+        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName, "The workflow's name."), .inline(\.start)]
     }
 
     struct Run: JSONRecord {

@@ -11,7 +11,8 @@ import Testing
 private typealias Operation = Kit.Operation
 
 /// The root of the repository.
-private let root = URL(filePath: #filePath).appending(path: "../../../../..").standardized
+private let root = URL(filePath: #filePath).absoluteURL.deletingLastPathComponent().deletingLastPathComponent()
+    .deletingLastPathComponent().deletingLastPathComponent().deletingLastPathComponent()
 
 extension Schema {
     /// The names of the schemas that it refers to.
@@ -101,6 +102,7 @@ struct ReferenceTests {
             // With a list, this header says how much of the cluster the node sees.
             let answer = try #require(operation.statuses.first { $0.code < 400 })
             #expect(traits.isList == operation.headers(of: answer).contains("Hypha-Reachable"), title)
+            if case .array? = answer.schema { #expect(traits.isList, title) }
         }
     }
 
