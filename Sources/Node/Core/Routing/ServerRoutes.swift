@@ -71,7 +71,8 @@ package enum ServerRoute: Sendable {
             about: """
                 Until it subscribes, a client gets `{"type":"event","data":…}` for every SEMP event. It may send `subscribe`, \
                 `unsubscribe`, `publish`, `request`, `ack`, `nack`, `send`, `take`, `identify` and `ping`.
-                """, tag: bus, statuses: [101: "The connection is a WebSocket now.", 426: "The request asks for no upgrade."],
+                """, tag: bus, traits: .stream,
+            statuses: [101: "The connection is a WebSocket now.", 426: "The request asks for no upgrade."],
             input: SocketQuery.self, output: NoContent.self)
         let ticket = Operation(
             .post, "/api/access/tickets", "Create a ticket for a stream",
