@@ -347,8 +347,8 @@ struct GroupTests {
     func conflicts() {
         var it = GroupWorld(nodes: 1)
         it.consume(1, at: 0, options: ",\"max_attempts\":3")
+        it.world.open(9, at: 0)
         func refused(_ text: String, because: String) {
-            it.world.open(9, at: 0)
             it.world.say(9, text, to: 0)
             it.work()
             #expect(it.said.last?.contains(because) == true, "\(it.said.last ?? "")")
