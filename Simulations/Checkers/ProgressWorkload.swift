@@ -72,7 +72,10 @@ final class ProgressWorkload: Workload {
 
         cluster.strike(fault)
         let body = #"{"agent_id":"\#(Self.name)"}"#
-        let requests = [(Request.post("/api/tasks/\(Self.name)/claim"), body), (.post("/api/chats/\(Self.name)/speaker/request"), body), (take, "")]
+        let requests = [
+            (Request.post("/api/tasks/\(Self.name)/claim"), body),
+            (.post("/api/chats/\(Self.name)/speaker/request"), body), (take, ""),
+        ]
         // One write fills the disk, so that the first request is not decided in the space that was left.
         cluster.send(.put("/api/context/\(Self.name)/fault"), #"{"value":1}"#, to: victim)
         for node in cluster.running where node !== victim {

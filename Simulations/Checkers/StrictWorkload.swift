@@ -51,14 +51,16 @@ final class StrictWorkload: Workload {
         guard !cut.cuts.isEmpty else { return }
         let body = #"{"agent_id":"\#(Self.name)"}"#
         for other in cluster.nodes where random.oneIn(2) {
-            cluster.send(.post("/api/tasks/\(Self.name)/claim"), body, to: other) { [self] (response) throws(Violation) in
+            cluster.send(.post("/api/tasks/\(Self.name)/claim"), body, to: other) {
+                [self] (response) throws(Violation) in
                 if response.isSuccess { try noteGrant(of: "task", response) }
             }
         }
         // A turn that began before the cut may still be running.
         guard cluster.now > cut.since + 2_000 * UInt64(Self.slotMs) else { return }
         awaitsTurn = true
-        cluster.send(.post("/api/chats/\(Self.name)/speaker/request"), body, to: node) { [self] (response) throws(Violation) in
+        cluster.send(.post("/api/chats/\(Self.name)/speaker/request"), body, to: node) {
+            [self] (response) throws(Violation) in
             guard response.json["granted"] == .bool(true), response.json["strict"] == .bool(true),
                 let token = response.json["token"]?.number, turnTokens.insert(token).inserted
             else { return }
@@ -122,9 +124,11 @@ extension Cluster {
     ) {
         introduce(name, at: node)
         let common = #""id":"\#(name)","created_by":"\#(name)""#
-        send(.post("/api/tasks"), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node)
+        send(
+            .post("/api/tasks"), #"{\#(common),"description":"d","strict":\#(isStrict),"lease_ms":86400000}"#, to: node)
         send(.post("/api/chats"), #"{\#(common),"chat_type":"group","participants":["\#(name)"]}"#, to: node)
-        send(.patch("/api/chats/\(name)/speaker"), #"{"slot_ms":\#(slotMs),"strict":\#(isStrict)}"#, to: node) { response in
+        send(.patch("/api/chats/\(name)/speaker"), #"{"slot_ms":\#(slotMs),"strict":\#(isStrict)}"#, to: node) {
+            response in
             if response.isSuccess { done(response.source) }
         }
     }

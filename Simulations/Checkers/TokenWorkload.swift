@@ -46,7 +46,10 @@ final class TokenWorkload: Workload {
         guard let token = random.pick(tokens.suffix(4)), !random.oneIn(12) else { return create(at: node) }
         switch random.below(20) {
         case 0, 1: reduce(token, to: .revoked, .delete("/api/access/tokens/\(token.id)"), at: node)
-        case 2: reduce(token, to: .restricted, .put("/api/access/roles/\(token.id)"), #"{"grants":["read topic news"]}"#, at: node)
+        case 2:
+            reduce(
+                token, to: .restricted, .put("/api/access/roles/\(token.id)"), #"{"grants":["read topic news"]}"#,
+                at: node)
         case 3: reduce(token, to: .restricted, .delete("/api/access/roles/\(token.id)"), at: node)
         default: for node in cluster.nodes where random.oneIn(2) { use(token, at: node) }
         }
@@ -56,7 +59,8 @@ final class TokenWorkload: Workload {
         let expiresMs = random.oneIn(2) ? cluster.wallMs + 3_000 + random.below(20_000) : nil
         let token = Token(id: "t\(tokens.count)", expiresMs: expiresMs)
         tokens.append(token)
-        cluster.send(.put("/api/access/roles/\(token.id)"), #"{"grants":["\#(Self.grant)"]}"#, by: node.operatorClaim, to: node)
+        cluster.send(
+            .put("/api/access/roles/\(token.id)"), #"{"grants":["\#(Self.grant)"]}"#, by: node.operatorClaim, to: node)
         let body =
             #"{"subject":"\#(token.id)","roles":["\#(token.id)"],"grants":["read cluster status"],"#
             + #""expires_at":\#(expiresMs?.description ?? "null")}"#
@@ -66,8 +70,7 @@ final class TokenWorkload: Workload {
         }
     }
 
-    private func reduce(_ token: Token, to rights: Rights, _ request: Request, _ body: String = "", at node: Node)
-    {
+    private func reduce(_ token: Token, to rights: Rights, _ request: Request, _ body: String = "", at node: Node) {
         token.requested = min(token.requested, rights)
         cluster.send(request, body, by: node.operatorClaim, to: node) { response in
             // With 201 the node did not know the role. That write, and those that follow only it, are concurrent with the

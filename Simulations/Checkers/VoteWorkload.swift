@@ -39,7 +39,9 @@ final class VoteWorkload: Workload {
         guard let agent = random.pick(Self.voters), let option = random.pick(Self.options) else { return }
         let isClosed = vote.results.contains { $0.history == [node.index, node.history] }
         vote.chosen[option, default: []].insert(agent)
-        cluster.send(.post("/api/votes/\(vote.id)/ballots"), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, to: node) {
+        cluster.send(
+            .post("/api/votes/\(vote.id)/ballots"), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, to: node
+        ) {
             (response) throws(Violation) in
             guard response.isSuccess else { return }
             if isClosed { throw Violation("a closed vote takes no ballots", "\(vote.id) at node \(node.index)") }

@@ -57,7 +57,7 @@ final class WorkflowWorkload: Workload {
 
     private func execute(_ id: String, at node: Node) {
         cluster.send(.put("/api/workflows/w"), workflow.definition(timeoutMs: 5_000), to: node)
-        cluster.send(.post("/api/workflows/w/execute"), #"{"id":"\#(id)"}"#, to: node) { [self] response in
+        cluster.send(.post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"\#(id)"}"#, to: node) { [self] response in
             if response.isSuccess { acknowledged.append((id, response.source)) }
         }
     }
@@ -65,7 +65,8 @@ final class WorkflowWorkload: Workload {
     private func askOrApprove() {
         guard random.oneIn(16), let node = cluster.anyNode(&random) else { return }
         if let id = unanswered.popLast() {
-            cluster.send(.post("/api/executions/\(id)/steps/s/answer"), #"{"approved":true}"#, to: node) { [self] response in
+            cluster.send(.post("/api/executions/\(id)/steps/s/answer"), #"{"approved":true}"#, to: node) {
+                [self] response in
                 if response.isSuccess { approved.append((id, response.source)) }
             }
         } else if asked < Self.approvals.count, random.oneIn(2) {
@@ -73,7 +74,8 @@ final class WorkflowWorkload: Workload {
             let id = Self.approvals[asked]
             (asked, unanswered) = (asked + 1, [id])
             if cluster.backdatesWrites(node) { backdated.insert(id) }
-            cluster.send(.post("/api/executions"), #"{"id":"\#(id)","name":"w","steps":[\#(step)]}"#, to: node)
+            cluster.send(
+                .post("/api/executions?wait_ms=0"), #"{"id":"\#(id)","name":"w","steps":[\#(step)]}"#, to: node)
         }
     }
 
@@ -124,7 +126,9 @@ final class WorkflowWorkload: Workload {
         }
         for (id, source) in acknowledged where cluster.survives(source) {
             let mayBeGone = cluster.hasSkippedAWeek && source.at < cluster.jumped.at
-            try cluster.everywhere("an execution completes with the results of its steps", .get("/api/executions/\(id)")) {
+            try cluster.everywhere(
+                "an execution completes with the results of its steps", .get("/api/executions/\(id)")
+            ) {
                 workflow.isCompleted($1) || $0 == 404 && mayBeGone
             }
         }

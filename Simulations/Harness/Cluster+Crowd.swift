@@ -367,13 +367,13 @@ extension Cluster {
 extension Request {
     /// The request that asks for a write to the graph.
     static func graph(_ write: GraphWrite) -> Request {
-            switch write.what {
-            case .node: .post("/api/nodes")
-            case .retype(let id), .note(let id), .unnote(let id): .patch("/api/nodes/\(id)")
-            case .remove(let id): .delete("/api/nodes/\(id)")
-            case .edge(let from, _): .post("/api/nodes/\(from)/edges")
-            case .cut(let from, let edge): .delete("/api/nodes/\(from)/edges/\(edge.to)", query: ["type": edge.type])
-            }
+        switch write.what {
+        case .node: .post("/api/nodes")
+        case .retype(let id), .note(let id), .unnote(let id): .patch("/api/nodes/\(id)")
+        case .remove(let id): .delete("/api/nodes/\(id)")
+        case .edge(let from, _): .post("/api/nodes/\(from)/edges")
+        case .cut(let from, let edge): .delete("/api/nodes/\(from)/edges/\(edge.to)", query: ["type": edge.type])
+        }
     }
 }
 

@@ -44,7 +44,9 @@ extension Cluster {
         let random = (0..<36).map { _ in UInt8(truncatingIfNeeded: faults.next()) }
         feed(
             node,
-            .request(RequestID(1 << 42), .post("/api/cluster/keys", query: ["evict": name]).attaching(KeyMaterial(random)), by: node.operatorClaim)
+            .request(
+                RequestID(1 << 42), .post("/api/cluster/keys", query: ["evict": name]).attaching(KeyMaterial(random)),
+                by: node.operatorClaim)
         )
     }
 

@@ -134,7 +134,8 @@ extension Cluster {
         // As in a real turn of the loop, plain posts are collected, and come last in one burst.
         var (posts, bodies) = ([NodeCore.BurstItem](), [UInt8]())
         for (input, bytes) in backlog {
-            guard case .request(let id, let request, Claim.local, nil, .local) = input, request === Request.postEvent else {
+            guard case .request(let id, let request, Claim.local, nil, .local) = input, request === Request.postEvent
+            else {
                 feed(node, input, bytes)
                 continue
             }

@@ -40,7 +40,8 @@ extension Cluster {
     /// Opens an event stream as a client of the Soorma agent `digger`.
     func openSoormaClient(at index: Int) -> Worker {
         let (worker, id) = addScriptedSession(at: index, firstID: Session.streams)
-        let request = Request.get("/v1/events/stream?topics=action-requests&agent_id=digger-\(worker.number)&agent_name=digger")
+        let request = Request.get(
+            "/v1/events/stream?topics=action-requests&agent_id=digger-\(worker.number)&agent_name=digger")
         feed(nodes[index], .request(RequestID(id.rawValue), request, by: .local))
         return worker
     }

@@ -68,7 +68,8 @@ extension Cluster {
         node.sessions.append(session)
         worker.connected(session, at: now)
         if isStream {
-            let request = Request.get("/v1/events/stream?topics=action-requests&agent_id=digger-\(number)&agent_name=digger")
+            let request = Request.get(
+                "/v1/events/stream?topics=action-requests&agent_id=digger-\(number)&agent_name=digger")
             return feed(node, .request(RequestID(id.rawValue), request, by: .local))
         }
         feed(node, .sessionOpened(id, by: .local))

@@ -14,7 +14,8 @@ struct ClonedResults: Scenario {
         let workflow = SumWorkflow(&cluster.faults)
         func claim() throws(Violation) -> [SumWorkflow.Work] {
             var claimed: [SumWorkflow.Work] = []
-            cluster.send(.post("/api/tasks/claim"), SumWorkflow.claim, to: cluster.nodes[0]) { (response) throws(Violation) in
+            cluster.send(.post("/api/tasks/claim"), SumWorkflow.claim, to: cluster.nodes[0]) {
+                (response) throws(Violation) in
                 for task in response.json.array ?? [] { claimed.append(try SumWorkflow.Work(task)) }
             }
             try cluster.run(milliseconds: 1_000)
@@ -27,7 +28,7 @@ struct ClonedResults: Scenario {
         }
         try cluster.startTogether()
         cluster.send(.put("/api/workflows/w"), workflow.definition(timeoutMs: 600_000), to: cluster.nodes[0])
-        cluster.send(.post("/api/workflows/w/execute"), #"{"id":"run0"}"#, to: cluster.nodes[0])
+        cluster.send(.post("/api/workflows/w/execute?wait_ms=0"), #"{"id":"run0"}"#, to: cluster.nodes[0])
         try cluster.run(milliseconds: 1_000)
         let first = try claim()
         cluster.cut(Cut.between([0, 1], [2]))

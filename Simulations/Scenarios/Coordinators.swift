@@ -112,7 +112,7 @@ struct StrictAtTheCut: Scenario {
             cluster.send(.put("/api/chats/\(name)/members/other"), #"{"agent_id":"\#(name)"}"#, to: first)
             let step = #"{"id":"\#(name)","agent":"worker","strict":true,"timeout_ms":900000}"#
             cluster.send(
-                .post("/api/executions"), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
+                .post("/api/executions?wait_ms=0"), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
             cluster.send(.post("/api/tasks/\("warm-\(round)")/claim"), #"{"agent_id":"other"}"#, to: first)
             try cluster.run(milliseconds: 2_000)
 
@@ -151,7 +151,8 @@ struct StrictAtTheCut: Scenario {
             cluster.send(.post("/api/tasks/\(name)/claim"), body, to: node) { [self] (response) throws(Violation) in
                 if response.isSuccess { try note("task", agent) }
             }
-            cluster.send(.post("/api/chats/\(name)/speaker/request"), body, to: node) { [self] (response) throws(Violation) in
+            cluster.send(.post("/api/chats/\(name)/speaker/request"), body, to: node) {
+                [self] (response) throws(Violation) in
                 if response.json["granted"] == .bool(true) { try note("turn", agent) }
             }
             // This agent has not introduced itself, so it gets no posted tasks.

@@ -115,7 +115,8 @@ struct ClonedReward: Scenario {
         try cluster.run(milliseconds: 60_000)
         for node in 0..<2 {
             let agent = SocialAct.name(node + 1)
-            cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: cluster.nodes[node]) { response in
+            cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: cluster.nodes[node]) {
+                response in
                 let body = #"{"agent_id":"\#(agent)","token":\#(Int(response.json["token"]?.number ?? 0)),"result":1}"#
                 cluster.send(.post("/api/tasks/\(task)/complete"), body, to: cluster.nodes[node])
             }

@@ -35,7 +35,7 @@ struct ExecutionsInWeather: Scenario {
             if begun.count < Crowd.executions.count, roll(4) == 0, let node = try somebody(cluster, roll) {
                 let id = Crowd.executions[begun.count]
                 let (status, _) = try cluster.answer(
-                    .post("/api/workflows/w/execute"), Array(#"{"id":"\#(id)"}"#.utf8), at: node)
+                    .post("/api/workflows/w/execute?wait_ms=0"), Array(#"{"id":"\#(id)"}"#.utf8), at: node)
                 if status < 300 { begun.append(id) }
             }
             try work(cluster, &held, roll)
@@ -48,7 +48,8 @@ struct ExecutionsInWeather: Scenario {
             var rounds = 0
             while try cluster.answer(.get("/api/executions/\(id)"), at: 0).1["status"]?.text == "running" {
                 guard rounds < 200 else {
-                    throw Violation("each execution ends", "\(try cluster.answer(.get("/api/executions/\(id)"), at: 0).1)")
+                    throw Violation(
+                        "each execution ends", "\(try cluster.answer(.get("/api/executions/\(id)"), at: 0).1)")
                 }
                 rounds += 1
                 try work(cluster, &held, roll)

@@ -29,7 +29,7 @@ struct FinishedWhileOff: Scenario {
         try cluster.submit(
             .put("/api/workflows/pay-later"),
             #"{"steps":[{"id":"s","wait":{"for_ms":3600000}},{"id":"t","workflow":"pay","dependsOn":["s"]}]}"#)
-        try cluster.submit(.post("/api/workflows/pay-later/execute"), "{}")
+        try cluster.submit(.post("/api/workflows/pay-later/execute?wait_ms=0"), "{}")
         try cluster.submit(.put("/api/schedules/pay"), #"{"workflow":"pay","every_ms":\#(300 * dayMs)}"#)
         try cluster.run(milliseconds: 3_000)
         cluster.crash(2)

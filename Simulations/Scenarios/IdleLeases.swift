@@ -142,7 +142,8 @@ struct PassedTurn: Scenario {
         try cluster.run(milliseconds: 35_000)
         try cluster.becomeOne()
         for chat in chats {
-            try cluster.everywhere("a granted turn survives the heal", .get("/api/chats/\(chat)/speaker")) { _, speaker in
+            try cluster.everywhere("a granted turn survives the heal", .get("/api/chats/\(chat)/speaker")) {
+                _, speaker in
                 speaker["current_speaker"] == .string(SocialAct.name(2))
             }
         }
@@ -195,7 +196,9 @@ struct StrandedProposal: Scenario {
         cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
         var successor: Int?
         for node in 1...2 {
-            cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]) {
+            cluster.send(
+                .post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(SocialAct.name(agent))"}"#, to: cluster.nodes[node]
+            ) {
                 if "\($0.json)".split(separator: " ").contains("stored") { successor = node }
             }
         }

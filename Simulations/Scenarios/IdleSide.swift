@@ -45,7 +45,7 @@ extension Cluster {
 
     fileprivate func execute(_ id: String, _ steps: String...) throws(Violation) {
         let body = #"{"id":"\#(id)","name":"\#(Crowd.idleWorkflow)","steps":[\#(steps.joined(separator: ","))]}"#
-        try perform(.post("/api/executions"), body)
+        try perform(.post("/api/executions?wait_ms=0"), body)
     }
 
     fileprivate func postPayment(at node: Int) throws(Violation) {
@@ -93,7 +93,9 @@ extension Cluster {
 
     fileprivate func expectStatus(_ status: String, of ids: String...) throws(Violation) {
         for id in ids {
-            try everywhere("execution \(id) is \(status)", .get("/api/executions/\(id)")) { $1["status"]?.text == status }
+            try everywhere("execution \(id) is \(status)", .get("/api/executions/\(id)")) {
+                $1["status"]?.text == status
+            }
         }
     }
 }
@@ -251,11 +253,13 @@ struct IdleSideVote: IdleSide {
 
     func play(_ cluster: Cluster) throws(Violation) {
         func cast(_ option: String, by agent: String, at node: Int) throws(Violation) {
-            try cluster.perform(.post("/api/votes/v/ballots"), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, at: node)
+            try cluster.perform(
+                .post("/api/votes/v/ballots"), #"{"agent_id":"\#(agent)","option":"\#(option)"}"#, at: node)
         }
         for agent in ["ada", "bob"] { cluster.introduce(agent, at: cluster.nodes[0]) }
         try cluster.run(milliseconds: 1_000)
-        try cluster.perform(.post("/api/votes"), #"{"id":"v","question":"?","options":["yes","no"],"closes_in_ms":90000}"#)
+        try cluster.perform(
+            .post("/api/votes"), #"{"id":"v","question":"?","options":["yes","no"],"closes_in_ms":90000}"#)
         try cast("yes", by: "ada", at: 0)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
@@ -282,7 +286,8 @@ struct StrandedStep: IdleSide {
         try cluster.run(milliseconds: 30_000)
         cluster.cut(Cut.between([0], [1, 2]) + Cut.between([1], [2]))
         for node in 1...2 {
-            cluster.send(.post("/api/tasks/claim"), #"{"agent_id":"x","wait_ms":1000}"#, to: cluster.nodes[node]) { _ in }
+            cluster.send(.post("/api/tasks/claim"), #"{"agent_id":"x","wait_ms":1000}"#, to: cluster.nodes[node]) { _ in
+            }
         }
         try cluster.run(milliseconds: 30_000)
         func hasProposal(_ node: Int) throws(Violation) -> Bool {

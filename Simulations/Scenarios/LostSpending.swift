@@ -19,7 +19,9 @@ struct LostSpending: Scenario {
             var before: Int
             repeat {
                 before = spent
-                cluster.send(.post("/api/budgets/ada/reserve"), #"{"model":"m","promptTokens":10}"#, to: cluster.nodes[node]) {
+                cluster.send(
+                    .post("/api/budgets/ada/reserve"), #"{"model":"m","promptTokens":10}"#, to: cluster.nodes[node]
+                ) {
                     if $0.json["id"] != nil { spent += 10 }
                 }
                 try cluster.run(milliseconds: 2_000)

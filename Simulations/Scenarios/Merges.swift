@@ -69,7 +69,8 @@ struct MergedDocuments: Scenario {
         }
         func expectGraph(_ guarantee: String) throws(Violation) {
             for (id, isThere) in exists.sorted(by: { $0.key < $1.key }) {
-                try cluster.everywhere(guarantee, .get("/api/nodes/\(id)")) { status, _ in status == (isThere ? 200 : 404)
+                try cluster.everywhere(guarantee, .get("/api/nodes/\(id)")) { status, _ in
+                    status == (isThere ? 200 : 404)
                 }
             }
         }
@@ -228,7 +229,8 @@ struct MergedHistory: Scenario {
         let held = cluster.publishJob(at: 0)
         try cluster.run(milliseconds: 100)
         try cluster.startTogether()
-        try cluster.everywhere("a merge brings the held events", .get("/api/events/\(held)")) { status, _ in status == 200
+        try cluster.everywhere("a merge brings the held events", .get("/api/events/\(held)")) { status, _ in
+            status == 200
         }
         try cluster.expect(
             200..<201, "a repeated id is recognised after a merge", .postEvent, cluster.ledger[dropped].body, at: 1)

@@ -33,15 +33,17 @@ struct RetiredAndChatting: Scenario {
         func find(_ id: String, _ list: JSON) -> JSON? { list.array?.first { $0["id"]?.text == id } }
         for reader in [nil, SocialAct.name(0)] {
             try cluster.everywhere(
-                "what was said after a removal is kept and tagged", messages, by: Claim(reader.map { Name($0) }, .loopback)
+                "what was said after a removal is kept and tagged", messages,
+                by: Claim(reader.map { Name($0) }, .loopback)
             ) {
                 _, list in
                 find(after, list)?["after_removal"] == .bool(true)
                     && find(before, list).map { $0["after_removal"] != .bool(true) } ?? false
             }
         }
-        try cluster.everywhere("and hidden from whoever is no admin", messages, by: Claim(Name(SocialAct.name(2)), .loopback))
-        {
+        try cluster.everywhere(
+            "and hidden from whoever is no admin", messages, by: Claim(Name(SocialAct.name(2)), .loopback)
+        ) {
             status, list in
             status == 200 && find(after, list) == nil && find(before, list) != nil
         }

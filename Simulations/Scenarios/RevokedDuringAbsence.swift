@@ -31,7 +31,9 @@ struct RevokedDuringAbsence: Scenario {
         try cluster.run(milliseconds: 60_000)
         cluster.heal()
         try cluster.becomesWhole(trustMs: 60_000, eventsMs: 30_000)
-        try cluster.everywhere("a revoked token stays revoked", .get("/api/access/me"), by: claim) { status, _ in status == 401 }
+        try cluster.everywhere("a revoked token stays revoked", .get("/api/access/me"), by: claim) { status, _ in
+            status == 401
+        }
     }
 }
 
@@ -57,8 +59,10 @@ struct RevokedWhileOff: Scenario {
         cluster.jump(milliseconds: 10 * 86_400_000)
         cluster.start(1)
         try cluster.eventually("a revoked token stays revoked", withinMs: 60_000) { (cluster) throws(Violation) in
-            let status = try cluster.answer(.get("/api/access/me"), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1)
-                .0
+            let status = try cluster.answer(
+                .get("/api/access/me"), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1
+            )
+            .0
             guard status != 200 else { throw Violation(Self.promise, "200 at node 1") }
             return status == 401 ? nil : "\(status)"
         }

@@ -24,7 +24,8 @@ struct RosterChanges: Scenario {
             try cluster.run(milliseconds: 1_000)
             let claim = Array(#"{"agent_id":"agent-1"}"#.utf8)
             try cluster.expect(
-                hasMajority ? 200..<201 : 503..<504, guarantee, .post("/api/tasks/\("t\(count)")/claim"), claim, at: node)
+                hasMajority ? 200..<201 : 503..<504, guarantee, .post("/api/tasks/\("t\(count)")/claim"), claim,
+                at: node)
         }
         try cluster.found()
         try cluster.run(milliseconds: 20_000)

@@ -103,6 +103,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .turnEnded: engine.endTurn(&reaction)
         case .disk(let result):
             engine.receive(result, &reaction)
+            services.schedule(&engine)
             engine.finish(services.wake, &reaction)
         case .request(let id, let request, let claim, _, _) where request.isAboutNode:
             // How the node is does not depend on what it has written, and a stuck disk must not hide it. Nothing else happens:
@@ -189,6 +190,7 @@ package struct NodeCore: ~Copyable, Sendable {
         engine.noteStall(now: reaction.now)
         engine.meter.begin(allowing: Meter.stepsPerUnit)
         if !postponesClients || !postponed.keep(input, bytes) { dispatch(input, bytes, &reaction) }
+        services.dispatcher.isPaused = !postponed.isEmpty
         if background.turn != reaction.now { background = (reaction.now, 0) }
         let before = engine.meter.total
         defer { background.steps += engine.meter.total - before }
@@ -200,7 +202,10 @@ package struct NodeCore: ~Copyable, Sendable {
         services.schedule(&engine)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
         follow(&reaction)
-        if !postponed.isEmpty { resumeClients(&reaction) }
+        if !postponed.isEmpty {
+            resumeClients(&reaction)
+            services.dispatcher.isPaused = !postponed.isEmpty
+        }
         if !earlyLists.isEmpty, !engine.postponesClients { answerEarlyLists(&reaction) }
         if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
         engine.advanceSessions(&reaction)

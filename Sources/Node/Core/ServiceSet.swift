@@ -30,7 +30,8 @@ struct ServiceSet: Sendable {
     /// See `Reconciler.backlog`.
     func backlog(for request: Request) -> Int? {
         guard case .service(_, let owner)? = request.endpoint?.target else { return nil }
-        return hosts.first { $0.type == owner }?.backlog
+        let source = request.endpoint?.operation.listSource.map { ObjectIdentifier($0) } ?? owner
+        return hosts.first { $0.type == source }?.backlog
     }
 
     // MARK: - Requests

@@ -125,7 +125,8 @@ public struct HTTPHead: Sendable {
         let prefix = Array(name.lowercased().utf8) + [UInt8(ascii: ":")]
         guard nameLengths & Self.lengthBit(prefix.count - 1) != 0 else { return nil }
         let found = bytes.extracting(lines.range).withUnsafeBytes { text in
-            text.split { $0 == 10 || $0 == 13 }.filter { $0.starts(with: prefix) { $0 | 0x20 == $1 | 0x20 } }.map { line in
+            text.split { $0 == 10 || $0 == 13 }.filter { $0.starts(with: prefix) { $0 | 0x20 == $1 | 0x20 } }.map {
+                line in
                 var value = line.dropFirst(prefix.count).drop { $0 == 32 || $0 == 9 }
                 while value.last == 32 || value.last == 9 { value.removeLast() }
                 return String(decoding: value, as: UTF8.self)

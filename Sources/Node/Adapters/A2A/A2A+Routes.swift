@@ -19,7 +19,9 @@ extension A2A {
 
     private struct Cards: JSONView {
         let agents: [Card]
-        static let fields: [JSONField<Self>] = [.computed("agents", \.agents, .record, "The cluster's card is the first.")]
+        static let fields: [JSONField<Self>] = [
+            .computed("agents", \.agents, .record, "The cluster's card is the first.")
+        ]
     }
 
     package static let exchanges = [

@@ -24,7 +24,9 @@ extension A2A {
         private var dialect: Dialect { Dialect(isOld: request.method.contains("/")) }
 
         // The transport of the SDKs reads errors only from answers that went well.
-        func refuse(_ code: Int, _ message: String) -> ExchangeStep { .end(RemoteCall.error(request.id, code, message)) }
+        func refuse(_ code: Int, _ message: String) -> ExchangeStep {
+            .end(RemoteCall.error(request.id, code, message))
+        }
 
         private func refuse(_ answer: APIResponse) -> ExchangeStep {
             switch answer.status {
@@ -87,7 +89,9 @@ extension A2A {
         }
 
         /// Finds a task of this endpoint's agent. One that another node has just made may come in a moment.
-        private func find(_ id: String, isLast: Bool = false, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
+        private func find(_ id: String, isLast: Bool = false, then: @escaping @Sendable (APIResponse) -> ExchangeStep)
+            -> ExchangeStep
+        {
             guard !id.isEmpty else { return refuse(-32_602, "params.id: required, the id of a task") }
             return .events(ofTask: id) { answer in
                 if answer.isGood { return then(answer) }
@@ -185,7 +189,8 @@ extension A2A {
             return .send(first) { follow(task["id"]?.string ?? "", cursor, state, said: Self.output(answer)) }
         }
 
-        private func follow(_ id: String, _ cursor: String?, _ state: Dialect.State, said: [JSONValue]) -> ExchangeStep {
+        private func follow(_ id: String, _ cursor: String?, _ state: Dialect.State, said: [JSONValue]) -> ExchangeStep
+        {
             .events(ofTask: id, after: cursor, waitMs: 60_000) { answer in
                 guard answer.isGood else { return refuse(answer) }
                 let task = answer.body["task"] ?? .null
@@ -207,7 +212,8 @@ extension A2A {
             }
         }
 
-        private func send(_ messages: ArraySlice<JSONValue>, isLast: Bool, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep
+        private func send(_ messages: ArraySlice<JSONValue>, isLast: Bool, then: @escaping @Sendable () -> ExchangeStep)
+            -> ExchangeStep
         {
             guard let first = messages.first else { return then() }
             if isLast, messages.count == 1 { return .end(first) }

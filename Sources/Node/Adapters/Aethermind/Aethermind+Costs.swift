@@ -14,7 +14,7 @@ extension Aethermind {
             tag: logTag, needs: [.read(.task)]
         ) { (_, query: CostQuery, tx) -> Response<[CallCost]> in
             .ok(try tx.with(Workflows.self) { try costs(query, &$0, $1) })
-        },
+        }.with { $0.listSource = Workflows.self },
         Route(
             .post, "/api/costs", "Count a model call",
             about: "For gateways: it needs `write cluster gateway`. A request with an `id` can be repeated.",

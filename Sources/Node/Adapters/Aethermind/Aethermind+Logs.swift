@@ -9,7 +9,7 @@ extension Aethermind {
         Route(.get, "/api/traces", "List the newest executions as trees", tag: logTag, needs: [.read(.task)]) {
             (_, page: TracePage, tx) -> Response<[TraceTree]> in
             try tx.with(Workflows.self) { try $0.traces(limit: min(1_000, page.limit), $1) }
-        },
+        }.with { $0.listSource = Workflows.self },
         // It needs no grant, because a trace may consist of events, which are checked one by one.
         Route(
             .get, "/api/traces/{trace_id...}", "Get a trace as a tree",

@@ -31,10 +31,13 @@ package struct MCP: Service {
         ExchangeRoute(
             RemoteCall.operation(
                 "/mcp", "The Model Context Protocol",
-                about: "For clients of all revisions up to 2026-07-28, without sessions: each request may go to another node.",
+                about:
+                    "For clients of all revisions up to 2026-07-28, without sessions: each request may go to another node.",
                 tag: tag, input: NoInput.self), headers: headers
         ) { call, _ in begin(call, version: call.version) },
-        ExchangeRoute(Operation(.delete, "/mcp", "End a session, which nothing depends on", tag: tag, output: NoContent.self)) {
+        ExchangeRoute(
+            Operation(.delete, "/mcp", "End a session, which nothing depends on", tag: tag, output: NoContent.self)
+        ) {
             _, _ in Exchange(nil, .end(nil, status: 204))
         },
     ]
@@ -201,7 +204,8 @@ extension MCP {
                 "instructions": .string(MCP.instructions),
             ])
             return .end(
-                ExchangeStep.Ending(body: body, session: issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil))
+                ExchangeStep.Ending(
+                    body: body, session: issuesSession ? "agent-" + Base64URL.encode(Array(agent.utf8)) : nil))
         }
 
         /// Tells the client how far a long call has come. Clients wait longer then.

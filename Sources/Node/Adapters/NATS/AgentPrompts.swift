@@ -69,7 +69,9 @@ enum AgentPrompts {
     // MARK: - Prompts
 
     /// The text of a prompt, which comes as JSON or as it is.
-    static func prompt(_ request: NATSAdapter.Request) -> String { request.value["prompt"]?.string ?? request.value.plain }
+    static func prompt(_ request: NATSAdapter.Request) -> String {
+        request.value["prompt"]?.string ?? request.value.plain
+    }
 
     /// Lets an agent do what a prompt says, and sends what it says in pieces. An empty message ends the answer.
     static func ask(_ request: NATSAdapter.Request, _ segment: String, by caller: String) -> ExchangeStep {
@@ -131,7 +133,9 @@ enum AgentPrompts {
         }
     }
 
-    private static func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep) -> ExchangeStep {
+    private static func send(_ messages: ArraySlice<JSONValue>, then: @escaping @Sendable () -> ExchangeStep)
+        -> ExchangeStep
+    {
         guard let first = messages.first else { return then() }
         return .send(first) { send(messages.dropFirst(), then: then) }
     }

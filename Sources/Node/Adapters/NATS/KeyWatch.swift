@@ -55,7 +55,9 @@ struct KeyWatch {
         }
     }
 
-    private func keys(_ found: [String] = [], after: String? = nil, then: @escaping @Sendable ([String]) -> ExchangeStep)
+    private func keys(
+        _ found: [String] = [], after: String? = nil, then: @escaping @Sendable ([String]) -> ExchangeStep
+    )
         -> ExchangeStep
     {
         .ask(.get(URLText("/api/context/\(bucket)?values=false&limit=1000").adding("after", after))) { answer in

@@ -57,7 +57,9 @@ enum NATSWorker {
         return Exchange(words[0], isInOrder: true, take(request, from: words[0], for: words[1], token))
     }
 
-    private static func take(_ request: NATSAdapter.Request, from agent: String, for id: String, _ token: Int) -> ExchangeStep {
+    private static func take(_ request: NATSAdapter.Request, from agent: String, for id: String, _ token: Int)
+        -> ExchangeStep
+    {
         @Sendable func report(_ verb: String, _ members: KeyValuePairs<String, JSONValue?>) -> APIRequest {
             let all = members.compactMap { key, value in value.map { (key: key, value: $0) } }
             return .post(

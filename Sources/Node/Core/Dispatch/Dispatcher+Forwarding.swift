@@ -15,7 +15,13 @@ extension Dispatcher {
     ) throws(NodeError) {
         // The coordinator cannot know whether the request adds data or ends something.
         try engine.checkRoom()
-        guard forwarded.hasRoom(for: body.byteCount) else {
+        let attachment = coordinator.attachment?.encoded() ?? []
+        guard attachment.count <= ForwardFrame.maximumBodyBytes else {
+            throw NodeError(
+                status: 413, message: "the data for \(coordinator.subject) is too large to pass to its coordinator")
+        }
+        let inputBytes = 12 * Meter.steps(toParse: body)
+        guard forwarded.hasRoom(for: body.byteCount + inputBytes + attachment.count, label: job.label) else {
             counters.forwardsRefused += 1
             throw .unavailable(
                 "\(forwarded.count) requests wait for other nodes to decide here already; retry later or at another node"
@@ -24,9 +30,10 @@ extension Dispatcher {
         counters.forwards += 1
         let number = forwarded.newNumber(random: engine.dice.next())
         forwarded[number] = ForwardedRequests.Entry(
-            job: job, body: body.array, coordinator: coordinator, read: coordinator.after ?? engine.cluster.log.vector,
+            job: job, body: body.array, attachment: attachment, coordinator: coordinator,
+            read: coordinator.after ?? engine.cluster.log.vector,
             deadline: reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs),
-            answer: decided.map { ($0, engine.lastOwnEntry) }, nextAttempt: reaction.now)
+            answer: decided.map { ($0, engine.lastOwnEntry) }, nextAttempt: reaction.now, inputBytes: inputBytes)
         if decided == nil { attempt(number, &engine, &reaction) } else { decidedAt = reaction.now }
     }
 
@@ -43,7 +50,7 @@ extension Dispatcher {
                 }
             let request = ForwardFrame.Forwarded(
                 key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
-                attachment: (entry.job.call.attachment as? JSONValue)?.encoded() ?? [], read: entry.read)
+                attachment: entry.attachment, read: entry.read)
             return send(.request(number, request), to: entry.coordinator.node, &engine, &reaction)
         }
         guard engine.canDecide, !(entry.coordinator.isStrict && engine.awaitsLease(at: reaction.now)) else { return }
@@ -67,11 +74,18 @@ extension Dispatcher {
         defer { decidedAt = nil }
         for number in forwarded.due(reaction.now) {
             guard let entry = forwarded[number], reaction.now < entry.deadline else { continue }
-            engine.work(for: engine.caller(of: entry.job.call.client), &reaction) { engine, reaction in
-                // If the thing is gone or needs no coordinator any more, this node's handler says so.
-                let found = try? locate(entry.job, &engine, &reaction)
-                forwarded[number]?.coordinator = found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
-                attempt(number, &engine, &reaction)
+            resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
+                do throws(NodeError) {
+                    // If the request needs no coordinator any more, this node runs the handler.
+                    let found = try dispatcher.locate(entry.job, &engine, &reaction)
+                    dispatcher.forwarded[number]?.coordinator =
+                        found ?? Coordinator(engine.replica, of: entry.coordinator.subject)
+                } catch {
+                    dispatcher.withdraw(number, &engine, &reaction)
+                    throw error
+                }
+                dispatcher.attempt(number, &engine, &reaction)
+                return nil
             }
         }
         for number in forwarded.answered.sorted() { conclude(number, &engine, &reaction) }
@@ -113,7 +127,13 @@ extension Dispatcher {
                 dispatcher.withdraw(number, &engine, &reaction)
                 throw error
             }
-            guard let outcome else { return nil }
+            guard var outcome else { return nil }
+            if case .wait(var wait) = outcome {
+                // The request has missed wake-ups while it was forwarded, so it runs once more, after a growing pause.
+                let pauseMs = min(max(reaction.now.milliseconds(since: job.call.startedAt) / 4, 20), 1_000)
+                wait.retryAt = reaction.now.advanced(milliseconds: pauseMs)
+                outcome = .wait(wait)
+            }
             guard case .reply(var head, let json) = outcome else {
                 dispatcher.withdraw(number, &engine, &reaction)
                 return try dispatcher.settle(outcome, job, body.span.bytes, &engine, &reaction)

@@ -31,6 +31,11 @@ struct Dispatcher: Sendable {
     /// the meter is exhausted, because thousands may wait for one large response.
     private var lastTurn: Instant?
     private var resumeAt: Instant?
+    /// Set while the inputs of clients are postponed. One of them may say that a waiting client has left.
+    var isPaused = false
+
+    /// The least work of running a parked request again, in steps of the `Meter`.
+    private static let stepsPerRun = 200
 
     struct Counters: Sendable {
         var waits = 0, waitTimeouts = 0, waitsRefused = 0
@@ -41,7 +46,7 @@ struct Dispatcher: Sendable {
     init(_ services: ServiceDirectory, _ router: Router) { (self.services, self.router) = (services, router) }
 
     var wake: Instant? {
-        .earliest(parked.wake.map { max($0, resumeAt ?? $0) }, decidedAt ?? forwarded.wake)
+        Instant.earliest(parked.wake, decidedAt ?? forwarded.wake).map { max($0, resumeAt ?? $0) }
     }
 
     /// While a decision waits for an entry of its coordinator, every event may be that entry.
@@ -66,7 +71,6 @@ struct Dispatcher: Sendable {
     ) throws(NodeError) -> Outcome? {
         if job.traits.needsWritable { try engine.checkWritable() }
         job.call.hasRoomToWait = parked.hasRoom(for: job.label)
-        if let next = job.next { return try engine.withTransaction(services, call: job.call, &reaction, next) }
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
             coordinator = try locate(job, &engine, &reaction)
@@ -126,7 +130,8 @@ struct Dispatcher: Sendable {
                 throw .unavailable("too many requests wait here already; retry later or at another node")
             }
             if job.call.startedAt == reaction.now { counters.waits += 1 }
-            (job.next, job.stopped) = (wait.next ?? job.next, wait.stopped)
+            if let next = wait.next { job.resume(with: next) }
+            job.stopped = wait.stopped
             let retryAt = wait.retryAt.map { max($0, reaction.now.advanced(milliseconds: 1)) }
             parked.add(
                 ParkedRequests.Entry(
@@ -236,16 +241,18 @@ struct Dispatcher: Sendable {
 
     /// Continues the requests that are due. Call it after the services have updated their indexes.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
+        // The state is inconsistent during a merge, which takes a few seconds at most.
+        guard !isPaused, !engine.postponesClients else { return resumeAt = reaction.now.advanced(milliseconds: 1) }
+        resumeAt = nil
         advanceForwarded(&engine, &reaction)
         takeWakeups(&engine)
-        resumeAt = nil
         while parked.wake.map({ $0 <= reaction.now }) == true {
-            // The state is inconsistent during a merge, which takes a few seconds at most.
-            guard !engine.postponesClients, lastTurn != reaction.now || !engine.meter.isExhausted else {
+            guard lastTurn != reaction.now || !engine.meter.isExhausted else {
                 return resumeAt = reaction.now.advanced(milliseconds: 1)
             }
             guard var entry = parked.popDue(reaction.now) else { return }
             lastTurn = reaction.now
+            engine.meter.charge(steps: Self.stepsPerRun)
             resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
                 let body = entry.body
                 try engine.check(entry.job.needs)

@@ -33,9 +33,9 @@ enum ForwardFrame: Sendable {
 
     static let type = Frame.FrameType(rawValue: 19)
     /// More than a client may send, and than a document can hold.
-    private static let maximumBodyBytes = 4 << 20
-    /// The limit of a request's head.
-    private static let maximumParameterBytes = 16 << 10
+    static let maximumBodyBytes = 4 << 20
+    /// The limit of a request's head, in which each byte that is not UTF-8 is decoded as three.
+    private static let maximumParameterBytes = 48 << 10
 
     func encode(into out: inout [UInt8]) {
         func begin(_ kind: UInt8, _ number: UInt64) {

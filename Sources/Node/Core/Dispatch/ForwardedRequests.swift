@@ -6,6 +6,7 @@ import Kit
 /// Requests that wait for the decision of their coordinator. Each is sent again, to whichever node is the coordinator
 /// by then, until it has a decision or its time is up.
 struct ForwardedRequests: Sendable {
+    /// The most requests of one group of routes, so that one dead coordinator cannot shut out other kinds.
     static let maximumCount = 4_096
     /// The most bytes of their bodies and vectors.
     static let maximumBytes = 32 << 20
@@ -15,6 +16,8 @@ struct ForwardedRequests: Sendable {
     struct Entry: Sendable {
         var job: Job
         let body: [UInt8]
+        /// `Coordinator.attachment` as JSON.
+        var attachment: [UInt8] = []
         /// The coordinator of the last attempt.
         var coordinator: Coordinator
         /// What this node had read when the request arrived. The coordinator must have read it, too.
@@ -25,8 +28,11 @@ struct ForwardedRequests: Sendable {
         var nextAttempt: Instant
         var pauseMs = ForwardedRequests.pausesMs.lowerBound
 
+        /// The memory of the parsed input in `job`, estimated.
+        var inputBytes = 0
+
         fileprivate var due: Instant { answer == nil ? min(deadline, nextAttempt) : deadline }
-        fileprivate var byteCount: Int { body.count + read.entries.count * 16 }
+        fileprivate var byteCount: Int { body.count + inputBytes + attachment.count + read.entries.count * 16 }
 
         mutating func noteAttempt(at now: Instant) {
             nextAttempt = now.advanced(milliseconds: pauseMs)
@@ -38,12 +44,15 @@ struct ForwardedRequests: Sendable {
     private var deadlines = Deadlines()
     private(set) var answered: Set<UInt64> = []
     private var byteCount = 0
+    private var countByLabel: [String: Int] = [:]
     private var nextNumber: UInt64?
 
     var count: Int { entries.count }
     var wake: Instant? { deadlines.first?.at }
 
-    func hasRoom(for bytes: Int) -> Bool { entries.count < Self.maximumCount && byteCount + bytes <= Self.maximumBytes }
+    func hasRoom(for bytes: Int, label: String) -> Bool {
+        countByLabel[label, default: 0] < Self.maximumCount && byteCount + bytes <= Self.maximumBytes
+    }
 
     /// A coordinator recognises a repeated request by its number. Numbers begin at a random one, because those of an
     /// earlier start of this node must not be used again.
@@ -60,12 +69,14 @@ struct ForwardedRequests: Sendable {
                 deadlines.remove(number, at: old.due)
                 answered.remove(number)
                 byteCount -= old.byteCount
+                countByLabel[old.job.label]? -= 1
             }
             entries[number] = newValue
             guard let newValue else { return }
             deadlines.insert(number, at: newValue.due)
             if newValue.answer != nil { answered.insert(number) }
             byteCount += newValue.byteCount
+            countByLabel[newValue.job.label, default: 0] += 1
         }
     }
 
@@ -77,7 +88,9 @@ struct ForwardedRequests: Sendable {
     }
 
     func checkInvariants() {
-        precondition(deadlines.count == entries.count, "\(entries.count) forwarded requests, \(deadlines.count) deadlines")
-        precondition(answered.allSatisfy { entries[$0]?.answer != nil }, "a request without a decision counts as answered")
+        precondition(
+            deadlines.count == entries.count, "\(entries.count) forwarded requests, \(deadlines.count) deadlines")
+        precondition(
+            answered.allSatisfy { entries[$0]?.answer != nil }, "a request without a decision counts as answered")
     }
 }

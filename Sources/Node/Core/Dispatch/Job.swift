@@ -12,10 +12,8 @@ struct Job: Sendable {
     }
 
     let source: Source
-    let invocation: any Invocation
+    private(set) var invocation: any Invocation
     var call: Call
-    /// Runs in place of the handler (`Outcome.Wait.next`).
-    var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
     /// See `Outcome.Wait.stopped`.
     var stopped: (@Sendable (_ reason: String) -> [UInt8])?
 
@@ -28,6 +26,24 @@ struct Job: Sendable {
         }
         guard case .parsed(let read)? = handler else { throw .notFound("this request cannot wait or be forwarded") }
         (self.source, self.call, invocation) = (source, call, try read(parameters, body))
+        // An empty body reads as `{}`, which would make a `PUT` that has lost its body remove everything.
+        if body.byteCount == 0, case .route(let endpoint, _) = source, endpoint.operation.body?.isRequired == true {
+            _ = try JSONValue(request: body)
+        }
+    }
+
+    /// Replaces the handler, and with it the request's input, which may be large.
+    mutating func resume(with next: @escaping @Sendable (inout Transaction) throws(NodeError) -> Outcome) {
+        invocation = Continuation(next: next)
+    }
+
+    private struct Continuation: Invocation {
+        let next: @Sendable (inout Transaction) throws(NodeError) -> Outcome
+
+        var isCoordinated: Bool { false }
+        func coordinator(_ tx: inout Transaction) -> Coordinator? { nil }
+        func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Outcome { try next(&tx) }
+        func confirm(_ proposal: JSONValue, _ tx: inout Transaction) -> Outcome? { nil }
     }
 
     var traits: RequestTraits {
@@ -44,7 +60,9 @@ struct Job: Sendable {
         }
     }
 
-    var dialect: Dialect { if case .route(let endpoint, _) = source { endpoint.operation.tag.dialect } else { .standard } }
+    var dialect: Dialect {
+        if case .route(let endpoint, _) = source { endpoint.operation.tag.dialect } else { .standard }
+    }
 
     /// The group in which it is counted and limited while it waits.
     var label: String { if case .route(let endpoint, _) = source { endpoint.operation.tag.label } else { "ws" } }

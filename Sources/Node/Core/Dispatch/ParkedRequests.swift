@@ -17,11 +17,13 @@ struct ParkedRequests: Sendable {
         let body: [UInt8]
         let keys: [WaitKey]
         let isLongPoll: Bool
-        var due: Instant
+        let due: Instant
     }
 
     private var entries: [UInt64: Entry] = [:]
     private var deadlines = Deadlines()
+    /// The requests that a change has made due, in that order. Some may have been removed since.
+    private var woken: ArraySlice<UInt64> = []
     /// The requests that each key has not made due yet.
     private var byKey: [WaitKey: Set<UInt64>] = [:]
     private var byRequest: [RequestID: UInt64] = [:]
@@ -32,10 +34,8 @@ struct ParkedRequests: Sendable {
     private var correlations = 0
     private var nextNumber: UInt64 = 0
 
-    private static let immediately = Instant(microseconds: 0)
-
     var isEmpty: Bool { entries.isEmpty }
-    var wake: Instant? { deadlines.first?.at }
+    var wake: Instant? { woken.isEmpty ? deadlines.first?.at : Instant(microseconds: 0) }
     var awaitsEvents: Bool { correlations > 0 }
 
     func hasRoom(for label: String, bytes: Int = 0) -> Bool {
@@ -55,7 +55,9 @@ struct ParkedRequests: Sendable {
     @discardableResult private mutating func remove(_ number: UInt64) -> Entry? {
         guard let entry = entries.removeValue(forKey: number) else { return nil }
         deadlines.remove(number, at: entry.due)
-        for key in entry.keys where byKey[key]?.remove(number) != nil && byKey[key]?.isEmpty == true { byKey[key] = nil }
+        for key in entry.keys where byKey[key]?.remove(number) != nil && byKey[key]?.isEmpty == true {
+            byKey[key] = nil
+        }
         if let id = entry.job.call.request { byRequest[id] = nil }
         if let session = entry.job.call.session {
             bySession[session]?.remove(number)
@@ -74,29 +76,25 @@ struct ParkedRequests: Sendable {
     // MARK: - Becoming due
 
     mutating func wake(_ key: WaitKey) {
-        for number in byKey.removeValue(forKey: key)?.sorted() ?? [] { hurry(number) }
+        woken += byKey.removeValue(forKey: key)?.sorted() ?? []
     }
 
-    mutating func wakeAll() { for number in entries.keys.sorted() { hurry(number) } }
+    mutating func wakeAll() { woken = entries.keys.sorted()[...] }
 
     /// The client has closed its side, so a long poll ends now.
     mutating func noteClosing(_ id: RequestID) {
         guard let number = byRequest[id] else { return }
         entries[number]?.job.call.isClosing = true
-        if entries[number]?.isLongPoll == true { hurry(number) }
-    }
-
-    private mutating func hurry(_ number: UInt64) {
-        guard let due = entries[number]?.due, due != Self.immediately else { return }
-        deadlines.remove(number, at: due)
-        deadlines.insert(number, at: Self.immediately)
-        entries[number]?.due = Self.immediately
+        if entries[number]?.isLongPoll == true { woken.append(number) }
     }
 
     // MARK: - Taking out
 
     mutating func popDue(_ now: Instant) -> Entry? {
-        deadlines.first.flatMap { $0.at <= now ? remove($0.number) : nil }
+        // An empty slice would keep its buffer, which grows with each request.
+        defer { if woken.isEmpty { woken = [] } }
+        while let number = woken.popFirst() { if let entry = remove(number) { return entry } }
+        return deadlines.first.flatMap { $0.at <= now ? remove($0.number) : nil }
     }
 
     mutating func remove(_ id: RequestID) { if let number = byRequest[id] { remove(number) } }

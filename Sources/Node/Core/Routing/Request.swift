@@ -94,8 +94,11 @@ extension Request {
     package static let postEvent = post("/api/events")
 
     /// A request for the standard routes. Values that are interpolated into the URL are percent-encoded.
-    package static func make(_ method: Method, _ url: URLText, query: Query = [:], headers: [String: String] = [:]) -> Request {
-        Router.standard.request(method, query.reduce(url) { $0.adding($1.key, $1.value?.description) }, headers: headers)
+    package static func make(_ method: Method, _ url: URLText, query: Query = [:], headers: [String: String] = [:])
+        -> Request
+    {
+        Router.standard.request(
+            method, query.reduce(url) { $0.adding($1.key, $1.value?.description) }, headers: headers)
     }
 
     package static func get(_ url: URLText, query: Query = [:]) -> Request { make(.get, url, query: query) }

@@ -107,7 +107,8 @@ package final class Router: Sendable {
         if operation.body?.otherTypes.isEmpty == false { parameters.headers["Content-Type"] = header("Content-Type") }
         do throws(NodeError) {
             try Self.check(parameters.query.keys, repeated: repeated, endpoint)
-            if !operation.takesConditions, let name = ["If-Match", "If-None-Match"].first(where: { header($0) != nil }) {
+            if !operation.takesConditions, let name = ["If-Match", "If-None-Match"].first(where: { header($0) != nil })
+            {
                 throw NodeError(
                     status: 501,
                     message: "\(name.lowercased()): conditions work on the keys of shared context alone; leave it out")
@@ -128,13 +129,16 @@ package final class Router: Sendable {
     }
 
     /// Refuses query parameters that the route does not know, so that a misspelt one is not ignored.
-    private static func check(_ names: some Sequence<String>, repeated: [String], _ endpoint: Endpoint) throws(NodeError) {
+    private static func check(_ names: some Sequence<String>, repeated: [String], _ endpoint: Endpoint)
+        throws(NodeError)
+    {
         guard endpoint.operation.tag.dialect.strictness == .strict else { return }
         let known = endpoint.queryParameters
         if let unknown = names.filter({ name in !known.contains { $0.name == name } }).min() {
             let list = known.map(\.name).joined(separator: ", ")
             throw .badQuery(
-                unknown.shown, "unknown parameter; \(known.isEmpty ? "this route takes none" : "the known ones are \(list)")")
+                unknown.shown,
+                "unknown parameter; \(known.isEmpty ? "this route takes none" : "the known ones are \(list)")")
         }
         if let twice = repeated.first(where: { name in !known.contains { $0.name == name && $0.isList } }) {
             throw .badQuery(twice, "appears twice; send one value")
@@ -176,12 +180,15 @@ private struct PathTree: Sendable {
 
     private mutating func add(_ endpoint: Endpoint, _ template: ArraySlice<String>) {
         guard let segment = template.first else {
-            precondition(!endpoints.contains { $0.operation.method == endpoint.operation.method }, "\(endpoint.key) twice")
+            precondition(
+                !endpoints.contains { $0.operation.method == endpoint.operation.method }, "\(endpoint.key) twice")
             return endpoints.append(endpoint)
         }
         let rest = template.dropFirst()
         if segment.hasSuffix("...}") {
-            if let at = rests.firstIndex(where: { $0.tail[...] == rest }) { return rests[at].endpoints.append(endpoint) }
+            if let at = rests.firstIndex(where: { $0.tail[...] == rest }) {
+                return rests[at].endpoints.append(endpoint)
+            }
             rests.append((Array(rest), [endpoint]))
             rests.sort { $0.tail.count > $1.tail.count }
         } else if segment.hasPrefix("{") {

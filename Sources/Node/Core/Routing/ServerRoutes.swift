@@ -80,18 +80,37 @@ package enum ServerRoute: Sendable {
                 Pages cannot send headers with an `EventSource` or a WebSocket. For 30 seconds, at any node, a ticket \
                 authenticates like the token of this request.
                 """, tag: Tag("Access", readsAgent: false), traits: .status,
-            statuses: [201: "The ticket.", 401: "The request has no token.", 409: "The cluster has no key to seal it with."],
+            statuses: [
+                201: "The ticket.", 401: "The request has no token.", 409: "The cluster has no key to seal it with.",
+            ],
             input: TicketQuery.self, output: Ticket.self)
         let routes: [(Operation, ServerRoute)] = [
-            (Operation(.get, metadata, "Learn how to authenticate", tag: MCP.tag, output: ResourceMetadata.self), .resourceMetadata),
-            (Operation(.get, metadata + "/mcp", "The same for `/mcp`", tag: MCP.tag, output: ResourceMetadata.self), .resourceMetadata),
+            (
+                Operation(.get, metadata, "Learn how to authenticate", tag: MCP.tag, output: ResourceMetadata.self),
+                .resourceMetadata
+            ),
+            (
+                Operation(.get, metadata + "/mcp", "The same for `/mcp`", tag: MCP.tag, output: ResourceMetadata.self),
+                .resourceMetadata
+            ),
             (socket, .socket), (ticket, .ticket),
-            (file("/authority.pem", "The certificates of the cluster's authorities", "application/x-pem-file", [404: "The cluster has no key."]), .authority),
+            (
+                file(
+                    "/authority.pem", "The certificates of the cluster's authorities", "application/x-pem-file",
+                    [404: "The cluster has no key."]), .authority
+            ),
             (file("/", "The console: a page that shows the cluster, live", "text/html"), .console),
-            (Operation(.get, "/openapi.json", "This reference as OpenAPI 3.1", tag: reference, traits: .status, output: JSONValue.self), .openAPI),
+            (
+                Operation(
+                    .get, "/openapi.json", "This reference as OpenAPI 3.1", tag: reference, traits: .status,
+                    output: JSONValue.self), .openAPI
+            ),
             (file("/docs", "This reference as a page", "text/html"), .referencePage),
             (file("/clients/hypha.py", "A client for Python, in one file", "text/x-python"), .pythonClient),
-            (file("/clients/hypha.mjs", "A client for browsers and Node.js, in one file", "text/javascript"), .javaScriptClient),
+            (
+                file("/clients/hypha.mjs", "A client for browsers and Node.js, in one file", "text/javascript"),
+                .javaScriptClient
+            ),
         ]
         return routes.map { ($0, .server($1)) }
     }
@@ -99,7 +118,8 @@ package enum ServerRoute: Sendable {
     private static func file(
         _ path: String, _ summary: String, _ mediaType: String, _ errors: KeyValuePairs<Int, String> = [:]
     ) -> Operation {
-        var operation = Operation(.get, path, summary, tag: reference, traits: .status, statuses: errors, output: HTMLPage.self)
+        var operation = Operation(
+            .get, path, summary, tag: reference, traits: .status, statuses: errors, output: HTMLPage.self)
         for at in operation.statuses.indices where operation.statuses[at].code == 200 {
             operation.statuses[at].mediaType = mediaType
         }
@@ -118,5 +138,7 @@ extension Router {
     /// The standard services and one more, for trying it out.
     package static func adding(_ service: any Service.Type) -> Router { Router(Services.all + [service]) }
 
-    package var reference: APIReference { APIReference(version: Engine.version, operations: endpoints.map(\.operation)) }
+    package var reference: APIReference {
+        APIReference(version: Engine.version, operations: endpoints.map(\.operation))
+    }
 }

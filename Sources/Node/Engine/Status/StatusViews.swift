@@ -63,7 +63,8 @@ package struct EngineHealth: JSONView {
             "clock_skews", { $0.cluster.skews.map(Skew.init) }, JSONType<[Skew]>.record,
             "Linked peers whose clocks differ by more than `--max-skew`."),
         .computed("timestamp", \.nowMs, .time),
-        .computed("safe_mode", \.settings.isSafeMode, .bool, "Whether it runs with `--safe-mode`, and decides nothing."),
+        .computed(
+            "safe_mode", \.settings.isSafeMode, .bool, "Whether it runs with `--safe-mode`, and decides nothing."),
         .computed(
             "quarantined", \.quarantined, .list(of: .text), "Documents that are set aside because they crashed nodes."),
     ]
@@ -109,7 +110,8 @@ package struct MemberList: JSONView {
 
     package static let fields: [JSONField<Self>] = [
         .computed("name", \.settings.name, .text), .computed("replica", \.settings.replica, .replica),
-        .computed("members", \.members, .record), .computed("reachable", \.reachable, .count, "Members that are alive."),
+        .computed("members", \.members, .record),
+        .computed("reachable", \.reachable, .count, "Members that are alive."),
         .computed("cluster", \.settings.cluster, .text),
     ]
 

@@ -51,7 +51,8 @@ package struct AgentDirectory: ~Copyable, EngineView {
     /// Whether an agent has announced itself as a gateway. Resources and including capabilities do not count, because
     /// any agent may write them.
     package func isGateway(_ agent: Name) -> Bool {
-        engine.documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent)) != nil
+        engine.documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent))
+            != nil
     }
 
     /// Refuses a caller who may not act as a gateway.
@@ -108,7 +109,8 @@ package struct AgentDirectory: ~Copyable, EngineView {
 
     /// For how many credits an agent does a task, as its manifest says in `price`; 0 if it does not say.
     package func price(of agent: Name) -> Double {
-        engine.documents.value(of: "extra/price", in: DocumentKind.agent.name(agent)).flatMap { try? JSONValue($0) }?.double
+        engine.documents.value(of: "extra/price", in: DocumentKind.agent.name(agent)).flatMap { try? JSONValue($0) }?
+            .double
             ?? 0
     }
 

@@ -108,10 +108,14 @@ package indirect enum ExchangeStep: Sendable {
         return .ask(.get("/api/access/me")) { _ in self }
     }
 
-    package static func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
+    package static func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep)
+        -> ExchangeStep
+    {
         .ask([request]) { then($0[0]) }
     }
-    package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep { .end(Ending(status: status, body: body)) }
+    package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep {
+        .end(Ending(status: status, body: body))
+    }
     /// Ends without a message to a publish-subscribe client.
     package static var silence: ExchangeStep { .end(Ending(isSilent: true)) }
 }

@@ -77,7 +77,8 @@ extension RemoteCall {
 
         static let fields: [JSONField<Self>] = [
             .computed("jsonrpc", { _ in "2.0" }, .text), .computed("id", \.id, .json),
-            .computed("result", \.result, .optional(.json)), .computed("error", \.error, .optional(.object)).omittingNull,
+            .computed("result", \.result, .optional(.json)),
+            .computed("error", \.error, .optional(.object)).omittingNull,
         ]
     }
 
@@ -87,7 +88,8 @@ extension RemoteCall {
     ) -> Operation {
         var operation = Operation(
             .post, path, summary, about: about, tag: tag, needs: [],
-            statuses: [200: "The response, or an event stream that ends with it."], input: RequestLayout<Input>(.post, path),
+            statuses: [200: "The response, or an event stream that ends with it."],
+            input: RequestLayout<Input>(.post, path),
             output: Result.self)
         operation.accept(Envelope.self)
         operation.statuses.append(Operation.Status(code: 202, about: "The request was a notification."))

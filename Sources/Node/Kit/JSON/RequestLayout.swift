@@ -60,7 +60,9 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
 
     /// Nil if the request takes no body.
     package var body: (schema: Schema, isRequired: Bool)? {
-        if let whole = bodyParts.first(where: { $0.role == .body }) { return (whole.schema(.request), whole.isRequired) }
+        if let whole = bodyParts.first(where: { $0.role == .body }) {
+            return (whole.schema(.request), whole.isRequired)
+        }
         guard bodyParts.contains(where: { $0.role != .rule }) else { return nil }
         return (Input.requestSchema(bodyParts), bodyParts.contains(where: \.isRequired))
     }

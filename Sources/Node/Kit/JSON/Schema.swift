@@ -97,7 +97,9 @@ extension Schema {
         switch self {
         case .object(let all, _):
             .object(
-                all.map { Property(name: $0.name, schema: $0.schema.opened, isRequired: $0.isRequired, about: $0.about) },
+                all.map {
+                    Property(name: $0.name, schema: $0.schema.opened, isRequired: $0.isRequired, about: $0.about)
+                },
                 isOpen: true)
         case .array(let element, let length): .array(element.opened, length: length)
         case .map(let value, let keys): .map(value.opened, keys: keys)

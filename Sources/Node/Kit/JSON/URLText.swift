@@ -51,7 +51,9 @@ extension String {
                 out.append(isInQuery && byte == UInt8(ascii: "+") ? UInt8(ascii: " ") : byte)
                 continue
             }
-            let digits = [rest.popFirst(), rest.popFirst()].compactMap { $0.flatMap { Character(.init($0)).hexDigitValue } }
+            let digits = [rest.popFirst(), rest.popFirst()].compactMap {
+                $0.flatMap { Character(.init($0)).hexDigitValue }
+            }
             guard digits.count == 2 else { return nil }
             out.append(UInt8(digits[0] << 4 | digits[1]))
         }

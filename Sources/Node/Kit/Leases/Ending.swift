@@ -63,7 +63,8 @@ extension Ending: JSONRepresentable {
         }
         return Ending(grant: grant, lacksMajority: shape.lacksMajority)
     } write: {
-        Shape(lacksMajority: $0.lacksMajority, token: $0.grant?.token, node: $0.grant?.node, revision: $0.grant?.revision)
+        Shape(
+            lacksMajority: $0.lacksMajority, token: $0.grant?.token, node: $0.grant?.node, revision: $0.grant?.revision)
     }
 }
 

@@ -89,11 +89,12 @@ extension APIReference {
     }
 
     private func parameter(_ parameter: Operation.Parameter) -> JSONValue {
-        .object([
-            ("name", .string(parameter.name)), ("in", .string(parameter.place.rawValue)),
-            ("description", .string(parameter.about)), ("required", .bool(parameter.isRequired)),
-            ("schema", parameter.schema.json),
-        ] + (parameter.isList ? [("explode", .bool(false))] : []))
+        .object(
+            [
+                ("name", .string(parameter.name)), ("in", .string(parameter.place.rawValue)),
+                ("description", .string(parameter.about)), ("required", .bool(parameter.isRequired)),
+                ("schema", parameter.schema.json),
+            ] + (parameter.isList ? [("explode", .bool(false))] : []))
     }
 
     private func header(_ header: Reference.Header) -> JSONValue {

@@ -87,7 +87,10 @@ package enum Reference {
                 "ticket", .text(length: 1...Name.maximumBytes),
                 "Proves who asks where a page can send no headers: see `POST /api/access/tickets`.")
         ),
-        ("AgentQuery", .query("agent", .text(length: 1...Name.maximumBytes), "The same as `Hypha-Agent`, which goes before it.")),
+        (
+            "AgentQuery",
+            .query("agent", .text(length: 1...Name.maximumBytes), "The same as `Hypha-Agent`, which goes before it.")
+        ),
     ]
 
     private static let ackLevel = Schema.text(

@@ -79,7 +79,9 @@ extension APIReference {
         }
         let answers = endpoint.allStatuses.map { answer in
             let shown = answer.schema.map { $0.isError ? "" : shape($0) } ?? ""
-            let type = answer.schema == nil || answer.mediaType == "application/json" ? "" : " (<code>\(answer.mediaType)</code>)"
+            let type =
+                answer.schema == nil || answer.mediaType == "application/json"
+                ? "" : " (<code>\(answer.mediaType)</code>)"
             let headers = endpoint.headers(of: answer).map { "<a href=\"#headers\"><code>\($0)</code></a>" }
             let carried = headers.isEmpty ? "" : "<p class=\"quiet\">\(headers.joined(separator: " "))</p>"
             return "<tr><td>\(answer.code)</td><td>\(prose(answer.about))\(type)\(shown)\(carried)</td></tr>"

@@ -91,6 +91,8 @@ package struct Operation: Sendable {
     package var attachment: (any Sendable.Type)?
     /// The caller's credential is for someone else, and is neither read nor checked.
     package var skipsAuthentication = false
+    /// The service whose index a list is made from, if that is not the owner of the route.
+    package var listSource: (any Service.Type)?
     /// For a stream of an adapter: returns the exchange that runs for as long as the stream is open.
     package var companion: (@Sendable (RequestParameters) -> Exchange?)?
 
@@ -109,14 +111,18 @@ package struct Operation: Sendable {
             Parameter(
                 name: field.name, place: place, schema: field.schema, isRequired: field.isRequired, about: field.about)
         }
-        body = input.body.map { Body(schema: tag.dialect.strictness == .strict ? $0.schema : $0.schema.opened, isRequired: $0.isRequired) }
+        body = input.body.map {
+            Body(schema: tag.dialect.strictness == .strict ? $0.schema : $0.schema.opened, isRequired: $0.isRequired)
+        }
         let (schema, isEmpty) = (Output.jsonType.schema(.response), Output.self == NoContent.self)
         let mediaType = (Output.self as? any TextBody.Type)?.mediaType ?? "application/json"
         var all = statuses.map { (code: $0.key, about: $0.value) }
         if !all.contains(where: { $0.code < 400 }) { all.append((isEmpty ? 204 : 200, summary + ".")) }
         self.statuses = all.map { code, about in
             guard code < 400 else { return .error(code, about) }
-            return Status(code: code, about: about, schema: isEmpty || code == 204 || code == 304 ? nil : schema, mediaType: mediaType)
+            return Status(
+                code: code, about: about, schema: isEmpty || code == 204 || code == 304 ? nil : schema,
+                mediaType: mediaType)
         }
         var reading = Output.self == EventStream.self ? RequestTraits.stream : .read
         if case .array = schema { reading = .list }
@@ -139,7 +145,9 @@ package struct Operation: Sendable {
 
     /// The names in a path template, in order.
     package static func names(in path: String) -> [String] {
-        path.split(separator: "/").filter { $0.first == "{" }.map { String($0.dropFirst().prefix { !"}.".contains($0) }) }
+        path.split(separator: "/").filter { $0.first == "{" }.map {
+            String($0.dropFirst().prefix { !"}.".contains($0) })
+        }
     }
 
     /// Whether `If-Match` and `If-None-Match` work on this route (RFC 9110, section 13.1).

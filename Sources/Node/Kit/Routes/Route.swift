@@ -93,7 +93,8 @@ package struct Command<Owner: Service>: Sendable {
 
     /// - Parameter selector: A field that tells this command from another one of the same type.
     package init<Input: JSONRecord, Output>(
-        _ type: StaticString, withField selector: StaticString? = nil, reply: CommandSignature.ReplyStyle, needs: [Need],
+        _ type: StaticString, withField selector: StaticString? = nil, reply: CommandSignature.ReplyStyle,
+        needs: [Need],
         traits: RequestTraits = RequestTraits(.write, needsWritable: false),
         coordinated: Coordination<Owner, Input, Output>? = nil,
         handler: @escaping @Sendable (inout Owner, Input, inout Transaction) throws -> Response<Output>
@@ -192,7 +193,9 @@ package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepre
     ///     coordinator, which must agree. It should refuse a request that no node could carry out.
     ///   - confirm: Runs at the receiving node after `Response.proposed`, following each change, until it returns a
     ///     response. If the request ends without one, the coordinator gets `Occurrence.withdrawn`.
-    package init(by locate: @escaping Locate, confirm: Confirm? = nil) { (self.locate, self.confirm) = (locate, confirm) }
+    package init(by locate: @escaping Locate, confirm: Confirm? = nil) {
+        (self.locate, self.confirm) = (locate, confirm)
+    }
 }
 
 // MARK: - Handlers without their types

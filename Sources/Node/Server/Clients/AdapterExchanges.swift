@@ -200,7 +200,9 @@ final class AdapterExchanges: LoopPart {
             throw Refusal(status: 501, message: "\(request.url.text.prefix(64)) is served over HTTP alone")
         }
         // The server's parser applies these limits to the requests of clients.
-        guard request.url.text.utf8.count <= 16 << 10 else { throw Refusal(status: 431, message: "the URL is too long") }
+        guard request.url.text.utf8.count <= 16 << 10 else {
+            throw Refusal(status: 431, message: "the URL is too long")
+        }
         guard body.count <= 1 << 20 else { throw Refusal(status: 413, message: "the body is larger than 1 MiB") }
         var claim = exchange.claim
         if routed.endpoint?.operation.tag.readsAgent != true {
@@ -300,7 +302,8 @@ final class AdapterExchanges: LoopPart {
             closings.removeFirst()
             guard running[connection] != nil else { continue }
             end(connection)
-            side.answer(connection, ExchangeStep.Ending(status: 503, body: ["message": "the client has hung up"]), clock: nil)
+            side.answer(
+                connection, ExchangeStep.Ending(status: 503, body: ["message": "the client has hung up"]), clock: nil)
         }
         if !pauses.isEmpty {
             let due = pauses.filter { $0.due <= now }

@@ -7,7 +7,8 @@ import Transport
 /// Requests in the protocols of others.
 extension ClientSide {
     func call(
-        of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan, _ claim: Claim
+        of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan,
+        _ claim: Claim
     ) -> AdapterCall {
         var call = AdapterCall()
         call.body = body.withUnsafeBytes { Array($0) }

@@ -227,7 +227,8 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
                 let isStream = request.traits.kind == .stream
                 let claim = Claim(
                     agent,
-                    endpoint.operation.skipsAuthentication ? .network : try proof(connection, head, bytes, isStream: isStream))
+                    endpoint.operation.skipsAuthentication
+                        ? .network : try proof(connection, head, bytes, isStream: isStream))
                 if isStream, cause == .unnamed {
                     throw Refusal(
                         status: 403,
@@ -239,7 +240,8 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
                     !server.isSecured(connection), !credentials.mayChange(claim.credential)
                 {
                     posts.remember(
-                        head: head.serial, request, by: claim, label: endpoint.label, isLocal: server.isLocal(connection))
+                        head: head.serial, request, by: claim, label: endpoint.label,
+                        isLocal: server.isLocal(connection))
                 }
                 if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
                     companions[connection] = (exchange, claim.credential)
@@ -247,9 +249,11 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
                 feed(.request(RequestID(connection.rawValue), request, by: claim, after: token, ack: ack), body)
             case .exchange(let route):
                 let claim = Claim(agent, try proof(connection, head, bytes, isStream: false))
-                let exchange = route.begin(call(of: route, connection, head, bytes, body: body, claim), request.parameters)
+                let exchange = route.begin(
+                    call(of: route, connection, head, bytes, body: body, claim), request.parameters)
                 exchanges.begin(
-                    exchange, connection, claim.credential, after: try head.causalToken(bytes), ack: try head.ackLevel(bytes))
+                    exchange, connection, claim.credential, after: try head.causalToken(bytes),
+                    ack: try head.ackLevel(bytes))
             case .server(let route): try serve(route, request, connection, head, bytes)
             }
         } catch {
@@ -287,7 +291,8 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             let credential = try proof(connection, head, bytes, isStream: false)
             failures.abandoned(connection)
             guard !credential.isAnonymous else {
-                throw Refusal(status: 401, message: "a ticket proves what a token proves; send one as Authorization: Bearer")
+                throw Refusal(
+                    status: 401, message: "a ticket proves what a token proves; send one as Authorization: Bearer")
             }
             let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
             return answer(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
@@ -367,7 +372,9 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     /// Takes the command `authenticate`, so that its secret ends here. False if the message is another one.
     private func authenticate(_ connection: ConnectionID, _ bytes: RawSpan) -> Bool {
-        guard let message = try? JSONValue(request: bytes), message["type"]?.string == "authenticate" else { return false }
+        guard let message = try? JSONValue(request: bytes), message["type"]?.string == "authenticate" else {
+            return false
+        }
         let ref = message["ref"]
         do throws(Refusal) {
             guard let token = message["token"]?.string else { throw Refusal(message: "token: required, a string") }

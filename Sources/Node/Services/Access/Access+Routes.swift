@@ -6,6 +6,8 @@ import Kit
 
 extension Access {
     static let maximumRoles = 1_000
+    /// A revocation takes effect even while the disk is full or behind, which the client to be revoked could cause.
+    private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
     private static let tag = Tag("Access")
     private static let manage = [Need.manage("access")]
     private static let unknown = "There is none of that name."
@@ -35,7 +37,7 @@ extension Access {
         Route(
             .delete, "/api/access/tokens/{id}", "Revoke a token",
             about: "Its streams and waiting requests end at every node that has read the revocation.", tag: tag,
-            needs: manage, traits: .end, statuses: [204: "The token is revoked.", 404: unknown]
+            needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
             guard let token = try Token(path.id, tx.documents) else {
                 throw NodeError.notFound("there is no token \(path.id.shown)")
@@ -55,7 +57,7 @@ extension Access {
         ) { try $0.setRole($1, &$2) },
         Route(
             .delete, "/api/access/roles/{name}", "Remove a role", about: "Tokens with this role lose its grants.",
-            tag: tag, needs: manage, traits: .end, statuses: [204: "The role is removed.", 404: unknown]
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "The role is removed.", 404: unknown]
         ) { (_, role: RolePath, tx) -> Response<NoContent> in
             guard tx.documents.exists(Role.document(role.name)) else {
                 throw NodeError.notFound("there is no role \(role.name.shown)")
@@ -80,7 +82,7 @@ extension Access {
             .delete, "/api/access/tenants/{name}", "Remove a tenant",
             about:
                 "Its tokens end. Its files stay on the nodes' disks, and a new tenant of the same name starts empty.",
-            tag: tag, needs: manage, traits: .end, statuses: [204: "No node serves it any more.", 404: unknown]
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "No node serves it any more.", 404: unknown]
         ) { try $0.remove($1, &$2) },
     ]
 

@@ -27,12 +27,17 @@ struct Manifest: JSONView {
 
     static let schemaName: String? = "Manifest"
     static let fields: [JSONField<Self>] = [
-        .inline(computed: \.profile),
+        .computed("agent_id", \.agent.id, .anyName), .computed("status", \.agent.status, .text),
         .computed("current_activities", { $0.agent.names(.activity) }, .list(of: .anyName)),
         .computed("room_participation", \.rooms, .list(of: .anyName)),
+        .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),
         .computed("capabilities", \.agent.capabilities, .record),
+        .computed("public_profile", { $0.agent[.profile] }, .members),
+        .computed(
+            "online_status", \.profile.online, .oneOf(["online", "offline"]), "Whether it is connected to any node."),
         .computed("last_seen", \.lastSeenMs, .optional(.time)),
         .computed("current_focus", \.focus, .optional(.anyName), "The dialogue that it attends to."),
+        .computed("reputation", \.profile.reputation, .integer, "Its merits less its faults."),
         .rest(encoded: { $0.agent[.extra] }), .computed("last_updated", \.agent.updatedMs, .time),
     ]
 

@@ -22,7 +22,7 @@ extension Attention {
                 404: Agents.unknown,
                 409: "The agent has 1,000 dialogues already.",
             ]
-        ) { (_, draft: DialogueDraft, tx) in try set(draft, &tx) },
+        ) { (_, draft: DialogueDraft, tx) in try set(draft, &tx) }.with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/agents/{agent_id}/attention/{dialogue_id}", "Drop a dialogue", tag: tag, needs: owner,
             statuses: [403: Agents.notYourself, 404: "No such agent or dialogue."]

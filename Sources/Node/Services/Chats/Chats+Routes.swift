@@ -54,7 +54,8 @@ extension Chats {
             .patch, "/api/chats/{id}", "Change a chat's topic, and who may join",
             about: "A merge patch (RFC 7396), for the owner and admins.", tag: tag, needs: [writes, reads],
             statuses: [200: "The changed chat.", 403: forbidden, 404: unknown],
-            handler: served { try $0.patch($1, &$2) }),
+            handler: served { try $0.patch($1, &$2) }
+        ).with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/chats/{id}", "Delete a chat and its messages", about: "For its owner.", tag: tag,
             needs: [writes], traits: .end, statuses: [403: forbidden, 404: unknown],

@@ -10,7 +10,7 @@ struct Condition: JSONRecord {
 
     /// `*`, or a list of entity tags (RFC 9110, section 8.8.3).
     private static let tags = JSONType.text(
-        bytes: 1...Int.max, pattern: #"^(\*|(W/)?"[!#-+\x2d-~]*"(, ?(W/)?"[!#-+\x2d-~]*")*)$"#)
+        bytes: 1...8_192, pattern: #"^(\*|(W/)?"[!#-+\x2d-~]*"(, ?(W/)?"[!#-+\x2d-~]*")*)$"#)
     static let fields: [JSONField<Self>] = [
         .field("If-Match", \.match, tags, "Only if the key's `ETag` is one of these.").inHeader,
         .field("If-None-Match", \.noneMatch, tags, "Only if it is none of these. `*`: only if there is no such key.")

@@ -63,8 +63,11 @@ extension Tasks {
         let state = try state(of: query.task, tx)
         let view = TaskView(state, tx)
         guard query.waitMs > 0, !state.needsAttention else { return .ok(view) }
-        return .wait(for: .document(.task, query.task), ms: query.waitMs, else: .ok(view))
+        return .wait(for: Self.attention(query.task), ms: query.waitMs, else: .ok(view))
     }
+
+    /// A task has ended or asks a question. Waiting for any write would run every request again at each renewal.
+    static func attention(_ task: Name) -> WaitKey { .condition("task attention", task) }
 
     /// Responds with the events of a task after the cursor, or waits for the next one.
     mutating func follow(_ query: Follow, _ tx: inout Transaction) throws(NodeError) -> Response<TaskEvents> {

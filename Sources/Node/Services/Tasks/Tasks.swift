@@ -338,6 +338,7 @@ package struct Tasks: Service {
         changed.insert(task)
         guard let state = try find(task, tx) else {
             index.note(task, nil)
+            tx.wake(Self.attention(task))
             return .onChange
         }
         let decides = Self.decidingNode(of: task, tx) == tx.cluster.me
@@ -367,6 +368,7 @@ package struct Tasks: Service {
         let due = dueMs != nil && decider.lacksMajority && !status.isFinal ? nil : decider.state.dueMs
         let owedMs = status.isFinal ? settle(decider.state, &tx) : nil
         index.note(task, TaskIndex.Entry(decider.state))
+        if decider.state.needsAttention { tx.wake(Self.attention(task)) }
         // A task that has ended is removed by whichever node is its coordinator by then.
         return NextCheck(
             atMs: owedMs ?? keptUntilMs ?? (decides || status.isFinal ? due : nil),

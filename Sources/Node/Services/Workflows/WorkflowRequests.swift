@@ -21,7 +21,9 @@ extension Workflows {
         var name: Name = ""
         var definition = WorkflowDefinition()
 
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName, "The workflow's name."), .inline(\.definition)]
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .anyName, "The workflow's name."), .inline(\.definition),
+        ]
 
         mutating func validate() throws(NodeError) {
             guard definition.name ?? name == name else {
@@ -82,7 +84,9 @@ extension Workflows {
         var name: Name = ""
         var start = Start()
 
-        static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName, "The workflow's name."), .inline(\.start)]
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .anyName, "The workflow's name."), .inline(\.start),
+        ]
     }
 
     struct Run: JSONRecord {

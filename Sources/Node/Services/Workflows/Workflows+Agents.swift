@@ -96,7 +96,6 @@ extension Workflows {
 
     /// Makes a request a worker, until it has tasks or its time is up.
     mutating func claim(_ claim: Claim, _ tx: inout Transaction) throws -> Response<[Assignment]> {
-        try tx.cluster.checkWritable()
         let (agent, nowMs) = (try tx.agent(or: claim.agent), tx.nowMs)
         if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
         guard let request = tx.call.request, tx.call.hasRoomToWait else {

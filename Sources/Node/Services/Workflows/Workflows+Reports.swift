@@ -93,7 +93,8 @@ extension Workflows {
         if case .complete(result: nil, _) = statement {
             coordinator.attachment = try tx.with(Tasks.self) { try $0.said(about: task, $1) }
         }
-        if let session = tx.call.session { sent[session]?[task] = nil }
+        // A refusal at this node leaves the task with the worker.
+        if let session = tx.call.session, coordinator.node != tx.cluster.me { sent[session]?[task] = nil }
         return coordinator
     }
 
@@ -106,7 +107,7 @@ extension Workflows {
             return .ok(.second(receipt))
         }
         try tx.check([.write(.task, task), .read(.task, task)])
-        return try tx.with(Tasks.self) { tasks, tx in
+        let response = try tx.with(Tasks.self) { (tasks, tx) -> Response<Ended> in
             var question: JSONValue?
             func attempt(_ tx: borrowing Transaction) throws -> Int {
                 guard let claim = try tasks.state(of: task, tx).claimed, claim.agent == agent,
@@ -137,6 +138,8 @@ extension Workflows {
             try Tasks.noteQuestion(question, of: task, attempt: current, &tx)
             return .ok(.second(receipt))
         }
+        if statement.isFinal, let session = tx.call.session { sent[session]?[task] = nil }
+        return response
     }
 
     private static func required(_ token: FencingToken?) throws(NodeError) -> FencingToken {

@@ -14,7 +14,9 @@ extension Workflows {
         return try page(found, tx) { service, id in try? service.trace(id, for: tx.caller, tx) }
     }
 
-    package mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> TraceTree {
+    package mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
+        -> TraceTree
+    {
         if tx.documents.exists(DocumentKind.execution.name(id)) {
             let parts = try events(of: try execution(id, for: reader, tx), below: nil, for: reader, tx)
             return TraceTree(id.text, parts, execution: id)

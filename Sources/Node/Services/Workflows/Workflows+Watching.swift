@@ -147,7 +147,8 @@ package struct LoggedLine: JSONView {
     package static let fields: [JSONField<Self>] = [
         .computed("id", { $0.event["id"]?.string ?? "" }, .text),
         .computed(
-            "timestamp", { $0.event["data"]?["timestamp"]?.string ?? "" }, .text(bytes: 0...Int.max, format: "date-time")),
+            "timestamp", { $0.event["data"]?["timestamp"]?.string ?? "" },
+            .text(bytes: 0...Int.max, format: "date-time")),
         .computed("level", { $0.event["type"]?.string ?? "" }, .text),
         .computed("message", { $0.event["data"]?["message"]?.string ?? "" }, .text),
         .computed("agentId", { $0.event["source"]?.string ?? "" }, .text),

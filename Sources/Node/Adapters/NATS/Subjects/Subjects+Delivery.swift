@@ -130,7 +130,8 @@ extension Subjects {
     }
 
     /// Removes the clients of this node that may not read the event in a dead letter.
-    private func hide(_ letter: SubjectMessage, _ bytes: RawSpan, from route: inout Route, _ tx: borrowing Transaction) {
+    private func hide(_ letter: SubjectMessage, _ bytes: RawSpan, from route: inout Route, _ tx: borrowing Transaction)
+    {
         let data = bytes.extracting(letter.payload)
         guard let event = EnclosedEvent(in: data) else { return }
         removeClients(from: &route) { session in
@@ -320,24 +321,24 @@ private struct WrittenMessage {
         if let known = hasHeaders ? withHeaders : plain { return known }
         let parts = parts
         let frame = tx.clients.frame { out, _ in
-        let opening: StaticString = hasHeaders ? "HMSG " : "MSG "
-        out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.shown.count + 1))
-        out.append(constant: opening)
-        out.append(copying: bytes.extracting(parts.shown))
-        out += [32, 32]
-        if !parts.reply.isEmpty {
-            out.append(copying: bytes.extracting(parts.reply))
-            out.append(32)
-        }
-        if hasHeaders {
-            out.append(json: parts.headers.count)
-            out.append(32)
-        }
-        out.append(json: parts.payload.count + (hasHeaders ? parts.headers.count : 0))
-        out += [13, 10]
-        if hasHeaders { out.append(copying: bytes.extracting(parts.headers)) }
-        out.append(copying: bytes.extracting(parts.payload))
-        out += [13, 10]
+            let opening: StaticString = hasHeaders ? "HMSG " : "MSG "
+            out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.shown.count + 1))
+            out.append(constant: opening)
+            out.append(copying: bytes.extracting(parts.shown))
+            out += [32, 32]
+            if !parts.reply.isEmpty {
+                out.append(copying: bytes.extracting(parts.reply))
+                out.append(32)
+            }
+            if hasHeaders {
+                out.append(json: parts.headers.count)
+                out.append(32)
+            }
+            out.append(json: parts.payload.count + (hasHeaders ? parts.headers.count : 0))
+            out += [13, 10]
+            if hasHeaders { out.append(copying: bytes.extracting(parts.headers)) }
+            out.append(copying: bytes.extracting(parts.payload))
+            out += [13, 10]
         }
         if hasHeaders { withHeaders = frame } else { plain = frame }
         return frame

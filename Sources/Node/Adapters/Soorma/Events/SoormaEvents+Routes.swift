@@ -26,7 +26,9 @@ extension SoormaEvents {
             let layout = RequestLayout<StreamQuery>(.get, operation.path)
             operation.companion = { parameters in
                 let query = try? layout.read(parameters, body: RawSpan(), .ignoringUnknownFields)
-                return query.flatMap { $0.patterns.contains(SoormaWorker.topic) ? SoormaWorker.begin($0.agent.text) : nil }
+                return query.flatMap {
+                    $0.patterns.contains(SoormaWorker.topic) ? SoormaWorker.begin($0.agent.text) : nil
+                }
             }
         },
     ]

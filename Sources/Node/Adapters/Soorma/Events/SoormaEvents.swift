@@ -184,7 +184,9 @@ package struct SoormaEvents: Service {
         try? tx.with(Queues.self) { advance(&$0, &$1) }
     }
 
-    package static func configure(_ services: ServiceDirectory) { services[Queues.self].service.temporaryPrefix = groupPrefix }
+    package static func configure(_ services: ServiceDirectory) {
+        services[Queues.self].service.temporaryPrefix = groupPrefix
+    }
 
     private mutating func advance(_ queues: inout Queues, _ tx: inout Transaction) {
         areGroupsUsed = queues.count > 0

@@ -67,7 +67,9 @@ struct PrincipalDraft: SoormaBody {
 
 private struct Update: SoormaBody {
     var id: Name = "", draft = PrincipalDraft()
-    static let fields: [JSONField<Self>] = [.required("principal_id", \.id, .anyName, "The principal's id."), .inline(\.draft)]
+    static let fields: [JSONField<Self>] = [
+        .required("principal_id", \.id, .anyName, "The principal's id."), .inline(\.draft),
+    ]
 }
 
 /// A request whose body is optional and not used.
@@ -78,7 +80,9 @@ struct TenantRequest: JSONRecord {
 
 struct Revocation: JSONRecord {
     var id: Name = "", request = TenantRequest()
-    static let fields: [JSONField<Self>] = [.required("principal_id", \.id, .anyName, "The principal's id."), .inline(\.request)]
+    static let fields: [JSONField<Self>] = [
+        .required("principal_id", \.id, .anyName, "The principal's id."), .inline(\.request),
+    ]
 }
 
 struct TokenRequest: SoormaBody {

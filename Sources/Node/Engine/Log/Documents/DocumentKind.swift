@@ -19,7 +19,8 @@ package struct DocumentKind: RawRepresentable, Hashable, Sendable {
         name.withUnsafeBytes { name in
             guard let slash = name.firstIndex(of: UInt8(ascii: "/")) else { return nil }
             return (
-                DocumentKind(rawValue: String(decoding: name[..<slash], as: UTF8.self)), Name(bytes: name[(slash + 1)...])
+                DocumentKind(rawValue: String(decoding: name[..<slash], as: UTF8.self)),
+                Name(bytes: name[(slash + 1)...])
             )
         }
     }
