@@ -38,7 +38,8 @@ extension Cluster {
         ("graph", .get("/api/nodes?limit=10000")),
         ("Soorma's agents", .get("/v1/agents?include_expired=true")),
         ("Soorma's event types", .get("/v1/events")), ("Soorma's schemas", .get("/v1/schemas")),
-        ("Soorma's plans", .get("/v1/memory/plans?limit=100")), ("Soorma's sessions", .get("/v1/memory/sessions?limit=100")),
+        ("Soorma's plans", .get("/v1/memory/plans?limit=100")),
+        ("Soorma's sessions", .get("/v1/memory/sessions?limit=100")),
     ]
 
     /// What counts messages, of which a short log says less to whoever reads it again.
@@ -67,10 +68,13 @@ extension Cluster {
     /// One request for every route of every service that reads replicated state, so that a new route is covered, too.
     private static let everyRoute: [View] = Router.standard.endpoints.compactMap { endpoint in
         let operation = endpoint.operation
-        guard case .service = endpoint.target, operation.method == .get, operation.traits.kind == .read else { return nil }
+        guard case .service = endpoint.target, operation.method == .get, operation.traits.kind == .read else {
+            return nil
+        }
         let known = [("/api/chats", Society.chats[0]), ("/api/tasks", "task-1"), ("/api/context", SocialAct.namespace)]
         let name = known.first { operation.path.hasPrefix($0.0) }?.1 ?? SocialAct.name(0)
-        let path = operation.path.split(separator: "/").map { $0.first == "{" ? name : String($0) }.joined(separator: "/")
+        let path = operation.path.split(separator: "/").map { $0.first == "{" ? name : String($0) }.joined(
+            separator: "/")
         let required = operation.parameters.filter { $0.place == .query && $0.isRequired }
         let request = Request.get(required.reduce("/\(encoded: path)" as URLText) { $0.adding($1.name, name) })
         return (request.description, request)
