@@ -123,7 +123,7 @@ struct ReplyTests {
     func bounds() {
         var world = NodeWorld()
         let maximum = ParkedRequests.maximumPerLabel
-        func timeoutMs(_ number: Int) -> Int { 1 + (number * 7_919) % 4_096 }
+        func timeoutMs(_ number: Int) -> Int { 1 + (number * 7_919) % 2_000 + number % 2 * 3_000 }
         // `give` would check the invariants of the whole node after each request.
         let now = world.now
         world.tamper(0) { core in
@@ -142,7 +142,9 @@ struct ReplyTests {
         #expect(world.metric(0, waiting) == maximum - 1)
         #expect(asked(&world, 0, as: 51, request(1)) == nil)
 
+        // So many responses take several turns.
         world.tick(0, afterMs: 2_000)
+        world.run(milliseconds: 20)
         let late = world.replies[0].filter { $0.answer.status == 504 }.map { timeoutMs(Int($0.request)) }
         #expect(late == (101..<100 + maximum).map(timeoutMs).filter { $0 <= 2_000 }.sorted())
         #expect(world.metric(0, waiting) == maximum - late.count)
