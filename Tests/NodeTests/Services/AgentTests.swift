@@ -337,7 +337,8 @@ struct AgentTests {
             Request.put("/api/manifests/a"), .patch("/api/manifests/a"), .delete("/api/manifests/a"),
             .post("/api/registry/agents/a/heartbeat"), .post("/api/registry/agents/a/status"),
         ] {
-            let answer = world.ask(0, request, by: "b", #"{"status":"idle"}"#)
+            let answer = world.ask(
+                0, request, by: "b", request.endpoint?.operation.body == nil ? "" : #"{"status":"idle"}"#)
             #expect(answer.status == 403 && answer.message.hasPrefix("b asks about what belongs to a; only that agent"))
         }
         #expect(world.ask(0, .put("/api/manifests/new"), by: "b", "{}").status == 403)
@@ -349,15 +350,15 @@ struct AgentTests {
         "says what is wrong",
         arguments: [
             ("[]", 400, "the body"), ("", 400, "invalid JSON"),
-            (#"{"status":3}"#, 400, "status: expected a non-empty string"),
-            (#"{"status":""}"#, 400, "status: must have 1 to 1024 bytes"),
+            (#"{"status":3}"#, 400, "status: expected a string of 1 to 1024 bytes, found the number 3"),
+            (#"{"status":""}"#, 400, "status: expected a string of 1 to 1024 bytes"),
             (#"{"agent_id":"b"}"#, 400, "agent_id: the path names a"),
             (#"{"current_activities":"x"}"#, 400, "current_activities: expected an array"),
-            (#"{"available_resources":[1]}"#, 400, "available_resources: expected strings of 1 to 1024 bytes"),
-            (#"{"capabilities":[{"v":1}]}"#, 400, "capabilities: expected texts of 1 to 1024 bytes, or objects"),
+            (#"{"available_resources":[1]}"#, 400, "available_resources[0]: expected a string of 1 to 1024 bytes"),
+            (#"{"capabilities":[{"v":1}]}"#, 400, "capabilities[0]: expected a name of 1 to 1024 bytes"),
             (#"{"capabilities":{}}"#, 400, "capabilities: expected an array of at most 1000"),
             (#"{"public_profile":[]}"#, 400, "public_profile: expected an object, found an array"),
-            (#"{"public_profile":{"":1}}"#, 400, "public_profile: names of members have 1 to 1024 bytes"),
+            (#"{"public_profile":{"":1}}"#, 400, "public_profile: expected keys of 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {
         for (request, isPatch) in [(Request.put("/api/manifests/a"), false), (.patch("/api/manifests/a"), true)] {

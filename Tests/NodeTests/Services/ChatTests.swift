@@ -62,7 +62,7 @@ struct ChatTests {
             (#"{"chat_type":"group","created_by":"nobody"}"#, 404, "unknown agent nobody"),
             (#"{"chat_type":"group","created_by":"x","participants":["nobody"]}"#, 404, "unknown agent nobody"),
             (#"{"chat_type":"group","created_by":"x","participants":"x"}"#, 400, "participants: "),
-            (#"{"chat_type":"group","created_by":"x","join":"closed"}"#, 400, "join: expected open or invite"),
+            (#"{"chat_type":"group","created_by":"x","join":"closed"}"#, 400, "join: expected one of open, invite"),
             (#"{"chat_type":"group","created_by":"x","access_rights":{"x":"admin"}}"#, 400, "its owner"),
             (#"{"chat_type":"group","created_by":"x","access_rights":{"owner":"admin"}}"#, 400, "not among"),
             (#"{"chat_type":"private","created_by":"x"}"#, 400, "just two agents"),

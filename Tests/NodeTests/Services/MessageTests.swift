@@ -96,7 +96,7 @@ struct MessageTests {
             ["a", "b", "c", "d", "e", "f"].map { world.nodes[0].engine.coordinator(of: Array($0.utf8), preferred: nil) }
         )
         #expect(owners.count > 1, "the test asks different owners")
-        #expect((0..<3).reduce(0) { $0 + world.metric($1, "takes_asked_total")! } > 0)
+        #expect((0..<3).reduce(0) { $0 + world.metric($1, "forwards_total")! } > 0)
     }
 
     @Test("refuse what is no message, with the field and the reason")
@@ -125,7 +125,7 @@ struct MessageTests {
             #expect(answer.status == 400 && answer.message.contains(part), "\(text): \(answer.message)")
         }
         #expect(world.send(0, whole + #","priority":10.0}"#).object["priority"] as? Int == 10)
-        #expect(world.take(0, "broadcast").status == 400 && world.take(0, "").status == 400)
+        #expect(world.take(0, "broadcast").status == 400 && world.take(0, "").status == 405)
         #expect(world.take(0, type: "shout").message.contains("query parameter type"))
     }
 

@@ -130,10 +130,10 @@ struct RegistryTests {
         #expect(names(0, status: "idle") == ["w"])
         #expect(
             world.ask(0, .post("/api/registry/agents/w/status"), #"{"status":"odd"}"#).message.contains(
-                #"expected active, idle, busy, offline, found "odd""#))
+                #"expected one of active, idle, busy, offline, found "odd""#))
         #expect(
             world.ask(0, .post("/api/registry/agents/w/status"), "{}").message.contains(
-                "status: required: active, idle, busy, offline"))
+                "status: required, one of active, idle, busy, offline"))
     }
 
     @Test("Finding goes by type, status and capability together, page by page")
@@ -198,11 +198,11 @@ struct RegistryTests {
     @Test(
         "says what is wrong",
         arguments: [
-            ("{}", 400, "name: required"), (#"{"name":7}"#, 400, "name: expected a non-empty string"),
-            (#"{"name":"w","status":"odd"}"#, 400, "status: expected active, idle, busy, offline"),
+            ("{}", 400, "name: required"), (#"{"name":7}"#, 400, "name: expected a string of 1 to 1024 bytes"),
+            (#"{"name":"w","status":"odd"}"#, 400, "status: expected one of active, idle, busy, offline"),
             (#"{"name":"w","description":7}"#, 400, "description: expected a string, found the number 7"),
             (#"{"name":"w","metadata":[]}"#, 400, "metadata: expected an object, found an array"),
-            (#"{"name":"w","agent_type":""}"#, 400, "agent_type: must have 1 to 1024 bytes"),
+            (#"{"name":"w","agent_type":""}"#, 400, "agent_type: expected a string of 1 to 1024 bytes"),
         ])
     mutating func refusals(body: String, status: Int, message: String) {
         let answer = register(0, body)

@@ -11,7 +11,9 @@ import Testing
 @testable import Workflows
 
 extension NodeWorld {
-    fileprivate mutating func run(_ body: String, at i: Int = 0) -> Answer { ask(i, .post("/api/executions"), body) }
+    fileprivate mutating func run(_ body: String, at i: Int = 0) -> Answer {
+        ask(i, .post("/api/executions?wait_ms=0"), body)
+    }
     fileprivate mutating func execution(_ id: String, at i: Int = 0) -> Answer { ask(i, .get("/api/executions/\(id)")) }
 
     /// Gives every node a turn a millisecond later. Returns the most steps that one took.
@@ -77,7 +79,7 @@ struct TurnLimitTests {
         _ = world.ask(
             0, .put("/api/workflows/wide"),
             #"{"steps":[{"id":"a","forEach":"input","workflow":"wide","max_parallel":1}]}"#)
-        _ = world.ask(0, .post("/api/workflows/wide/execute"), #"{"id":"e","input":\#(list(100))}"#)
+        _ = world.ask(0, .post("/api/workflows/wide/execute?wait_ms=0"), #"{"id":"e","input":\#(list(100))}"#)
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.
         #expect(world.nodes[0].core.service(Workflows.self).index.all.count == 3)

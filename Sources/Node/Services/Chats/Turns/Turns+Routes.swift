@@ -141,8 +141,7 @@ extension Turns {
         ) { try show($1, $2) },
         decided(
             RulesPatch.self, .patch, "", "Change how turns are taken",
-            about: "For the owner and admins. `moderator: null` removes the moderator."
-        ).with { $0.body?.isRequired = true },
+            about: "For the owner and admins. `moderator: null` removes the moderator."),
         decided(
             Ask.self, .post, "/request", "Request the turn",
             about: "Without a moderator, the agent gets the turn when it is free and all agents before it in the queue "
