@@ -23,7 +23,8 @@ extension Schema {
     func violation(by json: JSONValue, at path: String) -> String? {
         switch (self, json) {
         case (.any, _), (.boolean, .bool), (.nullable, .null): return nil
-        case (.text(_, let choices, _, _), .string(let text)) where choices.isEmpty || choices.contains(text): return nil
+        case (.text(_, let choices, _, _), .string(let text)) where choices.isEmpty || choices.contains(text):
+            return nil
         case (.integer(let range), .number(let text)) where Int(text).map({ range?.contains($0) ?? true }) == true:
             return nil
         case (.number(let range), .number(let text)) where Double(text).map({ range?.contains($0) ?? true }) == true:

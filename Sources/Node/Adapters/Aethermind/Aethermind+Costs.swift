@@ -21,7 +21,7 @@ extension Aethermind {
             tag: logTag,
             needs: [.write(.cluster, "gateway")],
             statuses: [201: "The call is counted.", 200: "It was counted before."]
-        ) { try count($1, &$2) },
+        ) { try count($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution",
             about: """

@@ -24,8 +24,7 @@ package enum AgentField: CaseIterable, Sendable {
         case .status: "status"
         case .type: "type"
         case .description: "description"
-        // The stored name is older than the neutral one.
-        case .definition: "soorma"
+        case .definition: "definition"
         case .registered: "registered"
         case .heartbeat: "heartbeat"
         case .lastSeen: "last_seen"

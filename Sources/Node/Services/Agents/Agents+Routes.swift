@@ -78,7 +78,7 @@ extension Agents {
                 """,
             tag: registryTag, needs: [],
             statuses: [200: "Registered again.", 201: "Registered.", 403: notYourself, 507: full]
-        ) { try $0.register($1, &$2) },
+        ) { try $0.register($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .get, "/api/registry/agents", "Find agents by type, status and capability",
             about: "Ordered by name. All conditions must hold.", tag: registryTag, needs: [.read(.agent)]

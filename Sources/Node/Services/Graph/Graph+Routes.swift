@@ -30,7 +30,9 @@ extension Graph {
                 A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into the \
                 existing one. Changes of different fields at two sides of a partition both stay.
                 """, tag: writing, needs: [write, read], statuses: [404: unknown]
-        ) { (_, request: PatchRequest, tx) in try response(patch(request.patch, &tx), tx) },
+        ) { (_, request: PatchRequest, tx) in try response(patch(request.patch, &tx), tx) }.with {
+            $0.body?.isRequired = true
+        },
         Route(
             .delete, "/api/nodes/{id}", "Remove a graph node", about: "Edges to it stay.", tag: writing, needs: [write],
             statuses: [404: unknown]

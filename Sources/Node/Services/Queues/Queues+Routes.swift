@@ -45,14 +45,16 @@ extension Queues {
         Route(
             .post, "/api/groups/{name}/ack", "Acknowledge events", about: "Works at any node.", tag: tag,
             needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
-        ) { (queues, ack: Ack, tx) in .ok(try queues.receive(ack.events, of: ack.path.name, delayMs: nil, &tx)) },
+        ) { (queues, ack: Ack, tx) in .ok(try queues.receive(ack.events, of: ack.path.name, delayMs: nil, &tx)) }.with {
+            $0.body?.isRequired = true
+        },
         Route(
             .post, "/api/groups/{name}/nack", "Give events back",
             about: "They go to another consumer or the same one, at once or after `delay_ms`.", tag: tag,
             needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
         ) { (queues, nack: Nack, tx) in
             .ok(try queues.receive(nack.events, of: nack.path.name, delayMs: nack.delayMs, &tx))
-        },
+        }.with { $0.body?.isRequired = true },
     ]
 
     package static let commands: [Command<Self>] = [

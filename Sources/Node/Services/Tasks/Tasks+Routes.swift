@@ -64,7 +64,7 @@ extension Tasks {
             .post, "/api/tasks/{id}/input", "Send input to a task's agent",
             about: "For example the answer to its question.",
             tag: tag, needs: changing, statuses: statuses
-        ) { try $0.tell($1, &$2) },
+        ) { try $0.tell($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .post, "/api/tasks/{id}/rate", "Rate a task's worker or poster",
             about: "The poster of a completed task rates the work, and the worker rates the poster; each once.",

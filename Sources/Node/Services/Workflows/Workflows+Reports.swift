@@ -57,7 +57,7 @@ extension Workflows {
             statuses: [404: unknown, 409: "Another agent has the task."]
         ) { (service: inout Self, report: TaskReport<Body>, tx) -> Response<Receipt> in
             try service.take(report, &tx).widened()
-        }
+        }.with { $0.body?.isRequired = true }
     }
 
     private static func command<Body: ReportBody>(_ body: Body.Type) -> Command<Self> {

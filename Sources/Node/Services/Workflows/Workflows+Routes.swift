@@ -39,13 +39,13 @@ extension Workflows {
                 throw NodeError.invalid(field: "name", "required, a non-empty string")
             }
             return try service.define(name, definition, &tx)
-        },
+        }.with { $0.body?.isRequired = true },
         Route(
             .put, "/api/workflows/{name}", "The same, with the name in the path", tag: tag, needs: [.write(.task)],
             statuses: defined
         ) {
             (service: inout Self, request: Define, tx) in try service.define(request.name, request.definition, &tx)
-        },
+        }.with { $0.body?.isRequired = true },
         Route(
             .get, "/api/workflows/{name}", "Read a workflow", tag: tag, needs: [.read(.task, "{name}")],
             statuses: [404: unknown]
@@ -78,7 +78,7 @@ extension Workflows {
             try check(name: name)
             try tx.check(.write, .task, name)
             return try service.start(name, bringing: definition, request.start, &tx)
-        },
+        }.with { $0.body?.isRequired = true },
         Route(
             .post, "/api/agents/{id}/execute", "Run one agent", tag: tag, needs: [.write(.task, unnamed)],
             traits: writesThenWaits, statuses: started

@@ -115,7 +115,7 @@ extension SoormaMemory {
             try update.progress.write(into: &changes)
             let stamp = try memory.write(.planContext, old.key, changes, &tx)
             return .ok(try PlanContext(update.plan.id, of: tenancy, tx), stamp: stamp)
-        },
+        }.with { $0.body?.isRequired = true },
         .memory(
             .delete, "plan-context/{plan_id}", "Delete the context of a plan", of: .tenant,
             statuses: [404: MemoryStatus.noContext]

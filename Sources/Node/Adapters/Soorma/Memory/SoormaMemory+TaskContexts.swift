@@ -103,7 +103,7 @@ extension SoormaMemory {
             try memory.merge(update.progress, with: old.subTasks, removesNull: true, into: &changes)
             let stamp = try memory.write(.taskContext, old.key, changes, &tx)
             return .ok(try taskContext(update.task.id, of: tenancy, tx), stamp: stamp)
-        },
+        }.with { $0.body?.isRequired = true },
         .memory(
             .delete, "task-context/{task_id}", "Delete the context of a task", of: .tenant,
             statuses: [404: MemoryStatus.noContext]

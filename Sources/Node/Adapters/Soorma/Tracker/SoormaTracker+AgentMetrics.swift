@@ -47,7 +47,7 @@ extension SoormaTracker {
         // Events are published under the name that the agent's SDK has registered, without the version after the colon.
         var names = [agent]
         if tx.agents.exists(agent) {
-            let name = try Stored(.agent, "soorma", .json).value(of: agent, tx)?["name"]?.asName ?? agent
+            let name = try Stored(.agent, "definition", .json).value(of: agent, tx)?["name"]?.asName ?? agent
             names.append(Name(bytes: name.bytes.prefix { $0 != UInt8(ascii: ":") }))
         }
         let (states, tookMs) = fates(of: names, since: tx.nowMs - min(query.period.ms, tx.nowMs), query.tenancy, tx)
