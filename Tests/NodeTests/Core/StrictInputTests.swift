@@ -38,7 +38,7 @@ struct StrictInputTests {
         }
         let url = query.reduce("\(encoded: path)" as URLText) { $0.adding($1.key, $1.value) }
         let request = Request.make(operation.method, url)
-        return world.give(.request(RequestID(1), request, by: .local), body?.encoded() ?? [], to: 0)
+        return world.give(.request(RequestID(1), request, by: Claim("ada", .loopback)), body?.encoded() ?? [], to: 0)
     }
 
     private func expectRefusal(_ answer: Answer?, naming name: String, _ endpoint: Endpoint) {
@@ -63,6 +63,9 @@ struct StrictInputTests {
     @Test("Every route refuses a value of the wrong type in each of its fields and query parameters")
     func wrongTypes() {
         var world = NodeWorld()
+        // The body of a chat message is read only after its chat was found.
+        #expect(world.ask(0, .put("/api/manifests/ada"), "{}").status == 201)
+        #expect(world.ask(0, .post("/api/chats"), by: "ada", #"{"id":"id","name":"lab"}"#).status == 201)
         for endpoint in Self.endpoints {
             let operation = endpoint.operation
             for parameter in operation.parameters where parameter.place == .query && !parameter.isList {
