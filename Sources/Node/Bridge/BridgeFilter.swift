@@ -1,7 +1,7 @@
 import JSON
 
-/// The topics and scopes that a bridge shares. The bridge checks every event itself, because the other cluster may ignore the
-/// subscription and send anything.
+/// The topics and scopes that a bridge shares. The bridge checks every event itself, because the other cluster may
+/// ignore the subscription and send anything.
 package struct BridgeFilter: Sendable {
     let topics: [String]
     let scopes: [String]
@@ -16,8 +16,8 @@ package struct BridgeFilter: Sendable {
         return .array(filters)
     }
 
-    /// Whether a node would publish the event under a shared topic or scope. For a node, an event with a `scope` field is a SEMP
-    /// event even if it has a topic, and an event that repeats either field is invalid.
+    /// Whether a node would publish the event under a shared topic or scope. For a node, an event with a `scope` field
+    /// is a SEMP event even if it has a topic, and an event that repeats either field is invalid.
     func includes(_ event: JSONValue) -> Bool {
         let isSEMP = event["scope"] != nil
         guard let address = event[isSEMP ? "scope" : "topic"]?.string else { return false }

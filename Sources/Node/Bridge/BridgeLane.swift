@@ -4,16 +4,17 @@ import JSON
 import Synchronization
 import Transport
 
-/// One direction of a bridge: events of one cluster that are published in the other.
+/// One direction of a bridge: republishes the events of one cluster in the other.
 ///
-/// Events and the cursor behind them are written in one batch. So after whatever outage, the lane goes on exactly where it was.
+/// Events are written in one batch with the cursor that follows them, so after any outage the lane resumes exactly
+/// where it stopped.
 package final class BridgeLane: Sendable {
-    /// The namespace of shared context where cursors stand, each under the name of the cluster that it is about and what is shared.
+    /// The shared context namespace for cursors. A key consists of the source cluster's name and the shared patterns.
     private static let namespace = "bridges"
-    /// The most that is published at once.
+    /// The limits of one batch.
     private static let mostEvents = 500
     private static let mostBytes = 2 << 20
-    /// How often the cursor of a quiet lane is written, in milliseconds: the other cluster forgets old entries.
+    /// How often an idle lane writes its cursor, which must advance because the source cluster drops old entries.
     private static let quietMs: UInt64 = 60_000
 
     private let source: BridgeEnd
@@ -31,7 +32,7 @@ package final class BridgeLane: Sendable {
 
     private func log(_ text: String) { complain(printable("\(source.name) → \(target.name): \(text)")) }
 
-    /// Shares events for ever, with whichever nodes answer.
+    /// Forwards events forever, using any nodes that respond.
     package func run() {
         var (backoff, at) = (Backoff(), 0)
         while true {
@@ -71,7 +72,7 @@ package final class BridgeLane: Sendable {
         }
     }
 
-    /// The event to share of a message, if it has one.
+    /// Extracts the event to forward from a message, if there is one.
     private func take(_ text: [UInt8], _ cursor: inout String?) throws(ClientError) -> JSONValue? {
         guard let message = try? JSONValue(text) else { return nil }
         switch message["type"]?.string {
@@ -99,7 +100,7 @@ package final class BridgeLane: Sendable {
         }
     }
 
-    /// Writes events and the cursor behind them. What the other cluster refuses is left out.
+    /// Writes events and the cursor that follows them. Events that the target cluster rejects are skipped.
     private func publish(_ events: ArraySlice<JSONValue>, _ cursor: String?) throws(ClientError) {
         var writes = events.map { JSONValue.object([("event", $0)]) }
         if let cursor {
@@ -123,7 +124,7 @@ package final class BridgeLane: Sendable {
                 log("an event is left out: \(message)")
                 return try publish([], cursor)
             }
-            // One of them is refused, and with it all.
+            // One rejected event fails the whole batch, so bisect to find it.
             let middle = events.startIndex + events.count / 2
             try publish(events[..<middle], nil)
             try publish(events[middle...], cursor)

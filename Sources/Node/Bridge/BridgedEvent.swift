@@ -1,14 +1,14 @@
 import JSON
 
-/// An event as it crosses a bridge: what its client has published, and from which cluster it comes.
+/// An event as it crosses a bridge: the fields that its client published, and the cluster of origin.
 ///
-/// Whichever way it takes through several clusters, it stays the same, and keeps its id. So a cluster that has it already ignores it.
+/// The event keeps its content and id on every path through the clusters, so a cluster that already has it ignores it.
 enum BridgedEvent {
-    /// What nodes add to an event.
+    /// The fields that nodes add to an event.
     private static let ownMembers: Set<String> = ["timestamp", "origin", "replica", "seq", "stamp", "signals"]
     private static let member = "cell"
 
-    /// The event to publish in the cluster `target`; nil for one that comes from there.
+    /// The event to publish in the cluster `target`; nil if it originated there.
     static func make(of event: JSONValue, from source: String, to target: String) -> JSONValue? {
         guard case .object(let members) = event else { return nil }
         guard let cell = event[member], let name = cell["name"]?.string else {

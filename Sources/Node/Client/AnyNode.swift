@@ -3,13 +3,13 @@ import JSON
 import Synchronization
 import Transport
 
-/// A cluster, for a client that stays with one node and goes on at another when that is gone.
+/// A cluster client that uses one node until it fails, and then fails over to another.
 package final class AnyNode: Sendable {
     package let nodes: [NodeURL]
-    /// How long to look for a node that answers, in milliseconds.
+    /// How long to keep looking for a responsive node.
     private let patienceMs: Int
     private let current: Atomic<Int>
-    /// What proves who asks, if that is not the login of this user.
+    /// The credential; nil to use the user's login.
     private let token: String?
 
     package init(nodes: [NodeURL], patienceMs: Int = 60_000, token: String? = nil) {
@@ -17,8 +17,8 @@ package final class AnyNode: Sendable {
         current = Atomic(Int(Entropy.next() % UInt64(nodes.count)))
     }
 
-    /// Sends a request to one node after the other until one answers it. Whatever it asks for has to be the same when it is done
-    /// twice. `agent` is the agent that the caller acts as.
+    /// Sends a request to each node in turn until one responds. The request must be idempotent. `agent` is the agent
+    /// that the caller acts as.
     @discardableResult
     package func ask(
         _ method: String, _ path: String, _ body: JSONValue? = nil, as agent: String = ""

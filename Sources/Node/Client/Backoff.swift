@@ -1,4 +1,4 @@
-/// How long to wait before the next attempt: 1 s, doubling to 30 s, as SEMP's clients do.
+/// Exponential backoff from 1 s to 30 s, as in SEMP's clients.
 package struct Backoff {
     private var seconds = 1
 
@@ -10,6 +10,6 @@ package struct Backoff {
         return seconds
     }
 
-    /// The attempt succeeded.
+    /// Call after a successful attempt.
     package mutating func reset() { seconds = 1 }
 }

@@ -1,15 +1,15 @@
 import Glibc
 import Transport
 
-/// Why a command got no answer from a node, as a text for the terminal.
+/// Why a request to a node failed. The description is meant for the terminal.
 package enum ClientError: Error, Equatable, CustomStringConvertible {
-    /// No program answers at the address.
+    /// No server accepts connections at the address.
     case unreachable(NodeURL, reason: String)
-    /// The connection ended before the answer was whole.
+    /// The connection closed before the response was complete.
     case brokenOff(NodeURL, reason: String)
-    /// No answer in time.
+    /// The response timed out.
     case tooSlow(NodeURL, seconds: Int)
-    /// A program answers that is no node.
+    /// The server is not a Hypha node.
     case notANode(NodeURL, reason: String)
     /// The node refused the request.
     case refused(status: Int, message: String)
@@ -41,7 +41,7 @@ package struct ClientSocket: ~Copyable {
     /// Nil for a plain connection.
     private let tls: TLSClient?
 
-    /// Connects to the first address of the node that accepts; each has so many milliseconds.
+    /// Connects to the first of the node's addresses that accepts. The timeout applies to each address.
     package init(to node: NodeURL, milliseconds: Int, trust: TLSClient.Trust = Login.trust) throws(ClientError) {
         let descriptor = try Self.connect(to: node, milliseconds: milliseconds)
         do throws(ClientError) {
@@ -74,7 +74,7 @@ package struct ClientSocket: ~Copyable {
 
     deinit { close(descriptor) }
 
-    /// Shakes hands for TLS.
+    /// Performs the TLS handshake.
     private static func secure(
         _ descriptor: Int32, _ node: NodeURL, _ deadline: Deadline, trust: TLSClient.Trust
     ) throws(ClientError) -> TLSClient {
@@ -177,7 +177,6 @@ package struct ClientSocket: ~Copyable {
     }
 }
 
-/// When a wait ends.
 package struct Deadline {
     package let milliseconds: Int
     private let end: UInt64

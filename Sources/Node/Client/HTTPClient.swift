@@ -1,10 +1,10 @@
 import JSON
 import Transport
 
-/// One answer of a node.
+/// An HTTP response from a node.
 package struct HTTPAnswer: Equatable {
     package var status: Int
-    /// The moment for which signals were read, in milliseconds since the Unix epoch (`Hypha-Tick`).
+    /// The time at which signals were evaluated, in milliseconds since the Unix epoch (`Hypha-Tick`).
     package var tick: UInt64?
     /// The headers `Hypha-Clock`, `Hypha-Clock-Behind` and `Hypha-Clock-Lost`.
     package var clock: String?
@@ -12,8 +12,8 @@ package struct HTTPAnswer: Equatable {
     package var lost: String?
     package var body: [UInt8]
 
-    /// Reads a whole answer (RFC 9112): a head, and a body by chunks, by length or up to the end of the connection. Nil
-    /// while bytes are missing. `atEnd` means that no more will come.
+    /// Parses a complete response (RFC 9112), whose body is chunked, has a length, or ends with the connection. Returns
+    /// nil if it is incomplete. `atEnd` means that no more bytes will arrive.
     package static func parse(_ bytes: [UInt8], atEnd: Bool) throws(Problem) -> HTTPAnswer? {
         switch HTTPAnswerHead.read(bytes.span.bytes) {
         case .malformed: throw Problem("it does not speak HTTP")
@@ -39,7 +39,7 @@ package struct HTTPAnswer: Equatable {
             if atEnd { throw Problem("the answer breaks off") }
             return nil
         }
-        // There is one answer for each connection, so an answer without a length ends with the connection.
+        // Each connection carries one response, so a response without a length ends with the connection.
         guard atEnd else { return nil }
         guard head.isChunked else { return Array(bytes) }
         var (chunks, body) = (ChunkReader(), [UInt8]())
@@ -49,30 +49,29 @@ package struct HTTPAnswer: Equatable {
     }
 }
 
-/// Sends requests to a node, each over a connection of its own.
+/// Sends requests to a node, with a new connection for each.
 package struct HTTPClient {
     package let node: NodeURL
-    /// How long connecting may take.
     package var connectMs = 3_000
-    /// How long the whole answer may take: more than a node may wait for a causal token.
+    /// The timeout for the whole response. It is longer than a node may wait for a causal token.
     package var answerMs = 90_000
     /// Causal tokens for the header `Hypha-Clock`.
     package var clock: String?
-    /// What proves who asks.
+    /// The bearer token.
     package var token: String?
-    /// The tenant for whom an operator asks; empty for none.
+    /// The tenant on whose behalf an operator acts; empty for none.
     package var tenant = ""
     /// The agent that the caller acts as; empty for its own.
     package var agent = ""
     package var trust = Login.trust
-    /// The longest answer that is read.
+    /// The size limit of a response.
     package static let maximumBytes = 64 << 20
 
     package init(_ node: NodeURL, clock: String? = nil, token: String? = nil) {
         (self.node, self.clock, self.token) = (node, clock, token ?? Login.token(for: node))
     }
 
-    /// Sends a request and returns the answer, whatever its status.
+    /// Sends a request and returns the response, regardless of its status.
     package func ask(_ method: String, _ path: String, body: [UInt8]? = nil) throws(ClientError) -> HTTPAnswer {
         let socket = try ClientSocket(to: node, milliseconds: connectMs, trust: trust)
         var head =
@@ -91,7 +90,7 @@ package struct HTTPClient {
             guard received.count <= Self.maximumBytes else {
                 throw .notANode(node, reason: "the answer is longer than \(sizeText(Self.maximumBytes))")
             }
-            // Parsing again after each piece of a long answer would take quadratic time.
+            // Parsing again after each piece of a long response would take quadratic time.
             if isOpen, received.count < needed { continue }
             do throws(Problem) {
                 if let answer = try HTTPAnswer.parse(received, atEnd: !isOpen) { return answer }
@@ -102,8 +101,8 @@ package struct HTTPClient {
         }
     }
 
-    /// Sends a request and reads the JSON of its answer, null if that is empty. A status above 299 becomes an error with the
-    /// node's message.
+    /// Sends a request and parses the response body as JSON; an empty body is null. A status above 299 becomes an error
+    /// with the node's message.
     package func json(_ method: String, _ path: String, body: [UInt8]? = nil) throws(ClientError) -> (
         JSONValue, HTTPAnswer
     ) {
@@ -124,7 +123,7 @@ package struct HTTPClient {
         return (value, answer)
     }
 
-    /// The length of the whole answer, if its head says so.
+    /// The length of the whole response, if its head has a `Content-Length`.
     private static func expectedBytes(_ bytes: [UInt8]) -> Int? {
         guard case .head(let head) = HTTPAnswerHead.read(bytes.span.bytes), let length = head.contentLength,
             length <= maximumBytes

@@ -4,7 +4,7 @@ import Transport
 package struct HostPort: Hashable, Sendable, CustomStringConvertible {
     /// A name or an address; an IPv6 address without its brackets.
     package let host: String
-    /// The port. To listen on port 0 means to let the system choose one.
+    /// Listening on port 0 lets the system choose a port.
     package let port: UInt16
 
     package init(host: String, port: UInt16) { (self.host, self.port) = (host, port) }
@@ -33,14 +33,14 @@ package struct HostPort: Hashable, Sendable, CustomStringConvertible {
     /// `host:port`, with brackets around an IPv6 address.
     package var description: String { host.contains(":") ? "[\(host)]:\(port)" : "\(host):\(port)" }
 
-    /// Whether only this machine can reach it. Of all names, only `localhost` counts as such.
+    /// Whether only this machine can reach the host. `localhost` is the only name that counts as loopback.
     package var isLoopback: Bool {
         host == "localhost" || host == "::1" || host == "0:0:0:0:0:0:0:1"
             || (host.hasPrefix("127.") && host.utf8.allSatisfy { (0x30...0x39).contains($0) || $0 == 0x2e })
     }
 
-    /// The addresses of this host, in the order of the system's resolver. May block for seconds: only for the start of
-    /// a program.
+    /// The addresses of this host, in the order of the system's resolver. May block for seconds, so call it only at
+    /// startup.
     package func resolve() throws(SocketError) -> [SocketAddress] { try SocketAddress.resolve(description) }
 
     private static func port(_ text: Substring) -> UInt16? {

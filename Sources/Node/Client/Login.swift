@@ -1,7 +1,8 @@
 import Glibc
 import Transport
 
-/// What `hypha login` keeps for the commands of this user: a node, a token, and who signs the certificates of the cluster.
+/// The state that `hypha login` saves for the user's other commands: a node, a token, and the cluster's certificate
+/// authority.
 package struct Login {
     package var node: NodeURL
     package var token: String
@@ -16,9 +17,9 @@ package struct Login {
 
     /// The certificate of the cluster's authority, as PEM.
     package static var authority: String { directory + "/authority.pem" }
-    /// The same with those of the system, for programs that take one file only.
+    /// The cluster's authority bundled with the system's, for programs that accept only one file.
     package static var bundle: String { directory + "/bundle.pem" }
-    /// The authorities that commands accept for nodes.
+    /// The certificate authorities that commands trust when they connect to a node.
     package static var trust: TLSClient.Trust { .system(andFile: access(authority, R_OK) == 0 ? authority : nil) }
     private static var path: String { directory + "/login" }
     private static let systemBundles = [
@@ -33,7 +34,7 @@ package struct Login {
         return Login(node: node, token: lines[1])
     }
 
-    /// The token for a node: that of the variable `HYPHA_TOKEN`, else that of the login there.
+    /// The token for a node: `HYPHA_TOKEN` if it is set, otherwise the token of the login at that node.
     package static func token(for node: NodeURL) -> String? {
         if let given = Surroundings.current.environment["HYPHA_TOKEN"], !given.isEmpty { return given }
         return current.flatMap { $0.node == node ? $0.token : nil }

@@ -1,9 +1,9 @@
 import JSON
 
-/// Where a node answers HTTP: `http://127.0.0.1:5000`.
+/// A node's HTTP address: `http://127.0.0.1:5000`.
 package struct NodeURL: Equatable, Sendable, CustomStringConvertible {
     package let target: HostPort
-    /// It speaks TLS.
+    /// Whether to use TLS.
     package var isSecure = false
 
     package init(target: HostPort, isSecure: Bool = false) { (self.target, self.isSecure) = (target, isSecure) }
@@ -12,7 +12,7 @@ package struct NodeURL: Equatable, Sendable, CustomStringConvertible {
 
     package var description: String { "http\(isSecure ? "s" : "")://\(target)" }
 
-    /// Reads `http://host[:port]` or `https://host[:port]`, with the default ports of all URLs, or `host:port`.
+    /// Parses `host:port`, `http://host[:port]` or `https://host[:port]`. A URL defaults to its scheme's standard port.
     package static func read(_ text: String) throws(BadValue) -> NodeURL {
         var rest = text[...]
         let scheme = ["https://", "http://"].first { rest.hasPrefix($0) }
@@ -26,10 +26,10 @@ package struct NodeURL: Equatable, Sendable, CustomStringConvertible {
     }
 }
 
-/// `text` as one part of a path.
+/// Percent-encodes `text` as one path segment.
 package func part(_ text: String) -> String { text.percentEncoded }
 
-/// `?a=1&b=2` of the pairs that have a value; empty if none has.
+/// Builds `?a=1&b=2` from the pairs that have a value; empty if none has.
 package func query(_ pairs: [(String, String?)]) -> String {
     let parts = pairs.compactMap { name, value in value.map { "\(name)=\($0.percentEncoded)" } }
     return parts.isEmpty ? "" : "?" + parts.joined(separator: "&")

@@ -1,10 +1,10 @@
-/// Cuts a stream of Server-Sent Events into the data of whole events (HTML standard, section 9.2.6).
+/// Splits a stream of Server-Sent Events into the data of each event (HTML standard, section 9.2.6).
 package struct ServerEvents {
     private var pending: [UInt8] = []
 
     package init() {}
 
-    /// Takes more bytes, and gives the data of each event that is whole.
+    /// Appends bytes and calls `handle` with the data of each complete event.
     package mutating func feed(_ bytes: ArraySlice<UInt8>, _ handle: (ArraySlice<UInt8>) -> Void) {
         pending += bytes
         var (start, at, data) = (0, 0, [UInt8]())

@@ -2,12 +2,12 @@ import Glibc
 import Synchronization
 import Transport
 
-/// Connections to providers, kept for the next request.
+/// A pool of keep-alive connections to providers.
 package final class UpstreamPool: Sendable {
     private static let maximumIdle = 64
     private static let idleMicroseconds: UInt64 = 50_000_000
 
-    /// One connection. Only one thread uses it at a time: the pool gives it away and takes it back.
+    /// Only one thread uses a connection at a time, between taking it from the pool and returning it.
     final class Connection: @unchecked Sendable {
         let socket: ClientSocket
         var idleSince: UInt64 = 0
@@ -36,13 +36,13 @@ package final class UpstreamPool: Sendable {
     }
 }
 
-/// Why there is no answer, or only half of one.
+/// Why a response is missing or incomplete.
 package enum UpstreamFailure: Error, Equatable {
-    /// Nothing of the request was taken.
+    /// The provider received no part of the request.
     case unreachable(String)
     case brokenOff(String)
     case tooSlow
-    /// The client went away.
+    /// The client disconnected.
     case cancelled
 
     package init(_ error: ClientError) {
@@ -69,11 +69,11 @@ package struct UpstreamRequest {
     let pool: UpstreamPool
     let node: NodeURL
     let path: String
-    /// Whole lines with CR LF.
+    /// Complete header lines, each ending in CR LF.
     let headers: String
     let body: [UInt8]
     let timeoutMs: Int
-    /// Whether nobody waits any more.
+    /// Whether the client has stopped waiting for the response.
     let isCancelled: () -> Bool
 
     package init(
@@ -84,11 +84,11 @@ package struct UpstreamRequest {
         (self.body, self.timeoutMs, self.isCancelled) = (body, timeoutMs, isCancelled)
     }
 
-    /// Sends it. `begin` gets the head and says whether to go on; `take` gets the body in pieces, as they come.
+    /// Sends the request. `begin` receives the response head, and `take` each piece of the body as it arrives.
     package func send(
         begin: (HTTPAnswerHead, RawSpan) -> Void, take: (ArraySlice<UInt8>) -> Void
     ) throws(UpstreamFailure) {
-        // The other end may have closed a connection that was idle; then a new one is tried at once.
+        // The server may have closed an idle connection. In that case, retry immediately on a new one.
         if let kept = pool.take(node) {
             var hasBegun = false
             do throws(UpstreamFailure) {
@@ -129,7 +129,7 @@ package struct UpstreamRequest {
             switch HTTPAnswerHead.read(received.span.bytes) {
             case .malformed: throw .brokenOff("it does not speak HTTP")
             case .needMore: continue
-            // Between request and answer there may be others (RFC 9110, section 15.2).
+            // Skip informational (1xx) responses (RFC 9110, section 15.2).
             case .head(let found) where found.status < 200: received.removeFirst(found.end)
             case .head(let found): head = found
             }
@@ -157,7 +157,7 @@ package struct UpstreamRequest {
                 if left == 0 { break }
             }
             guard try receive(connection, &received) else {
-                // Without a length, the answer ends with the connection.
+                // Without a length, the response ends with the connection.
                 if !head.isChunked, left == nil { return }
                 throw .brokenOff("it closed the connection")
             }
@@ -165,7 +165,7 @@ package struct UpstreamRequest {
         if !head.closes, received.isEmpty { pool.give(connection, node) }
     }
 
-    /// Waits in short steps, so that a client that goes away is noticed.
+    /// Waits in short intervals, to detect a client that disconnects.
     private func receive(_ connection: UpstreamPool.Connection, _ buffer: inout [UInt8]) throws(UpstreamFailure) -> Bool
     {
         let end = Deadline(milliseconds: timeoutMs)

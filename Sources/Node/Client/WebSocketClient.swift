@@ -2,10 +2,10 @@ import Transport
 
 /// A blocking WebSocket connection to a node.
 package struct WebSocketClient: ~Copyable {
-    /// What a wait for a message ended with.
+    /// The result of waiting for a message.
     package enum Arrival: Equatable {
         case text([UInt8])
-        /// No message came in time. A ping was sent: if the node does not answer it either, the next wait fails.
+        /// The wait timed out and a ping was sent. If the node does not respond to the ping, the next wait fails.
         case silence
     }
 
@@ -18,7 +18,7 @@ package struct WebSocketClient: ~Copyable {
     private var isWaitingForPong = false
     private static let patienceMs = 10_000
 
-    /// Connects and shakes hands (RFC 6455, section 4.1).
+    /// Connects and performs the opening handshake (RFC 6455, section 4.1).
     package init(to node: NodeURL, path: String, token: String? = nil) throws(ClientError) {
         let socket = try ClientSocket(to: node, milliseconds: 3_000)
         (received, consumed) = try Self.shakeHands(socket, node, path, token: token)
@@ -26,7 +26,7 @@ package struct WebSocketClient: ~Copyable {
         self.node = node
     }
 
-    /// Asks for the WebSocket. Returns the bytes received, and where the frames begin in them.
+    /// Requests the WebSocket upgrade. Returns the received bytes and the offset of the first frame in them.
     package static func shakeHands(
         _ socket: borrowing ClientSocket, _ node: NodeURL, _ path: String, token: String? = nil
     ) throws(ClientError) -> ([UInt8], Int) {
@@ -51,8 +51,8 @@ package struct WebSocketClient: ~Copyable {
     /// Sends one text message.
     package func send(_ text: [UInt8]) throws(ClientError) { try send(.text, text) }
 
-    /// Waits for the next text message, and answers pings. After `milliseconds` without a byte it sends a ping; after
-    /// as long again the connection counts as lost.
+    /// Waits for the next text message, and responds to pings. Sends a ping after `milliseconds` of silence, and treats
+    /// the connection as lost after a second such interval.
     package mutating func next(milliseconds: Int) throws(ClientError) -> Arrival {
         while true {
             if let text = try takeMessage() {
@@ -71,10 +71,10 @@ package struct WebSocketClient: ~Copyable {
         }
     }
 
-    /// A message that is here already, without waiting for one.
+    /// Returns a message that has already arrived, without waiting.
     package mutating func ready() throws(ClientError) -> [UInt8]? { try takeMessage() }
 
-    /// Takes the next message out of the received bytes; nil if it is not whole.
+    /// Removes the next message from the received bytes; nil if it is incomplete.
     private mutating func takeMessage() throws(ClientError) -> [UInt8]? {
         while true {
             switch readFrame() {
@@ -96,7 +96,7 @@ package struct WebSocketClient: ~Copyable {
     }
 
     private mutating func readFrame() -> WebSocketReceiver.Step {
-        // Taken out, since the receiver and the bytes lent to it are both changed by the call.
+        // Move the buffer out to avoid overlapping access: the call mutates both the receiver and the bytes.
         var bytes: [UInt8] = []
         swap(&bytes, &received)
         defer { swap(&bytes, &received) }

@@ -6,26 +6,26 @@ import Kit
 
 /// A whole node as a value: the engine, and the services that follow its log.
 ///
-/// The shell (and the simulator, in just the same way) feeds inputs and the current moment through one door and carries out
-/// the effects in order. Time, dice, sockets and names come from outside.
+/// The server and the simulator both pass inputs and the current time to `handle`, and execute the effects in order.
+/// Time, randomness, sockets and name resolution come from outside.
 package struct NodeCore: ~Copyable, Sendable {
     package var engine: Engine
     var services: ServiceSet
-    /// Requests that the engine lets wait for their causal tokens.
+    /// Requests that wait until this node has caught up with their causal tokens.
     private var waiting: [RequestID: Waiting] = [:]
-    /// Streams that begin once this node has found its cluster, in the order in which they were asked for.
+    /// Streams that start once this node has found its cluster, in request order.
     private var earlyStreams: [RequestID] = []
     /// Requests for lists that wait until their service has worked off its backlog, each with that backlog's round.
     private var earlyLists: [(id: RequestID, round: Int)] = []
     private var postponed = PostponedInputs()
-    /// What services follow next; kept so that no input allocates anew.
+    /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
     private var changes: [Change] = []
     private var occurrences: [Occurrence] = []
 
     /// The steps of background work in the current turn. All inputs with the same `now` belong to one turn.
     private var background = (turn: Instant(microseconds: 0), steps: 0)
 
-    /// The most requests in each of `earlyStreams` and `earlyLists`.
+    /// The limit for each of `earlyStreams` and `earlyLists`.
     private static let maximumEarly = 4_096
 
     private struct Waiting: Sendable {
@@ -41,7 +41,7 @@ package struct NodeCore: ~Copyable, Sendable {
         self.engine = engine
     }
 
-    /// A node in memory that starts now. `dice` must be seeded with 256 random bits: event ids come from it.
+    /// Starts an in-memory node. `dice` must be seeded with 256 random bits, because event ids come from it.
     package init(
         _ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, dice: Dice, router: Router = .standard
     ) {
@@ -49,7 +49,7 @@ package struct NodeCore: ~Copyable, Sendable {
             Engine(settings, router.declarations, wallMilliseconds: wallMilliseconds, now: now, dice: dice), router)
     }
 
-    /// A durable node from what its data directory holds (`Engine.open`).
+    /// Opens a durable node from its data directory (`Engine.open`).
     package static func open(
         _ settings: NodeSettings, _ directory: inout some DataDirectory, _ opening: Engine.Opening,
         wallMilliseconds: UInt64, now: @autoclosure () -> Instant, dice: Dice,
@@ -62,7 +62,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 dice: dice, progress: progress), .standard)
     }
 
-    /// Stops the process if the state contradicts itself. The simulator calls it after every input.
+    /// Traps if an invariant is violated. The simulator calls it after every input.
     package func checkInvariants() {
         engine.checkInvariants()
         services.dispatcher.checkInvariants()
@@ -79,7 +79,7 @@ package struct NodeCore: ~Copyable, Sendable {
         return try engine.withTransaction(services.directory, &reaction, work)
     }
 
-    /// Where clients of NATS reach the nodes of the cluster, this one first.
+    /// The NATS client addresses of the cluster's nodes, this one first.
     package var natsAddresses: [String] {
         let own = engine.settings.pubSubAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
@@ -88,16 +88,16 @@ package struct NodeCore: ~Copyable, Sendable {
         return [own] + others.sorted()
     }
 
-    // MARK: - The door
+    // MARK: - Entry point
 
-    /// The only way in. `bytes` belong to the input and are only lent; effects are appended to `effects`.
+    /// The core's entry point. `bytes` belong to the input and are borrowed; effects are appended to `effects`.
     package mutating func handle(_ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout Effects) {
         var reaction = Reaction(now: now, taking: &effects)
         if engine.isDurable { handleDurably(input, bytes, &reaction) } else { react(input, bytes, &reaction) }
         reaction.finish(into: &effects)
     }
 
-    /// A durable node holds back what follows from an input until the disk has what it wrote.
+    /// A durable node holds back an input's effects until its writes are on disk.
     private mutating func handleDurably(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         switch input {
         case .turnEnded: engine.endTurn(&reaction)
@@ -106,8 +106,8 @@ package struct NodeCore: ~Copyable, Sendable {
             services.schedule(&engine)
             engine.finish(services.wake, &reaction)
         case .request(let id, let request, let claim, _, _) where request.isAboutNode:
-            // How the node is does not depend on what it has written, and a stuck disk must not hide it. Nothing else happens:
-            // neither a client that is being resumed nor a peer may get anything before what is held back.
+            // Status does not depend on pending writes, and must be available while the disk is stuck. Do nothing else
+            // here: no effect for a resumed client or a peer may overtake the held effects.
             answer(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
         default:
             var cutOff: SessionID?
@@ -228,7 +228,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// Answers the lists that now show all writes before their requests, as many as the turn allows and at least one.
+    /// Responds to list requests whose index now includes all earlier writes: as many as the turn allows, at least one.
     private mutating func answerEarlyLists(_ reaction: inout Reaction) {
         while let at = earlyLists.firstIndex(where: { id, round in
             waiting[id].flatMap { services.backlog(for: $0.request) }.map { $0 >= round + 2 } ?? true
@@ -242,11 +242,11 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// Lets the services follow what was applied and what happened, and show private events, in the order of the log. What
-    /// services write meanwhile is followed, too.
+    /// Passes applied changes, occurrences and private events to the services, in log order. This includes writes that
+    /// the services make meanwhile.
     ///
-    /// Services may react to their own writes without end. Once the meter is exhausted, they only update their views, and
-    /// their reactions wait for the next turn.
+    /// Services may react to their own writes without end. Once the meter is exhausted, they only update their views,
+    /// and their reactions wait for the next turn.
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
         while !engine.news.isEmpty {
@@ -272,7 +272,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// Lets the services forget what they made from the log, and read everything again. For checkers and tests.
+    /// Discards the services' derived state and rebuilds it from the log. For checkers and tests.
     package mutating func rebuild(now: Instant, into effects: inout Effects) {
         var reaction = Reaction(now: now, taking: &effects)
         engine.noteEverything()
@@ -296,12 +296,12 @@ package struct NodeCore: ~Copyable, Sendable {
         _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let traits = request.traits
-        // A client may ask for a level with whatever it sends; a read has nothing to be acknowledged.
+        // A client may send an ack level with any request, but it has no meaning for a read.
         let ack = traits.isWrite ? ack : .local
         guard token != nil else {
             return answer(id, request, traits, claim, ack, Engine.UnmetToken(), .new, bytes, &reaction)
         }
-        // Only a request that is authorised may take a place among those that wait. It is checked again afterwards.
+        // Only an authorised request may wait. It is checked again afterwards.
         do throws(NodeError) {
             defer { engine.currentRequest.caller = .nobody }
             try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
@@ -332,7 +332,7 @@ package struct NodeCore: ~Copyable, Sendable {
         engine.endBurst(&reaction)
     }
 
-    /// Answers the requests that have waited long enough for their `Hypha-Clock`.
+    /// Responds to the requests whose wait for their `Hypha-Clock` is over.
     private mutating func answerWaiters(_ reaction: inout Reaction) {
         while let (id, unmet) = engine.nextWaiter(&reaction) {
             guard let kept = waiting.removeValue(forKey: id) else { continue }
@@ -349,7 +349,7 @@ package struct NodeCore: ~Copyable, Sendable {
             &reaction)
     }
 
-    /// How far a request has come. It counts against its caller's limits only once, and waits for a backlog only once.
+    /// The progress of a request. It counts against its caller's limits only once, and waits for a backlog only once.
     private enum Stage { case new, afterClock, afterBacklog }
 
     private mutating func answer(
@@ -426,7 +426,7 @@ package struct NodeCore: ~Copyable, Sendable {
         reaction.reply(id, head) { $0 += body }
     }
 
-    /// A client on `/ws` has proven who it is: from now on it may do what that allows.
+    /// Gives a session on `/ws` the rights of its new credential.
     private mutating func authenticate(
         _ session: SessionID, _ credential: Credential, _ ref: [UInt8]?, _ reaction: inout Reaction
     ) {
@@ -462,8 +462,8 @@ package struct NodeCore: ~Copyable, Sendable {
         }
     }
 
-    /// What a read shows at this moment, even what is not on the disk yet. For checkers and tests: nothing waits, and nothing
-    /// else happens.
+    /// Runs a read immediately and without side effects, including writes that are not on disk yet. For checkers and
+    /// tests.
     package mutating func look(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
         guard !request.traits.isWrite, !request.traits.needsState || !engine.isCatchingUp else {
             return (503, [])
@@ -484,9 +484,9 @@ package struct NodeCore: ~Copyable, Sendable {
         return (503, [])
     }
 
-    /// Answers a command on `/ws`.
+    /// Handles a command on `/ws`.
     private mutating func perform(_ session: SessionID, _ bytes: RawSpan, _ reaction: inout Reaction) {
-        // A client can send frames before the shell has closed a session that the core refused or ended.
+        // A client can send frames before the server has closed a session that the core refused or ended.
         guard let caller = engine.sessions[session]?.caller else { return }
         engine.currentRequest.caller = caller
         let work = engine.meter.beginRequest()

@@ -10,7 +10,7 @@ extension ServiceSet {
         nonmutating _modify { yield &accessEntry.service }
     }
 
-    /// Verifies a claim, makes it the engine's caller, and checks that it may make a request.
+    /// Verifies a claim, makes it the caller of the current request, and checks that it may make a request.
     ///
     /// - Parameter bodyBytes: The size to count against the caller's limits; nil if the request was counted before.
     mutating func admit(
@@ -60,7 +60,7 @@ extension ServiceSet {
         }
     }
 
-    /// Charges the work of a request to its caller, for whom the engine then stops working.
+    /// Charges the work of a request to its caller, and resets the current caller.
     mutating func endRequest(_ work: Meter.Mark, _ engine: inout Engine) {
         let steps = engine.meter.endRequest(work)
         if !engine.currentRequest.caller.isOperator {
@@ -69,7 +69,7 @@ extension ServiceSet {
         engine.currentRequest.caller = .nobody
     }
 
-    /// Takes the input of clients of NATS, if they may do anything here.
+    /// Handles the input of NATS clients, if they are authorised.
     mutating func take(
         _ input: SubjectInput, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
@@ -101,7 +101,7 @@ extension ServiceSet {
         for error in subjects.service.takeRefusals() { _ = denied(error, engine, reaction) }
     }
 
-    /// Counts requests of the engine's caller, and refuses them beyond its limits.
+    /// Counts requests of the current caller, and refuses those beyond its limits.
     mutating func charge(
         requests: Int = 1, bytes: Int, _ engine: borrowing Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
@@ -112,7 +112,7 @@ extension ServiceSet {
         engine.meter.charge(bytes: 4 * bytes)
     }
 
-    /// Notes an error for the audit if it denies the engine's caller something, and returns it.
+    /// Records an error in the audit if it denies the current caller access, and returns it.
     mutating func denied(_ error: NodeError, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError {
         guard error.status == 401 || error.status == 403 else { return error }
         access.refusals.note(denied: engine.currentRequest.caller, error, reaction.now)

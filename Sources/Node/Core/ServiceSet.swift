@@ -10,7 +10,8 @@ struct ServiceSet: Sendable {
     /// Every request needs it, so it is looked up once.
     let accessEntry: ServiceDirectory.Entry<Access>
     private let hosts: [any ServiceHost]
-    /// When some service is due, and which kinds of events some service follows; nil if `schedule` has to find out again.
+    /// The earliest wake time of any service, and the event kinds that any service follows; nil if `schedule` must
+    /// recompute them.
     var due: (wake: Instant?, events: EventKinds)?
     private var postponed: Instant?
 
@@ -24,7 +25,7 @@ struct ServiceSet: Sendable {
         for type in router.services { type.configure(directory) }
     }
 
-    /// When some service is due; nil for never.
+    /// The earliest wake time of any service; nil for never.
     var wake: Instant? { .earliest(due?.wake, postponed) }
 
     /// See `Reconciler.backlog`.
@@ -36,7 +37,7 @@ struct ServiceSet: Sendable {
 
     // MARK: - Requests
 
-    /// Runs a handler for the engine's caller.
+    /// Runs a handler for the current caller.
     mutating func run(
         _ handler: Handler, _ parameters: RequestParameters, _ source: @autoclosure () -> Job.Source, _ call: Call,
         _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
@@ -44,7 +45,7 @@ struct ServiceSet: Sendable {
         guard case .direct(let handler) = handler else {
             due = nil
             let source = source()
-            // A node that cannot write says so before it reads the body.
+            // A node that cannot write refuses the request before it parses the body.
             if case .route(let endpoint, _) = source, endpoint.operation.traits.needsWritable {
                 try engine.checkWritable()
             }
@@ -60,7 +61,7 @@ struct ServiceSet: Sendable {
 
     // MARK: - Following the log
 
-    /// Lets `advance` wait for the next turn, because this one has done enough.
+    /// Defers `advance` to the next turn, because this one has used its budget.
     mutating func postpone(from now: Instant) { postponed = now.advanced(milliseconds: 1) }
 
     /// Lets the services follow a change; false if none of them does. `advance` has to come after it.
@@ -85,7 +86,7 @@ struct ServiceSet: Sendable {
         due = nil
     }
 
-    /// Lets the services do what is due, and then continues the requests that wait.
+    /// Runs the services' due work, and then continues the waiting requests.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         // First, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
@@ -97,7 +98,7 @@ struct ServiceSet: Sendable {
         due = nil
     }
 
-    /// Finds out when some service is due next, if that may have changed.
+    /// Recomputes the services' next wake time, if it may have changed.
     mutating func schedule(_ engine: inout Engine) {
         guard due == nil else { return }
         dispatcher.takeWakeups(&engine)

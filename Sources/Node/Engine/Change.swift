@@ -3,15 +3,14 @@ import JSON
 import Gossip
 import JSON
 
-/// What the engine has applied, in the order of the log. Services follow these changes; the engine never calls a service.
+/// A change that the engine has applied, in log order. Services follow these changes; the engine never calls a service.
 package enum Change: Sendable {
-    /// A document was written. `key` names it among its kind.
+    /// A document was written. `key` identifies it within its kind.
     case document(DocumentKind, key: Name)
-    /// An event was read, or another copy of its id was: `EventIndex.isCanonical` may have changed since it was last
-    /// listed.
+    /// An event or a duplicate of it was applied. `EventIndex.isCanonical` may have changed since it was last listed.
     case event(AppliedEvent)
-    /// A snapshot has changed the state. Comes for each part of a snapshot: only note it, and read everything
-    /// again when the next request needs it.
+    /// A snapshot has changed the state. This is reported for each part of a snapshot, so a service should only set a
+    /// flag and reload when the next request needs the data.
     case everything
 }
 
@@ -19,10 +18,10 @@ package enum Change: Sendable {
 package struct AppliedEvent: Sendable {
     /// The entry's position in the log.
     package let position: Int
-    /// Where the parts of its JSON lie; `Engine.readEvent` lends that JSON.
+    /// The ranges of its JSON fields. `LogReader.read` lends the JSON.
     package let view: EventView
-    /// It is new: no second copy of a known event, and not part of a restored state. The engine has shown public events to
-    /// clients already; private ones are shown by their service.
+    /// Whether the event is new: neither a duplicate nor part of a restored state. The engine has already delivered
+    /// public events to clients; private ones are delivered by their service.
     package let isLive: Bool
 
     package var kind: EventKind { view.kind }
@@ -32,44 +31,46 @@ package struct AppliedEvent: Sendable {
     }
 }
 
-/// What happened to clients and peers, for services that let requests wait or talk to their counterparts at other nodes.
+/// A notification about clients or peers, for services that hold waiting requests or communicate with other nodes.
 package enum Occurrence: Sendable {
-    /// The client of a request that waits is gone.
+    /// The client of a waiting request has disconnected.
     case abandoned(RequestID)
-    /// It may be: what waits for news is answered now, so that nothing is given to it that others could have.
+    /// The client has stopped sending and may be gone. Respond to its long poll now, so that it is not handed an item
+    /// that another client could process.
     case closing(RequestID)
-    /// A client connected, or said which agent it is.
+    /// A client connected, or identified its agent.
     case opened(SessionID, agent: Name?)
     /// A client's connection is gone.
     case closed(SessionID, agent: Name?)
-    /// An agent was connected to a node that is gone, and has not come back anywhere.
+    /// An agent's node is gone, and the agent has not reconnected to any node.
     case departed(agent: Name)
-    /// What was sent to a session has left this process (`Effect.notify` asked for that).
+    /// All output for a session has left this process, as requested with `Effect.notify`.
     case emptied(SessionID)
-    /// A session read too slowly: what it was owed was dropped.
+    /// A session read too slowly, and its pending output was dropped.
     case overran(SessionID)
-    /// A client that wants private events is behind: show it what it has missed (`Engine.nextMissed`).
+    /// A subscriber to private events is behind. Send it the missed events (`Connections.nextMissed`).
     case resuming(SessionID)
-    /// A link to a peer stands; `nonce` names the peer's start.
+    /// A link to a peer is established. `nonce` identifies the peer's current run.
     case linked(ReplicaID, nonce: UInt64)
-    /// No link to a peer stands any more; what was sent last may not have arrived.
+    /// The last link to a peer has closed. The most recent frames may not have arrived.
     case unlinked(ReplicaID)
     /// A member joined, left, was found dead, or is back.
     case membersChanged
-    /// A majority has stored a field of this document, for which a service has asked (`Engine.isStoredByMajority`).
+    /// A majority has stored a field of this document that a service is waiting for
+    /// (`ClusterState.isStoredByMajority`).
     case stored(DocumentKind, Name)
     /// A key of the cluster was added or dropped.
     case keysChanged
-    /// Clients of other nodes began or ceased to consume queue groups (`Presence.takeChanges`).
+    /// Clients of other nodes started or stopped consuming queue groups (`Presence.takeChanges`).
     case consumersChanged
-    /// This node has read what its peers have, and can serve again.
+    /// This node has caught up with its peers and can serve again.
     case caughtUp
-    /// A peer's frame that the engine does not know: it is for the counterpart of the service that sent it.
+    /// A frame of a type that the engine does not handle. It is addressed to the local instance of the sending service.
     case frame(Frame.FrameType, from: ReplicaID, [UInt8])
     /// A peer no longer waits for the outcome of a request that it has forwarded to this node.
     case withdrawn(by: ReplicaID, number: UInt64)
     /// The operator wants this node to leave. A service that needs more time calls `Connections.postponeLeaving`.
     case leaving
-    /// This node leaves now, or takes a new id: answer every client that waits.
+    /// This node is leaving or taking a new id. Respond to all waiting clients.
     case stopping(why: String)
 }

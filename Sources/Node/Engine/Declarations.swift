@@ -1,20 +1,20 @@
 import CRDT
 import JSON
 
-/// What services declare to the engine when a node starts.
+/// The rules that services register with the engine when a node starts.
 package struct Declarations: Sendable {
-    /// Which fields of documents are reported when both sides of a partition have written them. A kind that is not named is
-    /// never reported: its fields merge without loss.
+    /// The document fields that are reported as conflicts if both sides of a partition wrote them. Kinds that are not
+    /// listed are never reported, because their fields merge without loss.
     package var reportedFields: [DocumentKind: FieldRule] = [:]
     /// Topics of the bus on which only nodes publish.
     package var reports = [
         Report("ClusterEvents", on: .cluster, .fixed("heals")), Report("Audit", on: .cluster, .fixed("audit")),
     ]
-    /// Says more exactly what an overwritten field of such a document means.
+    /// For each document kind, a function that refines the description of a conflict.
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
-    /// Finds the callers who have lost their access, and when. Their later writes are reported after a partition.
+    /// Finds the callers whose access was revoked, with the times. Their later writes are reported after a partition.
     package var revocations: (@Sendable (DocumentMap) throws -> [Name: HybridTimestamp])?
-    /// Kinds of documents whose service limits each caller itself. They do not count towards a caller's share.
+    /// Document kinds whose service enforces its own per-caller limit. They do not count towards a caller's share.
     package var selfLimitedKinds: [DocumentKind] = []
 
     package init(
@@ -30,7 +30,7 @@ package struct Declarations: Sendable {
         self.revocations = revocations
     }
 
-    /// Adds what another service declares.
+    /// Merges the declarations of another service.
     package mutating func add(_ other: Declarations) {
         reportedFields.merge(other.reportedFields) { $1 }
         for report in other.reports where !reports.contains(report) { reports.append(report) }
@@ -42,7 +42,7 @@ package struct Declarations: Sendable {
     /// Whether clients may not publish on a topic, given as canonical text.
     func isReserved(_ topic: RawSpan) -> Bool { report(on: topic)?.isOpen == false }
 
-    /// What the events on a topic report, given as canonical text; nil if clients publish there.
+    /// The report that covers a topic, given as canonical text; nil for an ordinary topic.
     func report(on topic: RawSpan) -> Report? {
         guard !topic.isEmpty else { return nil }
         let initial = topic.unsafeLoad(as: UInt8.self)
@@ -55,7 +55,7 @@ package struct Declarations: Sendable {
     func isReported(_ kind: DocumentKind, _ field: String) -> Bool { reportedFields[kind]?.includes(field) ?? false }
 }
 
-/// Some of the fields of a document; names that end with a slash stand for all fields that begin so.
+/// A selection of a document's fields. A name that ends with a slash matches all fields with that prefix.
 package enum FieldRule: Sendable {
     case all
     case except([String])

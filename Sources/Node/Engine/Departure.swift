@@ -1,6 +1,6 @@
 import Gossip
 
-/// How far a node is with leaving the cluster.
+/// A node's progress in leaving the cluster.
 ///
 ///     staying --askToLeave--> requested --leave, once it is due--> leaving
 ///                              |     ^

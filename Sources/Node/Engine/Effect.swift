@@ -2,85 +2,77 @@ import CRDT
 import JSON
 import Gossip
 
-/// One HTTP request that waits for its reply. Chosen by the shell, and not reused while it waits, except by posts that a client
-/// has pipelined (`NodeCore.Input.burst`): these get their replies in order.
+/// Identifies an HTTP request that awaits its reply. The server assigns the id and does not reuse it until the reply.
+/// Pipelined posts (`NodeCore.Input.burst`) are the exception: they share an id and get their replies in order.
 package struct RequestID: Hashable, Sendable {
-    /// The shell's number.
     package let rawValue: UInt64
-    /// Wraps the shell's number.
     package init(_ rawValue: UInt64) { self.rawValue = rawValue }
 }
 
-/// One connected client that listens, on `/ws` or to an event stream. Chosen by the shell, never reused.
+/// Identifies a client connection on `/ws` or an event stream. The server assigns the id and never reuses it.
 package struct SessionID: Hashable, Comparable, Sendable {
-    /// The shell's number.
     package let rawValue: UInt64
-    /// Wraps the shell's number.
     package init(_ rawValue: UInt64) { self.rawValue = rawValue }
-    /// By number.
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 }
 
-/// Sessions that want exactly the same events share a channel, so that a frame is made once for all of them.
-/// Chosen by the core; channel 0 is every SEMP event and always exists.
+/// Identifies a group of sessions that subscribe to exactly the same events, so that a frame is encoded once for all of
+/// them. The core assigns the id. Channel 0 carries every SEMP event and always exists.
 package struct ChannelID: Hashable, Comparable, Sendable {
-    /// The core's number.
     package let rawValue: UInt32
-    /// Wraps the core's number.
     package init(_ rawValue: UInt32) { self.rawValue = rawValue }
-    /// By number.
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 }
 
-/// What the shell has to do, in order. Ranges point into `Effects.bytes`.
+/// An action for the server to perform. Effects run in order, and their ranges point into `Effects.bytes`.
 package enum Effect: Sendable {
-    /// Answer a request with a JSON body (empty range: no body).
+    /// Respond to a request with a JSON body. An empty range means no body.
     case reply(RequestID, Reply, body: Range<Int>)
-    /// Answer a request with an endless event stream: from now on its connection is the session of the same number.
+    /// Respond with an endless event stream. The request's connection becomes the session with the same number.
     case stream(RequestID)
-    /// Send one text message to one session; a piece of its stream where it is one.
+    /// Send a text message to a session, or the next chunk if the session is an event stream.
     case send(SessionID, Range<Int>)
-    /// Give a message to a publish-subscribe client, for the subscription that it knows by this number. The first two bytes say how long the part
-    /// is that comes before that number; the rest comes behind it.
+    /// Deliver a message to a publish-subscribe client, for the subscription with this number. The first two bytes hold
+    /// the length of the part that precedes the number; the rest follows the number.
     case message(SessionID, subscription: UInt32, Range<Int>)
-    /// Say `sessionEmptied` once all that was sent to this session has left this process.
+    /// Report `sessionEmptied` once all output for this session has left this process.
     case notify(SessionID)
-    /// End a session with a WebSocket close code and a reason; an event stream just ends. With 1006, which means a lost
-    /// connection (RFC 6455, section 7.4.1), it ends without the marks of an end.
+    /// End a session with a WebSocket close code and a reason; an event stream just ends. Code 1006 means a lost
+    /// connection (RFC 6455, section 7.4.1), so the session ends without a close frame or terminator.
     case close(SessionID, code: UInt16, reason: String)
-    /// From now on the session gets what is broadcast on this channel, and on no other; nil for nothing.
+    /// Switch the session to the broadcasts of this channel only; nil for no channel.
     case tune(SessionID, ChannelID?)
-    /// Send one text message to every session of a channel. `mark` is one past the last log position that
-    /// the message covers. If a session reads too slowly, `sessionOverran` returns the mark of the last message it got.
+    /// Send a text message to every session of a channel. `mark` is one past the last log position that the message
+    /// covers. If a session reads too slowly, `sessionOverran` reports the mark of the last message it received.
     case broadcast(ChannelID, Range<Int>, mark: UInt64)
-    /// No session is tuned to this channel any more, its number may be reused.
+    /// The channel has no sessions left, and its number may be reused.
     case closeChannel(ChannelID)
     /// Send one datagram (at most 1,400 bytes).
     case datagram(to: Address, Range<Int>)
-    /// Open a TCP connection; answered by `linkOpened` or `dialFailed`.
+    /// Open a TCP connection. The result arrives as `linkOpened` or `dialFailed`.
     case dial(Address)
-    /// Resolve the names of the seeds again, and pass what has changed with `seeds`.
+    /// Resolve the host names of the seeds again, and report changes with `seeds`.
     case seek
-    /// Write one frame to a link: the bytes are its body, the shell adds the length (4 bytes, little-endian).
+    /// Write a frame to a link. The range is its body; the server adds the length (4 bytes, little-endian).
     case write(LinkID, Range<Int>)
-    /// Close a link, after what was written to it if `flush`.
+    /// Close a link. With `flush`, send its pending output first.
     case hangUp(LinkID, flush: Bool)
-    /// Call with `tick` at this moment at the latest. The last one given counts.
+    /// Send a `tick` no later than this time. Replaces any earlier wake-up.
     case wake(at: Instant)
-    /// Use these keys for links from now on, keep them for the next start, and let whoever has one act as operator. Links under
-    /// dropped keys end after what was written to them.
+    /// Use these keys for links, store them for the next start, and accept them as operator credentials. Links that use
+    /// a dropped key close after their pending output is sent.
     indirect case keys(Cluster.Secrets)
-    /// These are the cluster's tenants now. Each has a core of its own at every node.
+    /// The current list of the cluster's tenants. Each tenant has its own core on every node.
     case tenants([TenantIdentity])
-    /// An operator has removed this node. Its cores of the tenants must be removed, too.
+    /// An operator has removed this node. Its tenant cores must be removed too.
     indirect case removed(RemovedNode)
     /// One line for the log.
     case log(LogLevel, String)
-    /// Do this to the data directory; durable nodes only.
+    /// Run a job on the data directory. Durable nodes only.
     indirect case disk(DiskJob)
-    /// The node begins to leave: take no more clients, and let those go that get their answers.
+    /// The node is starting to leave. Accept no more clients, and disconnect the others after their responses.
     case leaving
-    /// The node has left the cluster; the shell may end the process.
+    /// The node has left the cluster; the server may end the process.
     case left
 
     /// Whether this is the reply to a request. Copies nothing.
@@ -89,20 +81,18 @@ package enum Effect: Sendable {
     }
 }
 
-/// The buffers that every call appends to and that the shell empties: one set, reused for ever.
+/// The output buffers of the core. Each call appends to them, and the server empties and reuses them.
 package struct Effects: Sendable {
-    /// What to do, in order.
     package var list: [Effect] = []
     /// The bytes that ranges in `list` point into.
     package var bytes: [UInt8] = []
 
-    /// Empty buffers.
     package init() {}
 
-    /// Forgets what was carried out and keeps the memory.
+    /// Clears the buffers and keeps their capacity.
     package mutating func removeAll() {
         list.removeAll(keepingCapacity: true)
-        // One huge list answer must not pin its memory for ever.
+        // One huge list response must not pin its memory forever.
         bytes.removeAll(keepingCapacity: bytes.capacity <= 4 << 20)
     }
 }

@@ -2,17 +2,17 @@ import CRDT
 import Gossip
 import JSON
 
-/// The part of a node that keeps and replicates state: the log, the documents, events and signals made from it, the
-/// clients that listen, snapshots, and the disk.
+/// The part of a node that stores and replicates state: the log; the documents, events and signals derived from it; the
+/// subscribed clients; snapshots; and the disk.
 ///
-/// The engine never calls a service. It lists what it has applied (`Change`) and what happened to clients and peers
-/// (`Occurrence`), and the core lets the services follow.
+/// The engine never calls a service. It lists applied entries (`Change`) and notifications about clients and peers
+/// (`Occurrence`), and the core passes them to the services.
 package struct Engine: ~Copyable, Sendable {
     /// The version that `/health` and `hypha --version` show.
     package static let version = "0.2.0-dev"
 
     package var settings: NodeSettings
-    /// What the services declare: which topics are theirs, and which conflicts are worth a report.
+    /// The topics that services reserve, and the conflicts that they want reported.
     package let declarations: Declarations
     package let startedAt: Instant
     /// When the node started, or last resumed from a long pause.
@@ -22,44 +22,43 @@ package struct Engine: ~Copyable, Sendable {
     package var dice: Dice
     /// The members, the links and the replicated log.
     package var cluster: Cluster
-    /// Finds events in the log.
     package internal(set) var index = EventIndex()
     package internal(set) var signals: SignalMap
     package internal(set) var documents = DocumentMap()
-    /// The clients that listen at this node.
+    /// The clients subscribed at this node.
     package internal(set) var sessions = Sessions()
     /// The clients that are connected anywhere in the cluster.
     var presence: Presence
     package var counters = Counters()
     var departure = Departure.staying
-    /// What bus events have to be like, where somebody wants that: by topic and type, as canonical texts.
+    /// The optional schemas of bus events, by topic and type as canonical text.
     var payloadRules: [PayloadRule: PayloadSchema] = [:]
     package var news = News()
 
-    /// Requests that wait until this node has read what their clients have seen elsewhere.
+    /// Requests that wait until this node has caught up with their causal tokens.
     var waits = TokenWaits()
     /// Writes that wait until enough nodes have them.
     var acks = AckWaits()
-    /// What the answers to requests need that are answered later.
+    /// The state needed to complete deferred responses.
     var deferrals: [RequestID: Deferral] = [:]
-    /// Members that were lost, and what both sides did meanwhile.
+    /// Tracks unreachable members and the writes of both sides during a partition.
     var partitions = PartitionTracker()
-    /// How far this node has read, and the text of that.
+    /// This node's version vector and its encoded form.
     var reading = ReadPosition()
     var delivery = DeliveryState()
     var fanOut = FanOut()
     var signalFeed = SignalFeed()
-    /// Where the body of an entry is put together.
+    /// The buffer in which the body of an entry is built.
     var scratch: [UInt8] = []
-    /// What the last event that was written here shares with others of its millisecond.
+    /// The fields that the last local event shares with other events of the same millisecond.
     var opening: Acceptance.Opening?
     package var currentRequest = RequestState()
     package let meter = Meter()
     let skills = SkillCache()
     var signalGrowth = SignalGrowth()
-    /// The names of the documents that no service may decide. The service `Quarantine` keeps it.
+    /// The names of the documents that no service may decide. The service `Quarantine` maintains the set.
     var quarantined: Set<[UInt8]> = []
-    /// Set while the writes of a request are tried.
+    /// Set during a dry run of a request's writes.
     var rehearsal: Rehearsal?
 
     var clusterEffects: [Cluster.Effect] = []
@@ -70,22 +69,22 @@ package struct Engine: ~Copyable, Sendable {
     var staleness = Staleness()
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
-    /// The put that is being applied changes the roster.
+    /// Whether the put being applied changes the roster.
     var hasNewRemovals = false
     /// `isCatchingUp` as it was at the end of the last input.
     private var wasCatchingUp = false
-    /// Removals stamped up to here may be forgotten.
+    /// Tombstones stamped up to this time may be collected.
     var tombstonesThrough: UInt64 = 0
 
-    /// What a durable node writes to its disk; nil for a node in memory.
+    /// The disk journal of a durable node; nil for an in-memory node.
     var journal: Journal?
     var store = StoreState()
     var wakes = WakeTimes()
-    /// A value with an existential in it is passed by address. Without one, the compiler takes an engine apart into its
-    /// hundreds of fields in each function that borrows it, and compiling takes a minute longer.
+    /// A value that contains an existential is passed by address. Without this field, the compiler splits the engine
+    /// into its hundreds of fields in each function that borrows it, and compiling takes a minute longer.
     private let staysInPlace: (any Sendable)? = nil
 
-    /// A node that starts now. `dice` must be seeded with 256 random bits: event ids come from it.
+    /// Creates the engine of a starting node. `dice` generates event ids, so it must be seeded with 256 random bits.
     package init(
         _ settings: NodeSettings, _ declarations: Declarations, wallMilliseconds: UInt64, now: Instant, dice: Dice
     ) {
@@ -105,18 +104,18 @@ package struct Engine: ~Copyable, Sendable {
 
     /// This node's id as a member. Its logs have ids of their own (`cluster.log.me`), except for the first one.
     package var replica: ReplicaID { settings.replica }
-    /// Snapshots of peers that were read to the end.
+    /// The number of peer snapshots that were received completely.
     package var snapshotsRead: Int { cluster.replication.counters.adoptions }
-    /// Entries of all logs that are held here.
+    /// The number of entries held here, across all logs.
     package var entryCount: Int { cluster.log.end - cluster.log.start }
     /// The wall time, in milliseconds since the Unix epoch.
     func nowMs(_ reaction: borrowing Reaction) -> UInt64 { cluster.nowMs(reaction.now) }
     /// The names of the quarantined documents, in order.
     var quarantinedNames: [String] { quarantined.map { String(decoding: $0, as: UTF8.self) }.sorted() }
-    /// A new random id.
     mutating func newID() -> UUID { UUID(random: dice.next(), dice.next()) }
 
-    /// Stops the process if the state is inconsistent. It holds between inputs, and the simulator calls it after each.
+    /// Stops the process if the state is inconsistent. The invariants hold between inputs; the simulator checks them
+    /// after each one.
     package func checkInvariants() {
         let end = cluster.log.end
         precondition(index.end <= end, "the index ends at \(index.end), after the log's end \(end)")
@@ -131,14 +130,14 @@ package struct Engine: ~Copyable, Sendable {
         sessions.checkInvariants()
     }
 
-    // MARK: - What services follow
+    // MARK: - Notifying services
 
-    /// Lets the services learn of something that the core has found.
+    /// Queues an occurrence for the services.
     package mutating func note(_ occurrence: Occurrence) { news.occurrences.append(occurrence) }
 
     mutating func note(_ change: Change) { news.add(change) }
 
-    /// A snapshot has changed documents or events: services read everything again.
+    /// Makes the services reload their state after a snapshot has changed documents or events.
     package mutating func noteEverything() {
         skills.follow(.everything)
         readRemovals()
@@ -147,9 +146,9 @@ package struct Engine: ~Copyable, Sendable {
 
     // MARK: - Inputs
 
-    /// The moment has come that `Effect.wake` asked for, or any other.
+    /// Runs timed work. Call it at the time requested by `Effect.wake`; extra calls are harmless.
     package mutating func tick(_ reaction: inout Reaction) {
-        // All parts say again when they want to be woken.
+        // All parts request their wake-ups again.
         wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
         wakes.chores = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
@@ -159,7 +158,7 @@ package struct Engine: ~Copyable, Sendable {
         declareStanding(&reaction)
     }
 
-    /// Hands an input to the cluster layer, and applies what came with it.
+    /// Passes an input to the cluster layer, and applies the entries that it delivers.
     package mutating func receive(_ input: Cluster.Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         cluster.handle(input, bytes, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(bytes, &reaction)
@@ -171,7 +170,7 @@ package struct Engine: ~Copyable, Sendable {
         }
     }
 
-    /// Answers writes that have reached their level, and follows the members. Called once for every input.
+    /// Responds to writes that have reached their ack level, and tracks membership. Called once for every input.
     package mutating func advance(_ reaction: inout Reaction) {
         if !acks.isEmpty { advanceAcks(&reaction) }
         // A new node votes as soon as it has its links, not only at the next tick.
@@ -186,7 +185,8 @@ package struct Engine: ~Copyable, Sendable {
         }
     }
 
-    /// Serves clients that are behind, watch signals or are quiet. Everything applied must have been shown by now.
+    /// Resumes lagging sessions, and sends signal updates and heartbeats. All applied events must have been delivered
+    /// before this call.
     package mutating func advanceSessions(_ reaction: inout Reaction) {
         fanOut.wake = nil
         if fanOut.steps > 0 { finishDelivery(&reaction) }
@@ -195,13 +195,13 @@ package struct Engine: ~Copyable, Sendable {
         if sessions.needsHeartbeat || delivery.heartbeatDue != nil { sendHeartbeats(&reaction) }
     }
 
-    /// Ends an input: tells the peers which clients are connected here, and sets one wake-up for all parts, never in the
-    /// past. `wake` is the services' own.
+    /// Ends an input: sends presence changes to the peers, and sets one wake-up for all parts, never in the past.
+    /// `wake` is the deadline of the services.
     package mutating func finish(_ wake: Instant?, _ reaction: inout Reaction) {
         if presence.hasDelta { sendPresence(&reaction) }
         cluster.sendWaiting(into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
-        // No array of them: this ends every input.
+        // Avoids allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster
         func consider(_ wake: Instant?) { if let wake { due = min(due ?? wake, wake) } }
         consider(wakes.chores)
@@ -230,18 +230,18 @@ package struct Engine: ~Copyable, Sendable {
     /// When the node has to begin leaving; nil unless that was requested and has not begun.
     package var leaveDue: Instant? { if case .requested(let due) = departure { due } else { nil } }
 
-    /// The operator wants this node to leave.
+    /// Starts the departure that the operator has requested.
     package mutating func askToLeave(_ reaction: inout Reaction) {
         // A second request does not wait.
         if !isLeaving { departure = .requested(due: reaction.now) }
         news.occurrences.append(.leaving)
     }
 
-    /// Leaves the cluster, and sends every client away.
+    /// Leaves the cluster and disconnects all clients.
     package mutating func leave(_ reaction: inout Reaction) {
         departure = .leaving
         releaseSessionAcks(&reaction)
-        // A node that is alone has left at once, and sends nothing afterwards.
+        // Sessions go first: a node without peers leaves immediately and sends nothing afterwards.
         dismissSessions(&reaction)
         receive(.leave, RawSpan(), &reaction)
         reaction.effects.append(.leaving)
@@ -249,10 +249,10 @@ package struct Engine: ~Copyable, Sendable {
 
     // MARK: - Cluster
 
-    /// Hands on what the cluster wants done. `bytes` are those of the input.
+    /// Handles or forwards the effects of the cluster layer. `bytes` is the data of the current input.
     mutating func flushCluster(_ bytes: RawSpan, _ reaction: inout Reaction) {
         while !clusterEffects.isEmpty {
-            // Two buffers by turns, so that neither is allocated anew.
+            // Alternates between two buffers to avoid allocations.
             var list = spareEffects
             spareEffects = []
             swap(&list, &clusterEffects)
@@ -328,7 +328,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The work of writing, applying and sending an entry, apart from its bytes.
     private static let stepsPerEntry = 16
 
-    /// Writes an own entry under a stamp just given out; the body is `scratch`. Returns its position.
+    /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position.
     package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
         precondition(rehearsal == nil, "a rehearsal writes nothing")
         // Moving the buffer out and back avoids a retain and a release.
@@ -338,14 +338,14 @@ package struct Engine: ~Copyable, Sendable {
             kind, time: time, body: body.span.bytes, by: currentRequest.caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
         scratch = consume body
-        // Before the next one makes room for itself.
+        // Journal the entry before the next write can evict it.
         noteEntries()
         trimIndex()
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         return position
     }
 
-    /// The log may have dropped its oldest entries to make room. The index must forget them before anything reads.
+    /// The log may have evicted its oldest entries. The index must drop them before the next read.
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
     /// Applies the new entries of the log, in order. The journal gets them first, because the next write may drop
@@ -378,14 +378,14 @@ package struct Engine: ~Copyable, Sendable {
         if documents.leads.own.leadMs != cluster.leadMs { documents.leads = cluster.log.leads }
     }
 
-    /// The kind of an entry, and where its body lies in it.
+    /// The kind of an entry and the range of its body.
     func head(of position: Int) -> (kind: EntryKind, body: Range<Int>) {
         cluster.log.read(position) { entry in
             (try? LogEntry(entry)).map { ($0.kind, $0.body) } ?? (EntryKind(rawValue: 0), 0..<0)
         }
     }
 
-    /// Whether an entry is in the state already, which came as a snapshot.
+    /// Whether a snapshot has already added the entry's effect to the state.
     func isInSnapshot(_ position: Int) -> Bool {
         let record = cluster.log.record(at: position)
         return cluster.log.isHistory(cluster.log.replica(in: Int(record.slot)), record.sequence)
@@ -426,7 +426,7 @@ package struct Engine: ~Copyable, Sendable {
         let end = cluster.log.end
         let stamp = cluster.nextStamp(now: now)
         guard cluster.log.end > end else { return stamp }
-        // The entries that precede it are about the logs only.
+        // Issuing a stamp can append entries. They hold only log metadata, so the index skips them.
         for position in end..<cluster.log.end where index.end == position { index.skip() }
         documents.leads = cluster.log.leads
         return stamp
@@ -443,32 +443,32 @@ package struct Engine: ~Copyable, Sendable {
 
     // MARK: - Requests
 
-    /// What is written until `endRequest` belongs together: every node applies all of it, or nothing.
+    /// Starts an atomic group: every node applies either all entries written until `endRequest`, or none.
     package mutating func beginRequest() { cluster.beginRequest() }
 
-    /// Sends the peers what the request has written.
+    /// Sends the request's entries to the peers.
     package mutating func endRequest(_ reaction: inout Reaction) {
         cluster.endRequest(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
     }
 
-    /// The requests until `endBurst` came together, and their entries go to the peers together.
+    /// Starts a batch of requests that arrived together. Their entries are sent to the peers together at `endBurst`.
     package mutating func beginBurst() {
         cluster.beginBurst()
         trimIndex()
     }
 
-    /// Sends the peers what the requests of a burst have written.
+    /// Sends the entries of a burst to the peers.
     package mutating func endBurst(_ reaction: inout Reaction) {
         cluster.endBurst(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Whether this node can act for peers: it has read everything, keeps what it writes, and does not leave.
+    /// Whether this node can act for peers: it has caught up, can store its writes, and is not leaving.
     package var canServe: Bool { !isCatchingUp && !isLeaving && journal?.takesMore ?? true }
 
-    /// Tells the client of a stream that it cannot begin now, and ends the stream. A browser's `EventSource` tries again after
-    /// that, and never after another status than 200 (HTML standard, section 9.2.3).
+    /// Notifies the client that its stream cannot start yet, and ends the stream. A browser's `EventSource` reconnects
+    /// after that, but never after a status other than 200 (HTML standard, section 9.2.3).
     package mutating func postpone(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         counters.refused += 1
         let start = reaction.bytes.count
@@ -484,13 +484,13 @@ package struct Engine: ~Copyable, Sendable {
         ]
     }
 
-    /// Answers a request with an error.
+    /// Responds with an error.
     package mutating func refuse(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         counters.refused += 1
         reaction.reply(id, Reply(status: error.status, retrySeconds: error.retrySeconds), error.json)
     }
 
-    /// Refuses writes while the node leaves, merges a state, or has no room for them.
+    /// Throws if the node is leaving, removed, locked out or merging a snapshot, or if its disk cannot take writes.
     package func checkWritable() throws(NodeError) {
         guard !isLeaving else { throw NodeError(status: 503, message: HealthProblem.leaving.reason) }
         guard !isRemoved else { throw NodeError(status: 503, message: HealthProblem.removed.reason) }

@@ -1,12 +1,12 @@
-/// The changes and occurrences that the services have not followed yet. The engine adds to it, and the core takes it.
+/// The changes and occurrences that services have not processed yet. The engine appends them; the core drains them.
 package struct News: Sendable {
-    /// New events of other kinds are not listed.
+    /// The event kinds that services follow. New events of other kinds are not listed.
     package var followed = EventKinds.all
     /// The conditions that services have announced with `Transaction.wake`, until the core takes them.
     package var wakeups: [WaitKey] = []
     var occurrences: [Occurrence] = []
     private var changes: [Change] = []
-    /// `changes` begins with `.everything`, so that only live events are still worth listing.
+    /// Whether `changes` begins with `.everything`, in which case only live events still need to be listed.
     private var hasReplacedState = false
 
     /// Whether there is neither a change nor an occurrence.

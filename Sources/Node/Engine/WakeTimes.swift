@@ -2,7 +2,7 @@ import Gossip
 
 /// The engine's timer. The server keeps one wake-up for a node, so the engine requests the earliest of all its parts.
 struct WakeTimes: Sendable {
-    /// When operations are folded further, or tombstones collected.
+    /// When compaction of operations and tombstones continues.
     var chores: Instant?
     /// When the cluster layer needs its next tick.
     var cluster: Instant?

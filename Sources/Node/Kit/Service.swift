@@ -20,7 +20,7 @@ package protocol Service: Sendable {
     /// Its background work on documents.
     static var reconcilers: [Reconciler<Self>] { get }
 
-    /// What the engine has to know about its documents and topics.
+    /// The properties of its documents and topics that the engine needs.
     static var declarations: Declarations { get }
 
     /// Configures the services that it uses. Called once, before the first input.
@@ -29,7 +29,7 @@ package protocol Service: Sendable {
     /// The kinds of events for which `apply` is called. `apply` itself cannot change them.
     var followedEvents: EventKinds { get }
 
-    /// Updates its indexes. The same change may arrive twice, so read the document again and never add up.
+    /// Updates its indexes. The same change may arrive twice, so re-read the document instead of accumulating.
     mutating func apply(_ change: Change, _ tx: borrowing Transaction)
 
     /// Sends an event of a private kind to the clients that may see it. Called in the order of the log, after `apply`.

@@ -4,10 +4,10 @@ import Gossip
 import NodeCore
 import Transport
 
-/// A core, and what belongs to it alone: its data directory, and what it wants done. A node has one for itself and one for each tenant
-/// of the cluster; they share the sockets.
+/// A core with its own data directory and pending effects. A node has one for itself and one for each tenant of the
+/// cluster; they share the sockets.
 ///
-/// So tenants are as separate as two clusters. Nothing that one of them can ask ever meets the data of another.
+/// Tenants are therefore as isolated as separate clusters: no request of one tenant can reach the data of another.
 final class Instance {
     /// The tenant; empty for the node's own.
     let tenant: String
@@ -17,7 +17,7 @@ final class Instance {
     let number: UInt32
     let store: DurableStore?
     var core: NodeCore
-    /// What follows from the last inputs.
+    /// The pending effects of the latest inputs.
     var effects = Effects()
     /// When the core wants to be woken, in microseconds.
     var wake = UInt64.max
@@ -28,21 +28,21 @@ final class Instance {
         self.core = core
     }
 
-    /// Releases its files when it stops in good order.
+    /// Releases its files on a graceful stop.
     func close() {
         store?.close()
         (core.engine.settings.marker as? MarkerFile)?.remove()
     }
 
-    /// Adds an input. What follows from it waits in `effects`.
+    /// Handles an input. Its effects are appended to `effects`.
     func handle(_ input: NodeCore.Input, _ bytes: RawSpan, at now: UInt64) {
         core.handle(input, bytes, now: Instant(microseconds: now), into: &effects)
     }
 
-    /// A number for a channel of this core that no other one's channel has.
+    /// Maps a channel id of this core to one that is unique among all cores.
     func channel(_ id: ChannelID) -> ChannelID { ChannelID(number << 24 | id.rawValue) }
 
-    /// What an effect of this core is for the clients, who hear from all cores.
+    /// Translates an effect of this core for the client side, which all cores share.
     func forClients(_ effect: Effect) -> Effect {
         guard number > 0 else { return effect }
         switch effect {
@@ -55,8 +55,8 @@ final class Instance {
 
     // MARK: - Keys and datagrams of tenants
 
-    /// What stands before a tenant's datagrams: a byte with which no other datagram begins that a cluster with keys sends, and the
-    /// hash of the realm.
+    /// The prefix of a tenant's datagrams: a byte that starts no other datagram of a cluster with keys, then the hash
+    /// of the realm.
     static func mark(of realm: String) -> UInt64 {
         UInt64(0x74) | XXH64.hash(Array(realm.utf8).span.bytes) << 8 & 0xff_ffff_ff00
     }

@@ -2,9 +2,8 @@ import Client
 import Commands
 import Engine
 
-/// What one call of the program asks for.
+/// The action that the command line requests.
 enum Invocation {
-    /// Print this text.
     case print(String)
     case run(any Command)
 

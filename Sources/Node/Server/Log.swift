@@ -57,7 +57,7 @@ struct Log: Sendable {
         Log(self, sink: sink)
     }
 
-    /// Writes one record. Below the minimum level, the message is not even made.
+    /// Writes one record. Below the minimum level, the message is not evaluated.
     func callAsFunction(_ level: LogLevel, _ message: @autoclosure () -> String) {
         guard level >= minimum else { return }
         sink(line(level, message(), wallMilliseconds: WallClock.milliseconds()))

@@ -5,7 +5,7 @@ import Transport
 
 /// Writes log lines on a thread of its own, so that a slow reader of the log never stops the node.
 ///
-/// At most 1 MiB of lines wait. Further lines are dropped, and a line says how many once there is room again.
+/// At most 1 MiB of lines is buffered. Further lines are dropped, and their count is logged once there is space again.
 final class LogWriter: Sendable {
     private struct State {
         var waiting: [UInt8] = []
@@ -13,7 +13,7 @@ final class LogWriter: Sendable {
         var isBusy = false
     }
 
-    /// What both threads use. The writing thread lives as long as the process.
+    /// The state shared by both threads. The writing thread lives as long as the process.
     private final class Shared: Sendable {
         let state = Mutex(State())
         let descriptor: Int32
@@ -61,18 +61,17 @@ final class LogWriter: Sendable {
         shared.signal.signal()
     }
 
-    /// Opens a file to add lines to. Throws if that is not possible.
+    /// Opens a file for appending.
     static func open(_ path: String) throws(Problem) -> Int32 {
         let descriptor = Glibc.open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0o640)
         guard descriptor >= 0 else { throw Problem("cannot write the log to \(path): \(systemMessage(errno))") }
         return descriptor
     }
 
-    /// Goes on in the file that has this name now: the old one may have been moved away. Throws if it cannot be opened, and
-    /// goes on in the old one.
+    /// Reopens the file by name, after log rotation. If that fails, it throws and keeps writing to the old file.
     func reopen(_ path: String) throws(Problem) {
         let fresh = FileDescriptor(adopting: try Self.open(path))
-        // The writing thread keeps its number.
+        // The writing thread keeps its descriptor number.
         _ = dup2(fresh.raw, shared.descriptor)
         _ = fcntl(shared.descriptor, F_SETFD, FD_CLOEXEC)
     }

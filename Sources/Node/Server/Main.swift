@@ -2,7 +2,7 @@ import Client
 import Commands
 import Glibc
 
-/// The program. Exit codes: 0 for success, 1 for a failure at run time, 2 for a mistake in how it was called.
+/// The entry point. Exit codes: 0 for success, 1 for a run-time failure, 2 for a usage error.
 @main struct Hypha {
     static func main() {
         do {

@@ -3,8 +3,8 @@ import Gossip
 import NodeCore
 import Transport
 
-/// What the shell measures for `/health` and `/metrics`. Times are measured all the time; counts are read from the
-/// sockets for each answer.
+/// Collects the server's measurements for `/health` and `/metrics`. Durations are measured continuously; counts are
+/// read from the sockets for each response.
 final class Meters {
     private let loop: EventLoop
     private let links: Links

@@ -3,10 +3,10 @@ import Commands
 import Glibc
 import Transport
 
-/// What `hypha cluster` tells a node over its standard input, of which it holds the other end.
+/// The commands that `hypha cluster` sends to a node over the node's standard input.
 final class Orders: EventHandler {
     enum Order {
-        /// Reach none of these peers until the next such order, as if the network were parted.
+        /// Block traffic to these peers until the next such command, to simulate a partition.
         case cutOff(Set<SocketAddress>)
         /// Standard input has ended: `hypha cluster` is gone, and no node may outlive it.
         case end

@@ -5,10 +5,10 @@ import Transport
 
 /// Looks up the names of `--join` on a thread of its own, because that may take seconds.
 ///
-/// Names are looked up again with every attempt to join: containers and laptops change their addresses, and a name may be
-/// known only after the node has started.
+/// Names are looked up again with every attempt to join: containers and laptops change their addresses, and a name may
+/// be known only after the node has started.
 final class SeedResolver: Sendable {
-    /// What the last look-up has found.
+    /// The result of the last lookup.
     struct Found: Equatable, Sendable {
         var addresses: [SocketAddress] = []
         /// Why some names have no address.
@@ -41,7 +41,7 @@ final class SeedResolver: Sendable {
                 }
                 state.withLock { ($0.found, $0.isBusy) = (found, !found.problems.isEmpty) }
                 waker.wake()
-                // A name that has no address yet leads to no attempt to join, after which it would be looked up again.
+                // Retry here: an unresolved name causes no join attempt, so nothing else would trigger another lookup.
                 if !found.problems.isEmpty {
                     sleep(2)
                     signal.signal()
@@ -52,7 +52,7 @@ final class SeedResolver: Sendable {
 
     private let shared: Shared
 
-    /// Wakes the loop when something was found.
+    /// Wakes the loop when a lookup has a result.
     init(_ waker: EventLoop.Waker) {
         shared = Shared(waker)
         BackgroundThread.start { [shared] in shared.run() }
@@ -73,7 +73,7 @@ final class SeedResolver: Sendable {
         if begins { shared.signal.signal() }
     }
 
-    /// What was found since the last call.
+    /// The new result since the last call, if any.
     func take() -> Found? {
         shared.state.withLock { state in
             defer { state.found = nil }

@@ -6,61 +6,60 @@ import JSON
 
 /// `hypha serve`: runs one node.
 struct ServeCommand: Command, Equatable {
-    /// A name for people; that of this host by default.
+    /// A display name; the host name by default.
     var name = ""
     var http = [HostPort(host: "127.0.0.1", port: 5000)]
-    /// Where `/ws` tells of executions and logs by itself.
+    /// The addresses at which `/ws` sends executions and logs without a subscription.
     var channels: [HostPort] = []
-    /// Where clients of NATS connect, and subjects on which nothing of theirs is stored.
+    /// The addresses for NATS clients, and the subjects whose messages are not stored.
     var nats: [HostPort] = []
     var natsPassed: [String] = []
     /// Where peers connect, over both UDP and TCP.
     var gossip = HostPort(host: "127.0.0.1", port: 7946)
     /// Where peers reach this node; nil for the address that a peer sees.
     var advertise: HostPort?
-    /// The address that clients are told, such as that of a proxy; empty for the first of `http`.
+    /// The address advertised to clients, such as that of a proxy; empty for the first of `http`.
     var publicURL = ""
     /// Further names under which clients call this node.
     var host: [String] = []
     /// Sites whose pages may use this node.
     var origin: [String] = []
-    /// Listen beyond this machine, although nobody is asked who they are.
+    /// Listen beyond this machine without authentication.
     var isInsecure = false
-    /// A safe cluster on a LAN: peers of the whole network may connect, and must have the cluster's key, which the first node makes.
+    /// A secure cluster on a LAN: peers from the whole network may connect, and must have the cluster's key, which the
+    /// first node generates.
     var lan = false
     /// A file with the cluster's key.
     var keyFile = ""
-    /// Peers without a key are accepted, too, while all nodes are started again with one.
+    /// Also accept peers without a key, during a rolling restart that introduces one.
     var isKeyOptional = false
-    /// Ask the network who is there, and answer those who ask.
+    /// Discover peers on the network, and respond to their discovery requests.
     var discovers = false
-    /// What clients may do who do not prove who they are.
-    ///
-    /// Nil: everything on this machine, and nothing from others.
+    /// The role of unauthenticated clients. Nil allows everything from this machine and nothing from others.
     var anonymous: AnonymousRole?
     var isSafeMode = false
     var networkAnonymous: AnonymousRole?
     /// A certificate and its key, for clients of other machines; empty for one of the cluster's own.
     var tlsCertificate = ""
     var tlsKey = ""
-    /// Who may sign certificates of clients besides the cluster's own authority; empty for nobody.
+    /// Additional authorities that may sign client certificates; empty for only the cluster's own.
     var clientAuthorities = ""
-    /// Whose tokens are trusted besides the cluster's own, and what these must say.
+    /// The external token issuer to trust, and the claims that its tokens must have.
     var webTokens = WebTokens.Settings()
     /// Peers of the cluster to join.
     var join: [HostPort] = []
-    /// The times of failure detection.
+    /// The timing of failure detection.
     var profile = Profile.lan
     /// A file with further settings.
     var config = ""
     /// The data directory; empty for a node in memory.
     var data = ""
-    /// Start although the data directory is damaged and no known peer could have what is missing.
+    /// Start even if the data directory is damaged and no known peer could have the missing data.
     var acceptsLoss = false
     var cluster = "hypha"
     /// The planned number of nodes, for `ack=majority`.
     var clusterSize = 1
-    /// The most nodes that are all linked to each other.
+    /// The maximum number of nodes in a full mesh.
     var meshLimit = 128
     /// The part of a signal that is left after a minute.
     var decay = 0.95
@@ -85,8 +84,8 @@ struct ServeCommand: Command, Equatable {
     var logFile = ""
     var logFormat = Log.Format.text
     var logLevel = LogLevel.info
-    /// Take orders from standard input, and end when it ends. `hypha cluster` starts nodes like this, so that none
-    /// outlives it, and puts their names in front of their log lines.
+    /// Read commands from standard input, and exit when it closes. `hypha cluster` starts nodes like this, so that none
+    /// outlives it, and prefixes their log lines with their names.
     var obeysStdin = false
     /// Threads that serve clients; 0 for the loop's own.
     var ioThreads = 0
@@ -257,7 +256,7 @@ struct ServeCommand: Command, Equatable {
         }
     }
 
-    /// Refuses an address for clients of other machines that could prove nothing to them.
+    /// Refuses a non-loopback client address if the node has no way to offer TLS, unless `--insecure` is set.
     func checkClients(haveKey: Bool) throws(UsageError) {
         guard !haveKey, !isInsecure, tlsKey.isEmpty, let exposed = (http + nats).first(where: { !$0.isLoopback })
         else { return }
@@ -270,7 +269,7 @@ struct ServeCommand: Command, Equatable {
     /// The role of clients without a token on other machines. `--insecure` alone treats them like local operators.
     var networkRole: AnonymousRole { networkAnonymous ?? (isInsecure && anonymous == nil ? .operator : .none) }
 
-    /// Refuses a port for peers that anybody reaches, and whoever reaches it may join.
+    /// Refuses a peer port that would let any host on the network join without a key.
     func checkPeers(haveKey: Bool) throws(UsageError) {
         if !haveKey, !isInsecure, !gossip.isLoopback {
             throw Self.refusal(
@@ -298,7 +297,7 @@ struct ServeCommand: Command, Equatable {
         return command
     }
 
-    /// Everything that was given for the flags, from all sources.
+    /// The flag values from all sources.
     static func reader(
         _ arguments: [String], _ surroundings: Surroundings
     ) throws(UsageError) -> ArgumentReader {
@@ -315,7 +314,7 @@ struct ServeCommand: Command, Equatable {
         return reader
     }
 
-    /// Flags whose new values count without a restart.
+    /// Flags whose new values take effect without a restart.
     static let changeable = [
         "join", "host", "origin", "cluster-size", "clock-wait", "ack-timeout", "log-level", "log-file", "key-optional",
         "jwks",

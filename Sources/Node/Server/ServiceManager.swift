@@ -1,15 +1,15 @@
 import Glibc
 import Transport
 
-/// Tells the service manager that started this process how it is (`sd_notify(3)`). Does nothing without one.
+/// Reports this process's state to its service manager (`sd_notify(3)`). Does nothing without one.
 final class ServiceManager: LoopPart {
     private let socket: FileDescriptor
     private var address = sockaddr_un()
     private var length: socklen_t
     private let loop: EventLoop
-    /// Half the time after which the manager takes a silent process for a stuck one, in microseconds; nil if it does not.
+    /// Half the manager's watchdog timeout, in microseconds; nil if it has no watchdog.
     private let pulse: UInt64?
-    /// When to say next that the loop still turns.
+    /// When to send the next watchdog notification.
     private(set) var deadline = UInt64.max
 
     /// Nil if `NOTIFY_SOCKET` does not name a socket.
@@ -32,23 +32,21 @@ final class ServiceManager: LoopPart {
         loop.add(self)
     }
 
-    /// The node serves.
     func ready(_ status: String) {
         say("READY=1\nSTATUS=\(status)")
         if let pulse { deadline = loop.now + pulse }
     }
 
-    /// The node reads its settings again; `ready` follows.
+    /// Reports that the node is reloading its settings; `ready` follows.
     func reloading() {
         var time = timespec()
         clock_gettime(CLOCK_MONOTONIC, &time)
         say("RELOADING=1\nMONOTONIC_USEC=\(time.tv_sec * 1_000_000 + time.tv_nsec / 1_000)")
     }
 
-    /// The node leaves.
     func stopping() { say("STOPPING=1") }
 
-    /// Says that the loop turns, when it is time.
+    /// Sends the watchdog notification if it is due.
     func endTurn(now: UInt64) {
         guard let pulse, now >= deadline else { return }
         deadline = now + pulse

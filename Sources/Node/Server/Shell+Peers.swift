@@ -3,7 +3,7 @@ import Gossip
 import NodeCore
 import Transport
 
-/// What peers send goes to the core that it is for.
+/// Routes peer traffic to the core that it is addressed to.
 extension Shell: LinksHandler, DatagramHandler {
     func linkOpened(_ link: TransportLinkID, dialled: SocketAddress?, key: LinkKey?) {
         let tenant = key.flatMap { tenants.instances[$0.realm] }
@@ -24,7 +24,7 @@ extension Shell: LinksHandler, DatagramHandler {
     }
 
     func strangerRefused(_ remote: SocketAddress, why: String) {
-        // Anybody can cause these lines.
+        // Any remote host can trigger these log lines.
         let host = SocketAddress(high: remote.high, low: remote.low, port: 0)
         let isNews = loop.now >= strangers[host, default: 0] && strangers.count < 1_024
         if isNews { strangers[host] = loop.now + 600_000_000 }

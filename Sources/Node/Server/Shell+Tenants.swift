@@ -5,7 +5,7 @@ import Gossip
 import NodeCore
 import Transport
 
-/// The cores of tenants start, stop, and share the sockets.
+/// Starts and stops the tenants' cores, which share the node's sockets.
 extension Shell {
     /// Starts the cores of new tenants, and lets those of removed ones leave.
     func use(tenants identities: [TenantIdentity]) {
@@ -50,7 +50,7 @@ extension Shell {
     /// A tenant's core knows only the nodes that it has met, but it runs on every node of the cluster's roster.
     private var tenantClusterSize: Int { max(settings.clusterSize, own.core.engine.cluster.roster.electorate.count) }
 
-    /// Gives a core the settings that count without a restart.
+    /// Gives a core the settings that take effect without a restart.
     func useSettings(in instance: Instance, isKeyOptional: Bool = false) {
         feed(
             .settings(
@@ -59,7 +59,7 @@ extension Shell {
             to: instance)
     }
 
-    /// Where other nodes are: each has the cores of all tenants, too.
+    /// The addresses of the other nodes. Each also runs the cores of all tenants.
     var peers: [Address] {
         let members = own.core.engine.cluster.membership.members.filter {
             $0.isPresent && $0.replica != own.core.engine.replica
@@ -67,7 +67,7 @@ extension Shell {
         return members.map(\.gossip) + knownSeeds.addresses.map { Address($0) }
     }
 
-    /// A client on `/ws` proves anew who it is. If it belongs to another tenant now, it leaves the one core for the other.
+    /// Re-authenticates a client on `/ws`. If its tenant changes, the session moves to that tenant's core.
     func authenticate(_ session: SessionID, _ credential: Credential, _ ref: [UInt8]?) {
         let old = tenants[session.rawValue]
         let resolved = tenants.resolve(credential)
@@ -84,7 +84,7 @@ extension Shell {
         feed(.sessionAuthenticated(session, plain, ref: ref), to: new)
     }
 
-    /// Carries out what a tenant's core wants.
+    /// Executes the effects of a tenant's core.
     func perform(_ list: [Effect], _ bytes: RawSpan, of tenant: Instance) {
         for effect in list {
             switch effect {

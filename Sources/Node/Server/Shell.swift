@@ -14,7 +14,7 @@ import Transport
 /// Runs one node until SIGTERM or until its disk fails, and returns the exit code.
 func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     signal(SIGPIPE, SIG_IGN)
-    // What a turn frees, the next one needs again: giving it back to the system each time costs up to half of the deliveries.
+    // Keep freed memory in the process. Trimming after each loop iteration can halve fan-out throughput.
     mallopt(M_TRIM_THRESHOLD, 32 << 20)
     mallopt(M_MMAP_THRESHOLD, 4 << 20)
     let descriptors = ResourceLimits.raiseOpenDescriptors()
@@ -47,16 +47,16 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     return shell.run()
 }
 
-/// What was typed behind `hypha serve`.
+/// The arguments after `hypha serve`.
 private var serveArguments: [String] { Array(CommandLine.arguments.dropFirst(2)) }
 
-/// The shell around the core. It turns what sockets receive into inputs, and effects into what sockets send.
+/// The server around the core. It turns data from sockets into inputs, and effects into writes to sockets.
 final class Shell {
     /// How long a leaving node waits for its clients and peers, in microseconds. SIGTERM has to end it within 5 s.
     private static let drainMicroseconds: UInt64 = 4_400_000
 
-    /// Reads the settings again. Called on SIGHUP, unless the node was started at a terminal: then that was closed, and the node
-    /// leaves.
+    /// Reloads the settings. Called on SIGHUP, unless the node was started in a terminal: then the signal means that
+    /// the terminal was closed, and the node leaves.
     var onHangUp: (() -> Void)?
     private let hasTerminal = isatty(STDIN_FILENO) == 1 || isatty(STDERR_FILENO) == 1
     let log: Log
@@ -66,19 +66,19 @@ final class Shell {
     /// The node's own core.
     var own: Instance!
     var tenants = Tenants()
-    /// With what the cores of tenants begin.
+    /// The initial settings of tenants' cores.
     var settings: NodeSettings
     let directory: String
-    /// Those who serve clients: one on this loop, or each on a thread of its own.
+    /// One side on this loop, or one for each I/O thread.
     private var sides: [ClientSide] = []
     var clients: (any Clients)!
     private var threads: ClientThreads?
-    /// Where the nodes are, as the tenants' cores know it.
+    /// The peer addresses last sent to the tenants' cores.
     var toldPeers: [Address] = []
-    /// Where clients of NATS reach this node, and where they reach all of them, as `clients` know it.
+    /// This node's NATS client address, and the addresses of all nodes as last sent to `clients`.
     private var pubSubAddress = ""
     private var natsAddresses: [String] = []
-    /// The addresses of the cluster's nodes, as `clients` know them.
+    /// The addresses of the cluster's nodes, as last sent to `clients`.
     private var members: [String] = []
     var links: Links!
     var datagrams: DatagramSocket!
@@ -87,7 +87,7 @@ final class Shell {
     private var meters: Meters!
     private var orders: Orders?
     var knownSeeds = SeedResolver.Found()
-    /// When the log may say again that somebody at an address has no key, in microseconds.
+    /// For each address: the earliest time to log again that it connected without a key, in microseconds.
     var strangers: [SocketAddress: UInt64] = [:]
     /// When a leaving node stops waiting.
     private var leavingUntil: UInt64?
@@ -205,7 +205,7 @@ final class Shell {
         if found.isNew, let key = found.secrets?.ring.live.first { tellHowToJoin(key, options, port: bound.port) }
     }
 
-    /// Says what the next machine needs. Only a terminal shows the key: logs are read by others.
+    /// Prints how to join from another machine. The key is shown only on a terminal, because other people read logs.
     private func tellHowToJoin(_ key: ClusterKey, _ options: ServeCommand, port: UInt16) {
         let host = NetworkInterface.addresses().first?.address ?? .loopback(port: port)
         let address = "\(SocketAddress(high: host.high, low: host.low, port: port))"
@@ -237,8 +237,8 @@ final class Shell {
             try store.open(settings, acceptsLoss: acceptsLoss, wallMilliseconds: wall, dice: dice, waker: loop.waker))
     }
 
-    /// Lets a core mark its decisions, and gives it the deaths of its earlier processes. A node without a data directory
-    /// is recognised by its address for peers.
+    /// Opens a core's decision marker, and passes it the crashes of its earlier processes. A node without a data
+    /// directory is recognised by its peer address.
     private func openMarker(_ settings: inout NodeSettings, directory: String?) {
         let name = Array("\(geteuid()) \(datagrams.address) \(settings.cluster)".utf8)
         let path =
@@ -261,7 +261,7 @@ final class Shell {
         links.use(Self.linkKeys(secrets) + more, isOptional: secrets.isOptional)
     }
 
-    /// The keys for links, that for dialling first.
+    /// The keys for links, with the dialling key first.
     private static func linkKeys(_ secrets: Cluster.Secrets, realm: String = "") -> [LinkKey] {
         guard let library = try? OpenSSL.shared.get() else { return [] }
         let live = secrets.ring.live
@@ -294,7 +294,7 @@ final class Shell {
             }
         }
         useLinkKeys()
-        // Clients with certificates are believed as long as the key that has signed them.
+        // A client certificate is trusted only as long as the key that signed it.
         renewCertificate(now: true)
         let (tokens, authorities) = (Self.operatorTokens(secrets), Array(certificates.authorities.joined().utf8))
         let tickets = Tickets(secrets)
@@ -304,8 +304,7 @@ final class Shell {
         }
     }
 
-    /// Takes one port for both datagrams and links. A port that the system chose for datagrams may be in use for
-    /// connections: then it chooses again.
+    /// Binds one port for both datagrams and links. If the system picks a UDP port that is in use for TCP, it retries.
     private func listenForPeers(on address: SocketAddress) throws -> SocketAddress {
         for _ in 1..<(address.port == 0 ? 16 : 1) {
             datagrams = try DatagramSocket(loop, on: address, handler: self)
@@ -321,7 +320,7 @@ final class Shell {
         var settings = ClientSettings()
         // A node has to end within 5 s of SIGTERM.
         settings.closeSeconds = 2
-        // Peers and the disk need some, too.
+        // Reserve some descriptors for peers and the disk.
         if descriptors > 0 {
             let kept = min(256, descriptors / 4) + settings.spareConnections
             settings.connections = min(settings.connections, max(1, descriptors - kept))
@@ -351,7 +350,7 @@ final class Shell {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
             let address = try sides[0].server.listen(
                 on: Self.address(of: place), option: "--nats", as: identity, speaksLines: true)
-            // Others are told one that other machines reach, if there is any.
+            // Prefer to advertise an address that other machines can reach.
             if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.told(address, options) }
         }
         for side in sides {
@@ -363,7 +362,7 @@ final class Shell {
         return urls
     }
 
-    /// Where clients of NATS reach an address: a node that listens on all of them names one.
+    /// The address to advertise to NATS clients. A wildcard address is replaced by a specific one.
     private static func told(_ address: SocketAddress, _ options: ServeCommand) -> String {
         guard address.isUnspecified else { return "\(address)" }
         let parts = options.publicURL.split(separator: "/", maxSplits: 2)
@@ -372,13 +371,13 @@ final class Shell {
         return "\(SocketAddress(high: own.high, low: own.low, port: address.port))"
     }
 
-    /// The address that others are told: one that other machines reach, if there is any.
+    /// The URL to advertise: one that other machines can reach, if there is any.
     private static func told(_ urls: [String]) -> String {
         urls.first { url in HostPort(String(url.split(separator: "/").last ?? "")).map { !$0.isLoopback } ?? false }
             ?? urls.first ?? ""
     }
 
-    /// Shows clients a new certificate before the old one ends, or if the files have changed.
+    /// Renews the certificate before it expires, or if its files have changed.
     private func renewCertificate(_ options: ServeCommand? = nil, now: Bool = false) {
         guard certificates.isDue || options != nil || now else { return }
         if let options { certificates.use(options) }
@@ -404,7 +403,7 @@ final class Shell {
         clients.run { $0.authorities = authorities }
     }
 
-    /// Lets clients in, here or on threads of their own.
+    /// Starts accepting clients, on this loop or on I/O threads.
     private func beginServing() {
         if sides[0].loop !== loop {
             let threads = ClientThreads(sides, loop) { [unowned self] in drained() }
@@ -437,7 +436,7 @@ final class Shell {
         return exitCode
     }
 
-    /// Whom the browser gate lets in.
+    /// The browser gate with the allowed hosts and origins.
     private static func gate(_ options: ServeCommand) -> BrowserGate {
         var gate = BrowserGate()
         let own = options.publicURL.split(separator: "/", maxSplits: 2).dropFirst().first.map { String($0) }
@@ -447,7 +446,7 @@ final class Shell {
         return gate
     }
 
-    /// Takes over the settings that count without a restart.
+    /// Applies the settings that take effect without a restart.
     func apply(_ options: ServeCommand) {
         let gate = Self.gate(options)
         clients.run { $0.use(gate) }
@@ -494,7 +493,7 @@ final class Shell {
 
     // MARK: - In
 
-    /// Hands an input to a core, the node's own unless told, and carries out what follows.
+    /// Passes an input to a core, by default the node's own, and executes its effects.
     func feed(_ input: NodeCore.Input, _ bytes: RawSpan = RawSpan(), to instance: Instance? = nil) {
         let instance = instance ?? own!
         if case .tick = input { instance.wake = .max }
@@ -502,7 +501,7 @@ final class Shell {
         carryOut(instance)
     }
 
-    /// Takes an input that is about a client. What follows is carried out with that of the next ones.
+    /// Handles a client's input. Its effects are batched with those of the following inputs.
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan) {
         if case .signers(let source, let signers) = input { return trust(signers, from: source) }
         guard !tenants.isEmpty else { return take(input, bytes, own) }
@@ -516,7 +515,7 @@ final class Shell {
     }
 
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) {
-        // Many long answers need not be in memory together.
+        // Flush early, so that many large responses are not in memory at once.
         if instance.effects.bytes.count > 1 << 20 || instance.effects.list.count > 1 << 16 { carryOut(instance) }
         switch input {
         case .request(let id, let request, let claim, let token, let ack) where request.needsAttachment:
@@ -541,7 +540,7 @@ final class Shell {
         return measurements
     }
 
-    /// Tells those who serve clients, and the tenants' cores, which nodes there are, if that has changed.
+    /// Notifies the client sides and the tenants' cores when the set of nodes has changed.
     private func tellMembers() {
         let now = own.core.engine.cluster.membership.members.compactMap(\.url)
         if now != members {
@@ -570,7 +569,7 @@ final class Shell {
     private func takeDiskResults(of instance: Instance) {
         for result in instance.store?.takeResults() ?? [] {
             if case .failed(let reason) = result {
-                // Answers that wait for the disk are never sent, and everything that was acknowledged is on it.
+                // Responses that wait for the disk are never sent, and every acknowledged write is on disk.
                 log(
                     .error,
                     "the disk failed: \(reason); the node ends, as it cannot keep what it would acknowledge; look "
@@ -636,7 +635,7 @@ final class Shell {
 
     // MARK: - Leaving
 
-    /// Leaves the cluster in good order. If asked a second time, stops at once.
+    /// Leaves the cluster gracefully. A second call stops the node at once.
     private func leave(_ why: String) {
         guard leavingUntil == nil else { return loop.stop() }
         log(.info, "leaving the cluster (\(why))")

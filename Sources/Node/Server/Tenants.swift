@@ -10,7 +10,7 @@ struct Tenants {
     var current: [String: TenantIdentity] = [:]
     private var marks: [UInt64: Instance] = [:]
     private var links: [TransportLinkID: Instance] = [:]
-    /// Clients with a request that waits, and those that listen.
+    /// Clients with a pending request or an open stream.
     private var clients: [UInt64: Instance] = [:]
 
     var isEmpty: Bool { instances.isEmpty }
@@ -40,7 +40,7 @@ struct Tenants {
         set { links[link] = newValue }
     }
 
-    /// Whose datagram it is; nil for the node's own.
+    /// The tenant's core that a datagram is for; nil for the node's own.
     func receiver(of datagram: RawSpan) -> Instance? {
         guard !isEmpty, datagram.byteCount > Instance.markBytes else { return nil }
         var mark: UInt64 = 0
@@ -52,14 +52,14 @@ struct Tenants {
 
     // MARK: - Clients
 
-    /// Whose client it is; nil for the node's own.
+    /// The tenant's core that serves a client; nil for the node's own.
     subscript(client: UInt64) -> Instance? {
         get { isEmpty ? nil : clients[client] }
         set { clients[client] = newValue }
     }
 
-    /// Finds out to which tenant's core an input of a client goes, and leaves the tenant out of what proves who asks. Nil for the
-    /// node's own, which refuses tenants that nobody knows.
+    /// Finds the tenant's core for a client's input, and strips the tenant from its credential. Nil for the node's own
+    /// core, which refuses unknown tenants.
     mutating func route(_ input: inout NodeCore.Input) -> Instance? {
         switch input {
         case .request(let id, let request, var claim, let token, let ack):
@@ -92,8 +92,8 @@ struct Tenants {
         return instance
     }
 
-    /// The core that a credential is for, and the credential without the tenant's name. Nil if it names no tenant, an unknown
-    /// one, or an earlier tenant of the same name.
+    /// The core that a credential is for, and the credential without the tenant's name. Nil if it names no tenant, an
+    /// unknown one, or an earlier tenant of the same name.
     func resolve(_ credential: Credential) -> (Instance, Credential)? {
         guard case .tenant(let name, let inner, let issuedMs) = credential, let identity = current[name],
             issuedMs >= identity.notBeforeMs, let instance = instances[identity.id]

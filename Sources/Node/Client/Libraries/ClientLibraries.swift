@@ -1,4 +1,4 @@
-/// Clients of a cluster that are one file each, as every node serves them.
+/// The single-file client libraries that every node serves.
 package enum ClientLibraries {
     package static let python = PackageResources.hypha_py
     package static let javaScript = PackageResources.hypha_mjs

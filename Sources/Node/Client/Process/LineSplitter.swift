@@ -1,11 +1,11 @@
-/// Cuts a stream of bytes into lines. A line longer than `maximum` comes in pieces.
+/// Splits a byte stream into lines. A line longer than `maximum` is delivered in pieces.
 package struct LineSplitter {
     private var pending: [UInt8] = []
     private let maximum: Int
 
     package init(maximum: Int = 65_536) { self.maximum = maximum }
 
-    /// Takes more bytes, and gives each whole line to `handle`, without its newline.
+    /// Appends bytes and calls `handle` with each complete line, without its newline.
     package mutating func feed(_ bytes: ArraySlice<UInt8>, _ handle: (ArraySlice<UInt8>) -> Void) {
         var rest = bytes
         while let newline = rest.firstIndex(of: 0x0a) {
@@ -22,7 +22,7 @@ package struct LineSplitter {
         if pending.count > maximum { finish(handle) }
     }
 
-    /// Gives the last line to `handle`, if it has no newline.
+    /// Calls `handle` with the last line if it has no trailing newline.
     package mutating func finish(_ handle: (ArraySlice<UInt8>) -> Void) {
         if !pending.isEmpty { handle(pending[...]) }
         pending.removeAll(keepingCapacity: true)

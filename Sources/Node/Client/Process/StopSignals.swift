@@ -15,7 +15,7 @@ package struct StopSignals: ~Copyable {
 
     deinit { close(descriptor) }
 
-    /// True if one came in time.
+    /// Returns true if a signal arrives before the timeout.
     package func wait(milliseconds: Int32) -> Bool {
         var entry = pollfd(fd: descriptor, events: Int16(POLLIN), revents: 0)
         return poll(&entry, 1, milliseconds) > 0

@@ -1,7 +1,7 @@
 import Glibc
 import Transport
 
-/// What a command may read besides its arguments. Tests replace it.
+/// A command's inputs other than its arguments. Tests replace them.
 package struct Surroundings {
     /// The variables whose names begin with `HYPHA_`.
     package var environment: [String: String] = [:]
@@ -34,7 +34,7 @@ package struct Surroundings {
         return found
     }
 
-    /// Reads a file of settings, which has at most 1 MiB.
+    /// Reads a settings file of at most 1 MiB.
     private static func readSettings(_ path: String) -> Result<String, Problem> {
         let descriptor = open(path, O_RDONLY | O_CLOEXEC)
         guard descriptor >= 0 else { return .failure(Problem(systemMessage(errno))) }

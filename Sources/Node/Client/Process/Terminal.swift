@@ -1,6 +1,6 @@
 import Glibc
 
-/// Why the operating system or another program did not do something.
+/// A failure of the operating system or another program.
 package struct Problem: Error, Equatable, CustomStringConvertible {
     package let reason: String
     package init(_ reason: String) { self.reason = reason }
@@ -41,7 +41,7 @@ package func writeAll(_ bytes: [UInt8], to descriptor: Int32) {
     }
 }
 
-/// `text` with control characters written as escapes (`\n`, `\u{1b}`), so that it stays one line and steers no
+/// Escapes the control characters in `text` (`\n`, `\u{1b}`), so that it stays on one line and cannot control the
 /// terminal.
 package func printable(_ text: String) -> String {
     let isControl = { (value: UInt32) in value < 0x20 || (0x7f...0x9f).contains(value) }

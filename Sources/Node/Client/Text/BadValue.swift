@@ -1,14 +1,14 @@
-/// A text that is no value of its flag.
+/// The error for an invalid flag value.
 package struct BadValue: Error, Equatable {
-    /// What would be a value, to follow the word "expected".
+    /// A description of the valid values, to follow the word "expected".
     package let expected: String
-    /// What was probably meant.
+    /// A suggested correction.
     package var nearest: String?
 
     package init(expected: String, nearest: String? = nil) { (self.expected, self.nearest) = (expected, nearest) }
 }
 
-/// The candidate that was probably meant by `text`: one that is few edits away, or a longer word that begins with it.
+/// Suggests a correction for `text`: a candidate within a few edits, or a longer one that starts with `text`.
 package func nearest(to text: String, in candidates: [String]) -> String? {
     let allowed = max(1, text.count / 3)
     let best = candidates.map { (edits(from: text, to: $0), $0) }.min { $0.0 < $1.0 }
@@ -16,7 +16,7 @@ package func nearest(to text: String, in candidates: [String]) -> String? {
     return text.count >= 2 ? candidates.first { $0.hasPrefix(text) } : nil
 }
 
-/// How many letters must be inserted, removed, changed or swapped with their neighbour to make `b` of `a` (optimal
+/// The edit distance between `a` and `b`, counting insertions, deletions, substitutions and adjacent swaps (optimal
 /// string alignment).
 package func edits(from a: String, to b: String) -> Int {
     let (a, b) = (Array(a.utf8.prefix(64)), Array(b.utf8.prefix(64)))

@@ -1,5 +1,5 @@
 extension Double {
-    /// The whole number below it, or the end of the range that is nearest: what others send may be anything.
+    /// Clamps the value to `range` and truncates it to an integer. Use it for untrusted numbers.
     package func whole(in range: ClosedRange<Int>) -> Int {
         Int(Swift.min(Swift.max(self, Double(range.lowerBound)), Double(range.upperBound)))
     }

@@ -1,8 +1,8 @@
 import Transport
 
-/// How the text of a flag becomes a value. If the text does not fit, the error says what is expected.
+/// Parsers for flag values. Each error describes the expected input.
 package enum Read {
-    /// The name of a node or a cluster: 1 to 64 bytes without blanks and control characters.
+    /// The name of a node or a cluster: 1 to 64 bytes without spaces or control characters.
     package static func name(_ text: String) throws(BadValue) -> String {
         guard (1...64).contains(text.utf8.count),
             text.unicodeScalars.allSatisfy({ $0.value > 0x20 && $0.value != 0x7f })
@@ -26,7 +26,7 @@ package enum Read {
         }
     }
 
-    /// A whole number within bounds.
+    /// An integer in a range.
     package static func integer(_ range: ClosedRange<Int>) -> (String) throws(BadValue) -> Int {
         { (text) throws(BadValue) in
             guard let value = Int(text), range.contains(value) else {
@@ -92,7 +92,7 @@ package enum Read {
         return try reachableHostPort(text)
     }
 
-    /// The beginning of addresses, without a slash at its end: `https://hypha.example` or `http://10.0.0.5:5000/hypha`.
+    /// A base URL, without a trailing slash: `https://hypha.example` or `http://10.0.0.5:5000/hypha`.
     package static func url(_ text: String) throws(BadValue) -> String {
         let rest = ["http://", "https://"].first { text.hasPrefix($0) }.map { text.dropFirst($0.count) }
         guard let rest, !rest.isEmpty, text.utf8.count <= 128, text.utf8.allSatisfy({ (0x21...0x7e).contains($0) }),
@@ -121,7 +121,7 @@ package enum Read {
         ("MB", 1e6), ("GB", 1e9), ("TB", 1e12),
     ]
 
-    /// A number times its unit, rounded; nil if either is wrong, or if the product is negative or too large.
+    /// A number times its unit, rounded; nil if either is invalid, or if the product is negative or too large.
     private static func quantity(_ text: String, units: [(String, Double)]) -> UInt64? {
         let digits = text.prefix { ("0"..."9").contains($0) || $0 == "." }
         let unit = trimmed(text[digits.endIndex...])

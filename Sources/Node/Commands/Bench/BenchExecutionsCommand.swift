@@ -2,7 +2,7 @@ import Client
 import JSON
 import Transport
 
-/// `hypha bench executions`: runs a workflow again and again, with agents of its own that do nothing but answer. Exits with 1 if an
+/// `hypha bench executions`: runs a workflow repeatedly, with its own agents that echo their input. Exits with 1 if an
 /// execution did not complete.
 struct BenchExecutionsCommand: Command {
     var load = Load()
@@ -31,7 +31,7 @@ struct BenchExecutionsCommand: Command {
         ] + Load.flags(\.load)
     }
 
-    /// Each step gives what it was given.
+    /// Each step returns its input.
     private func definition(run: UInt32) -> JSONValue {
         .object([
             (
@@ -59,7 +59,7 @@ struct BenchExecutionsCommand: Command {
             count: connections, pipeline: 1, nodes: load.nodes,
             request: FixedRequest("\(path)/execute", body: #"{"input":1}"#, host: load.nodes[0].target.description),
             loop: loop)
-        // The other nodes have to hear of the workflow and of the agents.
+        // Wait for the workflow and the agents to reach the other nodes.
         let settled = MonotonicClock.nanoseconds() + 500_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
 
@@ -95,7 +95,7 @@ struct BenchExecutionsCommand: Command {
         return result.isClean ? 0 : 1
     }
 
-    /// What all nodes have computed since their starts.
+    /// The total CPU time of all nodes since they started.
     private func cpuSeconds() throws -> Double {
         var sum = 0.0
         for node in load.nodes {
@@ -107,7 +107,7 @@ struct BenchExecutionsCommand: Command {
     }
 }
 
-/// Agents that answer each task with its input.
+/// Agents that complete each task with its input as the result.
 private final class BenchAgents: EventHandler {
     private var connections: [LoadConnection] = []
     private var receivers: [WebSocketReceiver] = []

@@ -1,8 +1,8 @@
 import Client
 import Transport
 
-/// `hypha bench fanout`: publishers post events. Every WebSocket subscriber must get each event exactly once, and those
-/// of one publisher in order. Exits with 1 if one did not.
+/// `hypha bench fanout`: publishers post events. Every WebSocket subscriber must receive each event exactly once, and
+/// each publisher's events in order. Exits with 1 otherwise.
 struct BenchFanoutCommand: Command {
     var load = Load()
     var subscribers = 1_000
@@ -45,7 +45,7 @@ struct BenchFanoutCommand: Command {
         let run = UInt32(truncatingIfNeeded: Entropy.next())
         let subscribers = try Subscribers(self, run: run, loop: loop)
         let publishers = try Publishers(count: publishers, pipeline: 1, nodes: load.nodes, run: run, loop: loop)
-        // A node tells its peers of the first subscribers with a filter. That takes a moment.
+        // Wait until each node has notified its peers of the first subscribers with a filter.
         let settled = MonotonicClock.nanoseconds() + 300_000_000
         while MonotonicClock.nanoseconds() < settled { loop.turn(waitingAtMost: 10_000) }
 
@@ -56,7 +56,7 @@ struct BenchFanoutCommand: Command {
             publishers.flush()
             loop.turn(waitingAtMost: wait)
         }
-        // All posted events must still arrive. The 100 ms after the last one would show duplicates.
+        // Wait for all posted events, and for another 100 ms to detect duplicates.
         let limit = MonotonicClock.nanoseconds() + Timetable.drainNanoseconds
         var end = limit
         while MonotonicClock.nanoseconds() < end {

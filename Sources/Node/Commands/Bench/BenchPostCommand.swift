@@ -1,8 +1,8 @@
 import Client
 import Transport
 
-/// `hypha bench post`: posts as many events as so many connections can, each waiting for its answers. Exits with 1 if
-/// an answer was an error or did not come.
+/// `hypha bench post`: posts events as fast as possible over a fixed number of connections, each waiting for its
+/// responses. Exits with 1 if a response was an error or is missing.
 struct BenchPostCommand: Command {
     var load = Load()
     var connections = 16

@@ -5,22 +5,22 @@ import JSON
 struct BenchResult {
     let title: String
     let load: Load
-    /// What was counted, as a plural.
+    /// The name of the counted unit, in the plural.
     let unit: String
     /// In nanoseconds, one for each counted unit.
     let delays: DelayHistogram
     /// Counts that should be zero.
     let faults: [(name: String, count: Int)]
     var firstError: String?
-    /// What one unit took of all nodes' processors together, if that was measured.
+    /// The CPU time per unit, summed over all nodes; nil if not measured.
     var cpuSeconds: Double?
 
-    /// Nothing went wrong, and something was measured.
+    /// Whether there were no faults and at least one measurement.
     var isClean: Bool { faults.allSatisfy { $0.count == 0 } && delays.count > 0 }
     private var perSecond: Double { Double(delays.count) / load.seconds }
     private static let shares: [(String, Double)] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)]
 
-    /// A text for people, or one line of JSON with delays in milliseconds.
+    /// Human-readable text, or one line of JSON with delays in milliseconds.
     func output(json: Bool) -> String { json ? line(jsonValue) : text }
 
     private var text: String {

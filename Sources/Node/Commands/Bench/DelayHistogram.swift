@@ -1,7 +1,7 @@
-/// Counts delays in buckets, 64 for every doubling: a percentile is at most 1.6 % above the truth, and the memory is
-/// always 30 KiB. After Gil Tene's HdrHistogram.
+/// Counts delays in buckets, 64 for every doubling: a percentile is at most 1.6 % above the true value, and the memory
+/// is always 30 KiB. Based on Gil Tene's HdrHistogram.
 struct DelayHistogram: Sendable {
-    /// Each value below 64 has a bucket. Above, the six bits behind the highest one choose the bucket.
+    /// Each value below 64 has its own bucket. For larger values, the six bits after the highest set bit select it.
     private var counts = [UInt64](repeating: 0, count: 59 * 64)
     private(set) var count: UInt64 = 0
     private(set) var maximum: UInt64 = 0
@@ -17,7 +17,7 @@ struct DelayHistogram: Sendable {
     /// The mean of all values; 0 if there are none.
     var mean: Double { count == 0 ? 0 : sum / Double(count) }
 
-    /// The least value that at least this share of all values does not exceed, up to the width of its bucket.
+    /// The smallest value that at least `share` of all values do not exceed, accurate to the width of its bucket.
     func percentile(_ share: Double) -> UInt64 {
         let wanted = max(1, UInt64((share * Double(count)).rounded(.up)))
         var seen: UInt64 = 0

@@ -2,8 +2,8 @@ import Client
 import Glibc
 import Transport
 
-/// One connection of a benchmark: a socket on the benchmark's loop, input that is not whole yet, and output that the
-/// system has not taken yet.
+/// One benchmark connection: a socket on the benchmark's event loop, with buffers for incomplete input and unsent
+/// output.
 final class LoadConnection {
     let socket: ClientSocket
     /// False once the node has closed the connection, or it has failed.
@@ -24,7 +24,7 @@ final class LoadConnection {
         try loop.register(self.socket.descriptor, for: .read, handler: handler, token: UInt32(index))
     }
 
-    /// Stops watching and shuts the connection. The descriptor is closed with this object.
+    /// Deregisters the socket and shuts down the connection. The descriptor is closed when this object is released.
     func end() {
         guard isOpen else { return }
         isOpen = false
@@ -32,13 +32,13 @@ final class LoadConnection {
         shutdown(socket.descriptor, Int32(SHUT_RDWR))
     }
 
-    /// Bytes that the system has not taken.
+    /// The number of unsent bytes.
     var waitingBytes: Int { output.count - sent }
 
     /// Lets `make` append to the output, which `flush` sends.
     func write(_ make: (inout [UInt8]) -> Void) { make(&output) }
 
-    /// Sends as much as the socket takes, and watches for room for the rest.
+    /// Sends as much as the socket accepts, and watches for writability if bytes remain.
     func flush() {
         while isOpen, sent < output.count {
             let count = output.withUnsafeBytes {
@@ -59,7 +59,7 @@ final class LoadConnection {
         if isOpen { watch(write: false) }
     }
 
-    /// Reads once and lets `parse` take whole messages. `parse` moves the offset behind each message.
+    /// Reads once and calls `parse`, which consumes complete messages and advances the offset past each.
     func receive(
         into buffer: UnsafeMutableRawBufferPointer, _ parse: (UnsafeMutableRawBufferPointer, inout Int) -> Void
     ) {
@@ -87,7 +87,7 @@ final class LoadConnection {
     }
 }
 
-/// Raises the limit of open files for a benchmark, or throws how the user can do it.
+/// Raises the open file limit for a benchmark, or throws an error that explains how to raise it.
 func makeRoom(forConnections count: Int) throws(Problem) {
     let limit = ResourceLimits.raiseOpenDescriptors()
     guard limit == 0 || count + 64 <= limit else {

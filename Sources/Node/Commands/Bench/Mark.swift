@@ -5,7 +5,7 @@
 /// monotonic clock when the event was sent.
 struct Mark: Equatable, Sendable {
     static let byteCount = 41
-    /// A random number of this run: other benchmarks may use the same cluster.
+    /// A random id for this run, because other benchmarks may use the same cluster.
     var run: UInt32
     var publisher: UInt8
     var sequence: UInt32

@@ -8,7 +8,7 @@ protocol BenchRequest {
     mutating func fill(publisher: Int, sequence: UInt32, nanoseconds: UInt64)
 }
 
-/// A POST that is the same each time.
+/// A POST request that never changes.
 struct FixedRequest: BenchRequest {
     let bytes: [UInt8]
 
@@ -22,10 +22,10 @@ struct FixedRequest: BenchRequest {
     func fill(publisher: Int, sequence: UInt32, nanoseconds: UInt64) {}
 }
 
-/// Connections that post over HTTP, each with at most `pipeline` unanswered requests.
+/// Connections that post over HTTP, each with at most `pipeline` outstanding requests.
 final class Publishers: EventHandler {
     private struct State {
-        /// When each unanswered request was sent or due. Those before `head` are answered.
+        /// When each request was sent or due. Requests before `head` have received their responses.
         var sentAt: [UInt64] = []
         var head = 0
         var sequence: UInt32 = 0
@@ -39,11 +39,11 @@ final class Publishers: EventHandler {
     private let buffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 16)
     private var turn = 0
     private(set) var sent: UInt64 = 0
-    /// Answers without a 2xx status, and answers that were no HTTP.
+    /// Responses that had no 2xx status or were not valid HTTP.
     private(set) var errors: UInt64 = 0
     /// The first of these errors, for the result.
     private(set) var firstError: String?
-    /// Called after each answer, with the moment at which its request was sent.
+    /// Called after each response, with the time at which its request was sent.
     var onAnswer: (_ connection: Int, _ sentAt: UInt64) -> Void = { _, _ in }
 
     /// Posts events.
@@ -67,7 +67,7 @@ final class Publishers: EventHandler {
     /// Events posted by one connection.
     func sequence(_ index: Int) -> UInt32 { states[index].sequence }
 
-    /// Requests without an answer on connections that are still open.
+    /// Outstanding requests on open connections.
     var waiting: Int { connections.indices.reduce(0) { $0 + (connections[$1].isOpen ? outstanding($1) : 0) } }
 
     /// Connections that ended before the benchmark did.
@@ -75,8 +75,8 @@ final class Publishers: EventHandler {
 
     private func outstanding(_ index: Int) -> Int { states[index].sentAt.count - states[index].head }
 
-    /// Posts one event that was due at `moment`. False if the connection is closed or has `pipeline` unanswered
-    /// requests.
+    /// Posts one event that was due at `moment`. Returns false if the connection is closed or has `pipeline`
+    /// outstanding requests.
     @discardableResult func publish(on index: Int, at moment: UInt64) -> Bool {
         guard connections[index].isOpen, outstanding(index) < pipeline else { return false }
         template.fill(publisher: index, sequence: states[index].sequence, nanoseconds: moment)
@@ -96,7 +96,7 @@ final class Publishers: EventHandler {
         return false
     }
 
-    /// Gives the posted requests to the sockets.
+    /// Writes the buffered requests to the sockets.
     func flush() {
         for connection in connections where connection.waitingBytes > 0 { connection.flush() }
     }
@@ -131,7 +131,7 @@ final class Publishers: EventHandler {
         case .malformed:
             return Answer(byteCount: bytes.count, isAccepted: false, complaint: "the answer is not HTTP")
         case .head(let head):
-            // Only answers with a length can be pipelined, and nodes give it.
+            // Pipelining requires a `Content-Length`, which nodes send.
             guard let length = head.contentLength else {
                 return Answer(byteCount: bytes.count, isAccepted: false, complaint: "an answer without Content-Length")
             }
@@ -154,7 +154,7 @@ final class Publishers: EventHandler {
     }
 }
 
-/// A whole request that posts one event. The few parts that change are overwritten in place.
+/// A complete request that posts one event. The few parts that change are overwritten in place.
 struct EventTemplate: BenchRequest {
     /// The request as it is sent.
     private(set) var bytes: [UInt8]

@@ -1,11 +1,11 @@
-/// The events of one publisher that one subscriber has got, by their sequence numbers.
+/// Tracks the sequence numbers that one subscriber has received from one publisher.
 ///
 /// Missing numbers are kept as ranges, so memory grows with the number of gaps, not with their size.
 struct SequenceCheck: Sendable {
     enum Verdict: Equatable, Sendable {
-        /// Higher than all numbers before.
+        /// Higher than all previous numbers.
         case inOrder
-        /// Missing until now.
+        /// Fills an earlier gap.
         case late
         /// Received before.
         case duplicate
@@ -31,6 +31,6 @@ struct SequenceCheck: Sendable {
         return .late
     }
 
-    /// How many numbers below `sent` never came.
+    /// How many numbers below `sent` never arrived.
     func missing(sent: UInt32) -> Int { gaps.reduce(0) { $0 + $1.count } + Int(max(sent, next) - next) }
 }

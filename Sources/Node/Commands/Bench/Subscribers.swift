@@ -1,7 +1,7 @@
 import Client
 import Transport
 
-/// WebSocket clients that check which events they get.
+/// WebSocket clients that verify the events they receive.
 final class Subscribers: EventHandler {
     private var connections: [LoadConnection] = []
     private var receivers: [WebSocketReceiver] = []
@@ -88,7 +88,7 @@ final class Subscribers: EventHandler {
     }
 
     private func take(_ message: RawSpan, _ index: Int, _ now: UInt64) {
-        // An event without the mark of this run is of another client.
+        // An event without this run's mark comes from another client.
         guard let mark = Mark.find(in: message, run: run, hint: &hint), Int(mark.publisher) < publishers else { return }
         switch checks[index * publishers + Int(mark.publisher)].receive(mark.sequence) {
         case .inOrder: delivered += 1

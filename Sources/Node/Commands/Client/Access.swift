@@ -5,9 +5,8 @@ import Transport
 
 /// The settings that all client commands share.
 struct Access {
-    /// The node to ask.
     var node = NodeURL.standard
-    /// Print JSON, one value on a line.
+    /// Print JSON, one value per line.
     var json = false
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Access>) -> [Flag<Settings>] {
@@ -20,7 +19,7 @@ struct Access {
     }
 }
 
-/// The flag `--clock`: causal tokens from earlier answers.
+/// The flag `--clock`: causal tokens from earlier responses.
 struct ClockOption {
     /// The tokens; nil if the flag was not given.
     var tokens: String?
@@ -46,7 +45,7 @@ struct ClockOption {
         return text
     }
 
-    /// Asks a node with these tokens. The tokens of its answer go to standard error, so that standard output is the
+    /// Sends a request with these tokens. The response's tokens go to standard error, so that standard output is the
     /// same with and without `--clock`.
     func ask(
         _ node: NodeURL, _ method: String, _ path: String, body: [UInt8]? = nil

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha agents`: who can do what, or all about one agent.
+/// `hypha agents`: lists agents and their capabilities, or shows one agent.
 struct AgentsCommand: Command {
     var access = Access()
     var agent = ""

@@ -2,7 +2,7 @@ import Client
 import Glibc
 import Transport
 
-/// `hypha cert`: lets somebody on another machine prove who they are without a token.
+/// `hypha cert`: issues a certificate with which a client on another machine can authenticate without a token.
 struct CertificateCommand: Command {
     var source = KeySource()
     var name = ""

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha chats`: the chats, or what is said in one; says something, too.
+/// `hypha chats`: lists chats, shows the messages of one, or sends a message.
 struct ChatsCommand: Command {
     var access = Access()
     var chat = ""

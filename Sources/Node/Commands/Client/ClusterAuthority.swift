@@ -1,8 +1,8 @@
 import Transport
 
-/// The authority that signs the certificates of a cluster's nodes, made of a key of the cluster.
+/// The authority that signs the certificates of a cluster's nodes. It is derived from a cluster key.
 package enum ClusterAuthority {
-    /// `key` as `hypha key new` printed it.
+    /// `key` is in the format that `hypha key new` prints.
     package static func make(_ library: OpenSSL, key: String, constraints: NameConstraints = NameConstraints())
         -> Authority
     {

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha context`: the shared context; reads and writes it.
+/// `hypha context`: reads and writes the shared context.
 struct ContextCommand: Command {
     var access = Access()
     var namespace = ""

@@ -62,7 +62,7 @@ struct EmitCommand: Command {
         return 0
     }
 
-    /// The event as a node takes it. Without `--trace` it belongs to the trace `freshTrace`.
+    /// The event to post. Without `--trace` it belongs to the trace `freshTrace`.
     func event(freshTrace: String) -> JSONValue {
         guard case .object(var payload) = payload else { return .null }
         for (key, value) in [("value", value), ("pattern", pattern.map(JSONValue.string))] {

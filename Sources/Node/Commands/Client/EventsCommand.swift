@@ -2,7 +2,7 @@ import Client
 import JSON
 import Transport
 
-/// `hypha events`: one line for each event. The newest comes last, so that it stands above the prompt.
+/// `hypha events`: prints one line per event. The newest comes last, directly above the prompt.
 struct EventsCommand: Command {
     var access = Access()
     var scope: String?

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha groups`: the queue groups and how much waits in them.
+/// `hypha groups`: lists queue groups and their backlogs.
 struct GroupsCommand: Command {
     var access = Access()
     var group = ""

@@ -2,7 +2,7 @@ import Client
 import JSON
 import Transport
 
-/// `hypha health`: the exit code tells whether a node is well. Containers have no `curl`.
+/// `hypha health`: reports a node's health through the exit code, for containers that have no `curl`.
 struct HealthCommand: Command {
     var access = Access()
     var isAliveEnough = false

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha key list`: the cluster's keys, and who has them.
+/// `hypha key list`: lists the cluster's keys and the members that have them.
 struct KeyListCommand: Command {
     var access = Access()
     var source = KeySource()
@@ -33,7 +33,7 @@ struct KeyListCommand: Command {
     }
 }
 
-/// `hypha key rotate`: a new key for all members.
+/// `hypha key rotate`: distributes a new key to all members.
 struct KeyRotateCommand: Command {
     var access = Access()
     var source = KeySource()
@@ -72,7 +72,7 @@ struct KeyRotateCommand: Command {
     }
 }
 
-/// `hypha key drop`: nobody accepts a key any more.
+/// `hypha key drop`: makes all members stop accepting a key.
 struct KeyDropCommand: Command {
     var access = Access()
     var source = KeySource()
@@ -92,7 +92,7 @@ struct KeyDropCommand: Command {
     }
 }
 
-/// `hypha key show`: what another machine needs to join.
+/// `hypha key show`: prints the key that another machine needs to join.
 struct KeyShowCommand: Command {
     var source = KeySource()
     var wantsToken = false

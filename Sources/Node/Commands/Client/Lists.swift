@@ -3,18 +3,18 @@ import JSON
 import Transport
 
 extension Access {
-    /// Prints what a node knows of one thing: a member on each line, or JSON.
+    /// Fetches one resource and prints it with one field per line, or as JSON.
     func show(_ path: String) throws(ClientError) -> Int32 {
         let (thing, _) = try HTTPClient(node).json("GET", path)
         say(json ? line(thing) : membersText(of: thing))
         return 0
     }
 
-    /// Prints a list as a table, or one JSON value on a line for each.
+    /// Prints a list as a table, or as one JSON value per line.
     ///
     /// - Parameters:
-    ///   - noun: what one of them is, for the line below the table: `task`.
-    ///   - limit: how many were asked for; if as many came, there may be more.
+    ///   - noun: the singular name of an item, for the line below the table: `task`.
+    ///   - limit: the requested number of items. If that many arrive, there may be more.
     ///   - key: the field whose last value is `after` for the next page, if all pages are wanted.
     func list(
         _ path: String, _ noun: String, limit: Int? = nil, in member: String? = nil, pagedBy key: String? = nil,
@@ -40,7 +40,7 @@ extension Access {
         return 0
     }
 
-    /// Sends a value and prints what became of it.
+    /// Sends a value and prints the result.
     func write(_ method: String, _ path: String, _ body: JSONValue) throws(ClientError) -> Int32 {
         let (stored, _) = try HTTPClient(node).json(method, path, body: body.encoded())
         say(json ? line(stored) : "\(printable(stored["id"]?.plain ?? "done"))\n")
@@ -48,25 +48,25 @@ extension Access {
     }
 }
 
-/// How many things a list has at most.
+/// The flag `--limit`: the maximum number of items in a list.
 func limitFlag<Settings>(_ path: WritableKeyPath<Settings, Int>) -> Flag<Settings> {
     .value("limit", "COUNT", path, "At most so many", default: "100", variable: false, Read.integer(1...1_000))
 }
 
-/// A value as a person reads it: texts without quotes, arrays of texts with commas, nothing for null.
+/// Formats a value for display: strings without quotes, string arrays with commas, and null as empty text.
 private func words(_ value: JSONValue) -> String {
     if value == .null { return "" }
     guard let elements = value.elements, elements.allSatisfy({ $0.string != nil }) else { return value.plain }
     return elements.map(\.plain).joined(separator: ", ")
 }
 
-/// A value in a table has at most 60 characters.
+/// Formats a table cell, truncated to 60 characters.
 func cell(_ value: JSONValue?) -> String {
     let text = value.map(words) ?? ""
     return text.count > 60 ? "\(text.prefix(59))…" : text
 }
 
-/// The members of an object that say something, one on each line.
+/// The non-empty fields of an object, one per line.
 func membersText(of thing: JSONValue) -> String {
     guard case .object(let members) = thing else { return "\(printable(words(thing)))\n" }
     let shown = members.map { (printable($0.key), printable(words($0.value))) }.filter {

@@ -3,7 +3,7 @@ import Glibc
 import JSON
 import Transport
 
-/// `hypha login`: keeps a token for the other commands.
+/// `hypha login`: saves a token for the other commands.
 struct LoginCommand: Command {
     var url = ""
     var usesSystemAuthorities = false
@@ -93,7 +93,7 @@ struct LoginCommand: Command {
     }
 }
 
-/// `hypha env`: what other programs need to reach the node of the last login.
+/// `hypha env`: prints the environment variables that other programs need to reach the node of the last login.
 struct EnvironmentCommand: Command {
     static let page = HelpPage(
         name: "env", summary: "Print variables with which other programs reach the node of your login.",

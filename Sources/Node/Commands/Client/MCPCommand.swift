@@ -4,7 +4,8 @@ import JSON
 import Synchronization
 import Transport
 
-/// `hypha mcp`: the cluster as an MCP server over standard input and output, for programs that start their servers themselves.
+/// `hypha mcp`: exposes the cluster as an MCP server over standard input and output, for clients that launch their
+/// servers as subprocesses.
 struct MCPCommand: Command {
     var nodes = [NodeURL.standard]
     var agent = ""
@@ -43,11 +44,11 @@ struct MCPCommand: Command {
     }
 }
 
-/// Passes requests on to a node, each on a thread of its own, and its answers back.
+/// Forwards each request to a node on its own thread, and relays the responses.
 private final class MCPBridge: Sendable {
     private struct State {
         var agent: String
-        /// The ids of requests under way, as JSON.
+        /// The ids of in-flight requests, as JSON.
         var open: Set<[UInt8]> = []
         var cancelled: Set<[UInt8]> = []
         var node = 0
@@ -74,7 +75,7 @@ private final class MCPBridge: Sendable {
         }
         state.withLock { state in
             if let id { state.open.insert(id) }
-            // What the program is called, unless told otherwise.
+            // The agent's name defaults to the client's name.
             if state.agent.isEmpty, let name = message["params"]?["clientInfo"]?["name"]?.string { state.agent = name }
         }
         BackgroundThread.start { [self] in
@@ -83,7 +84,7 @@ private final class MCPBridge: Sendable {
         }
     }
 
-    /// Waits for what is under way, but not for ever: nobody may read the answers any more.
+    /// Waits for in-flight requests, with a timeout because the client may no longer read the responses.
     func finish() {
         let end = Deadline(milliseconds: 30_000)
         while end.remainingMs > 0, state.withLock({ !$0.open.isEmpty }) { usleep(5_000) }
@@ -93,7 +94,8 @@ private final class MCPBridge: Sendable {
         output.withLock { _ in writeAll(line + [0x0a], to: STDOUT_FILENO) }
     }
 
-    /// Asks one node after the other until one answers. The key makes of a request that two of them got one task or message.
+    /// Tries each node in turn until one responds. An idempotency key ensures that a request creates only one task or
+    /// message even if two nodes receive it.
     private func pass(_ line: [UInt8], id: JSONValue?) {
         let key = UUID(random: Entropy.next(), Entropy.next()).text
         var reason = ""
@@ -132,7 +134,7 @@ private final class MCPBridge: Sendable {
         } take: { [self] piece in
             if isStream { events.feed(piece) { write(Array($0)) } } else { whole += piece }
         }
-        // The node leaves, or has not found its cluster yet.
+        // The node is leaving, or has not joined its cluster yet.
         guard status != 503 else { throw .brokenOff("is not ready") }
         guard !isStream, !whole.isEmpty else { return }
         guard let answer = try? JSONValue(whole), answer["jsonrpc"] == nil else { return write(whole) }

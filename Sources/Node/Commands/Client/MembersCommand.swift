@@ -20,7 +20,6 @@ struct MembersCommand: Command {
         return 0
     }
 
-    /// The most pages of accounts that are read.
     private static let maximumPages = 1_000
 
     /// A line for each absent member that holds credits.
@@ -51,7 +50,7 @@ struct MembersCommand: Command {
     }
 }
 
-/// `hypha members remove`: a dead member will not come back.
+/// `hypha members remove`: removes a dead member permanently.
 struct MembersRemoveCommand: Command {
     var access = Access()
     var source = KeySource()
@@ -71,7 +70,7 @@ struct MembersRemoveCommand: Command {
     }
 }
 
-/// The answer of `GET /api/cluster` as a table.
+/// Formats the response of `GET /api/cluster` as a table.
 func membersText(_ cluster: JSONValue) -> String {
     var table = Table(
         ["NAME", "STATE", "URL", "GOSSIP", "INCARNATION", "READ", "REPLICA", "FOUND BY", "ROSTER"], rightAligned: [5])

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha messages`: what waits in an agent's mailbox; sends a message, too.
+/// `hypha messages`: lists the messages in an agent's mailbox, or sends a message.
 struct MessagesCommand: Command {
     var access = Access()
     var agent = ""

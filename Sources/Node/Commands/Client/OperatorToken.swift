@@ -1,12 +1,11 @@
 import Client
 import Transport
 
-/// What proves to a node that its operator asks: whoever has a key of the cluster can do everything anyway.
+/// The operator's credential. It is derived from a cluster key, whose holder already has full access.
 package enum OperatorToken {
-    /// How its text begins.
     package static let prefix = "hyo_"
 
-    /// The token for a key, as `hypha key new` printed it.
+    /// Derives the token from a key in the format that `hypha key new` prints.
     package static func make(from key: String) throws(Problem) -> String {
         let library: OpenSSL
         do throws(OpenSSL.Missing) { library = try OpenSSL.shared.get() } catch { throw Problem(error.description) }
@@ -15,8 +14,8 @@ package enum OperatorToken {
     }
 }
 
-/// Where commands of the operator find a key of the cluster: in the variable `HYPHA_KEY`, in a file, or in the data directory of a
-/// node on this machine.
+/// Where operator commands find a cluster key: in the variable `HYPHA_KEY`, in a file, or in the data directory of a
+/// local node.
 package struct KeySource {
     package var keyFile = ""
     package var data = ""

@@ -56,7 +56,7 @@ struct SignalsCommand: Command {
     }
 }
 
-/// Signals as a table with bars; `tick` is the moment for which their strengths hold.
+/// Formats signals as a table with bars. `tick` is the time at which their strengths were evaluated.
 func signalsText(_ signals: [JSONValue], tick: UInt64?) -> String {
     let moment = tick.map { " at \(ISOTime.text(milliseconds: $0))" } ?? ""
     if signals.isEmpty { return "no signals\(moment)\n" }

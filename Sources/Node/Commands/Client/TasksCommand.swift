@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha tasks`: what is to do and who does it; posts a task, too.
+/// `hypha tasks`: lists tasks and the agents that work on them, or posts a task.
 struct TasksCommand: Command {
     var access = Access()
     var task = ""

@@ -2,7 +2,7 @@ import Client
 import Glibc
 import JSON
 
-/// `hypha tenant create`: from then on every node has a core for its data.
+/// `hypha tenant create`: creates a tenant. Every node then runs a separate core for its data.
 struct TenantCreateCommand: Command {
     var settings = Administration()
     var name = ""
@@ -30,7 +30,6 @@ struct TenantCreateCommand: Command {
     }
 }
 
-/// `hypha tenant list`.
 struct TenantListCommand: Command {
     var settings = Administration()
 
@@ -41,7 +40,6 @@ struct TenantListCommand: Command {
     func run() throws -> Int32 { try settings.list("/api/access/tenants", ["NAME"]) { [$0["name"]] } }
 }
 
-/// `hypha tenant remove`.
 struct TenantRemoveCommand: Command {
     var settings = Administration()
     var name = ""

@@ -2,13 +2,13 @@ import Client
 import JSON
 import Transport
 
-/// What the commands about tokens and roles have in common: the node, and what proves that the operator asks.
+/// The settings that token and role commands share: the node and the operator's credential.
 struct Administration {
     var access = Access()
     var source = KeySource()
     var tenant = ""
 
-    /// `ofTenants`: the command is about those that one tenant has, if it is named.
+    /// `ofTenants` adds the flag `--tenant`, which selects one tenant's tokens and roles.
     static func flags<Settings>(
         _ path: WritableKeyPath<Settings, Administration>, ofTenants: Bool = true
     ) -> [Flag<Settings>] {
@@ -39,7 +39,7 @@ struct Administration {
     }
 }
 
-/// `hypha token create`: lets somebody prove who they are.
+/// `hypha token create`: issues a token with which a client can authenticate.
 struct TokenCreateCommand: Command {
     var settings = Administration()
     var subject = ""
@@ -87,7 +87,6 @@ struct TokenCreateCommand: Command {
     }
 }
 
-/// `hypha token list`.
 struct TokenListCommand: Command {
     var settings = Administration()
 
@@ -103,7 +102,6 @@ struct TokenListCommand: Command {
     }
 }
 
-/// `hypha token revoke`.
 struct TokenRevokeCommand: Command {
     var settings = Administration()
     var id = ""
@@ -121,7 +119,6 @@ struct TokenRevokeCommand: Command {
     }
 }
 
-/// `hypha role set`.
 struct RoleSetCommand: Command {
     var settings = Administration()
     var name = ""
@@ -157,7 +154,6 @@ struct RoleSetCommand: Command {
     }
 }
 
-/// `hypha role list`.
 struct RoleListCommand: Command {
     var settings = Administration()
 
@@ -178,7 +174,6 @@ struct RoleListCommand: Command {
     }
 }
 
-/// `hypha role remove`.
 struct RoleRemoveCommand: Command {
     var settings = Administration()
     var name = ""
@@ -196,7 +191,7 @@ struct RoleRemoveCommand: Command {
     }
 }
 
-/// `hypha can`: a dry run.
+/// `hypha can`: a dry run of a permission check.
 struct CanCommand: Command {
     var settings = Administration()
     var name = ""

@@ -2,7 +2,7 @@ import Client
 import Glibc
 import JSON
 
-/// `hypha watch`: prints events as they happen. It ends by a signal, or if the node cannot be reached at the start.
+/// `hypha watch`: prints events as they happen. It exits on a signal, or if the node is unreachable at startup.
 struct WatchCommand: Command {
     var access = Access()
     var scope: String?
@@ -50,7 +50,7 @@ func subscription(to scope: String) -> [UInt8] {
     JSONValue.object([("type", .string("subscribe")), ("filter", .object([("scope", .string(scope))]))]).encoded()
 }
 
-/// What to print of a frame; nil for a frame that is no event. Throws if the node refused the subscription.
+/// The line to print for a frame; nil if the frame is not an event. Throws if the node refused the subscription.
 func watchLine(_ text: [UInt8], json: Bool) throws(ClientError) -> String? {
     guard let frame = try? JSONValue(text) else { return nil }
     switch frame["type"]?.string {
@@ -58,6 +58,6 @@ func watchLine(_ text: [UInt8], json: Bool) throws(ClientError) -> String? {
         guard let event = frame["data"] else { return nil }
         return json ? line(event) : eventText(event) + "\n"
     case "error": throw .rejected(printable(frame["message"]?.string ?? frame.plain))
-    default: return nil  // a frame of a later version
+    default: return nil  // a frame type from a later version
     }
 }

@@ -1,7 +1,7 @@
 import Client
 import JSON
 
-/// `hypha workflow`: what can be run; defines and runs it, too.
+/// `hypha workflow`: lists, defines and runs workflows.
 struct WorkflowCommand: Command {
     var access = Access()
     var name = ""
@@ -59,7 +59,7 @@ struct WorkflowCommand: Command {
         return 0
     }
 
-    /// Each step below those that it waits for, and further to the right.
+    /// Draws each step below its dependencies and indented further.
     private static func graph(of definition: JSONValue) -> String {
         let steps = definition["steps"]?.elements ?? []
         func before(_ step: JSONValue) -> [String] {
@@ -87,7 +87,7 @@ struct WorkflowCommand: Command {
     }
 }
 
-/// `hypha execution`: what was run, and how it goes.
+/// `hypha execution`: lists executions, or shows the progress of one.
 struct ExecutionCommand: Command {
     var access = Access()
     var id = ""
@@ -145,7 +145,7 @@ struct ExecutionCommand: Command {
 
     private static let width = 40
 
-    /// An execution with its steps on a time line, and for what it waits.
+    /// Formats an execution with a timeline of its steps and the reasons why it is waiting.
     static func text(of run: JSONValue) -> String {
         func ms(_ value: JSONValue?) -> UInt64? { value?.string.flatMap { ISOTime.milliseconds($0) } }
         let steps = run["steps"]?.elements ?? []

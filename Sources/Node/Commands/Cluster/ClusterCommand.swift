@@ -1,6 +1,6 @@
 import Client
 
-/// `hypha cluster`: starts one process for each node, forwards their logs, says when all nodes see each other, and ends
+/// `hypha cluster`: starts one process per node, forwards their logs, reports when all nodes see each other, and stops
 /// them.
 package struct ClusterCommand: Command {
     var nodes = 3
@@ -8,13 +8,13 @@ package struct ClusterCommand: Command {
     var httpPort = 5000
     /// The first node's port for peers. The next nodes take the ports above it.
     var gossipPort = 7946
-    /// The first node's port for clients of NATS. 0: 4222, if these ports are free.
+    /// The first node's port for NATS clients. 0 means 4222, if those ports are free.
     var natsPort = 0
     /// `lan` or `fast`.
     var profile = "fast"
-    /// The directory that holds a directory for each node; empty for nodes in memory.
+    /// The parent of the nodes' data directories; empty for in-memory nodes.
     var data = ""
-    /// Further arguments of each `hypha serve`: those after `--`.
+    /// The arguments after `--`, which are passed to each `hypha serve`.
     package var serveArguments: [String] = []
 
     package init() {}
@@ -76,7 +76,7 @@ package struct ClusterCommand: Command {
     func name(_ index: Int) -> String { "node-\(index + 1)" }
     func gossipAddress(_ index: Int) -> String { "127.0.0.1:\(gossipPort + index)" }
 
-    /// The first word of the line that names the peers a node cannot reach, on its standard input.
+    /// The first word of the line, sent to a node's standard input, that lists the peers it must treat as unreachable.
     package static let cutOffOrder = "cut-off"
 
     /// The arguments of a node's process, without the name of the program.

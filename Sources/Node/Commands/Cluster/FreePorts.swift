@@ -2,8 +2,8 @@ import Glibc
 import Runner
 import Transport
 
-/// A complaint about ports that other programs use, with a free choice; nil if there are none. Ports of running
-/// children do not count.
+/// An error message that lists the ports in use and suggests free ones; nil if all are free. Ports of running child
+/// processes are ignored.
 func takenPorts(_ options: ClusterCommand, besides children: [ChildProcess] = []) -> String? {
     var taken: [String] = []
     for index in 0..<options.nodes where children.isEmpty || !children[index].isRunning {
@@ -21,7 +21,7 @@ func takenPorts(_ options: ClusterCommand, besides children: [ChildProcess] = []
     return "\(taken.joined(separator: ", ")); \(freePorts(options))"
 }
 
-/// Whether the ports that clients of NATS try first are free, and not for something else.
+/// Whether the default NATS ports are free and do not overlap the cluster's other ports.
 func mayHaveNATS(_ options: ClusterCommand) -> Bool {
     var wanted = options
     wanted.natsPort = ClusterCommand.natsPort

@@ -1,18 +1,18 @@
 import Client
 import Glibc
 
-/// Keys as they are pressed at the terminal, without Enter. There are none if standard input is no terminal, or while
-/// another program uses it.
+/// Reads key presses from the terminal without waiting for Enter. Reads nothing if standard input is not a terminal, or
+/// while another process is in the foreground.
 package struct Keyboard {
     private var before = termios()
     private let isTerminal: Bool
 
     init() { isTerminal = tcgetattr(STDIN_FILENO, &before) == 0 }
 
-    /// Whether this program may read the terminal now: one in the background would be stopped.
+    /// Whether this process may read the terminal now. A background process would be stopped.
     var isOurs: Bool { isTerminal && tcgetpgrp(STDIN_FILENO) == getpgrp() }
 
-    /// Gets each key at once and does not show it. Ctrl-C and Ctrl-Z still work.
+    /// Turns off line buffering and echo. Ctrl-C and Ctrl-Z still work.
     func open() {
         guard isOurs else { return }
         var now = before
@@ -20,14 +20,14 @@ package struct Keyboard {
         tcsetattr(STDIN_FILENO, TCSANOW, &now)
     }
 
-    /// Makes the terminal as it was.
+    /// Restores the terminal's settings.
     func close() {
         guard isOurs else { return }
         var before = before
         tcsetattr(STDIN_FILENO, TCSANOW, &before)
     }
 
-    /// Asks at the terminal for a text that it does not show. Throws `missing` where there is no terminal.
+    /// Prompts for a secret without echoing it. Throws `missing` if there is no terminal.
     package static func secret(_ question: String, else missing: UsageError) throws(UsageError) -> String {
         var before = termios()
         guard tcgetattr(STDIN_FILENO, &before) == 0 else { throw missing }

@@ -12,7 +12,7 @@ struct LocalCluster {
         case starting
         /// The line `ready:` was printed.
         case running
-        /// All nodes were told to end. Then this program ends with this exit code.
+        /// All nodes were signalled to stop. Once they have, this process exits with the given code.
         case ending(Int32)
     }
 
@@ -20,25 +20,25 @@ struct LocalCluster {
     private let executable: String
     private let signals: Int32
     private let keyboard = Keyboard()
-    /// The nodes, in their order, and behind them the demo once it was started.
+    /// The nodes in order, followed by the demo once it has started.
     private var children: [ChildProcess] = []
     private var phase = Phase.starting
     /// When the nodes must be ready, or must have ended.
     private var deadline: Deadline
-    /// When to ask the nodes again whether they are ready.
+    /// When to poll the nodes for readiness again.
     private var nextCheck = Deadline(milliseconds: 0)
     private var frozen: Set<Int> = []
     private var isParted = false
     /// The node that was killed last, and when it starts again.
     private var restart: (index: Int, at: Deadline)?
-    /// The node that the next `k` kills: the last one first, so that the page of the first one stays longest.
+    /// The node that the next `k` kills. It starts with the last, so that the first node's web page stays up longest.
     private var nextVictim: Int
     private let isColoured: Bool
     private static let startMs = 60_000
-    /// More than `hypha serve` needs to leave the cluster in good order.
+    /// Longer than `hypha serve` needs to leave the cluster gracefully.
     private static let endMs = 5_000
     private static let checkMs = 100
-    /// Long enough for the others to take a killed node for dead.
+    /// Long enough for the other nodes to declare a killed node dead.
     private static let restartMs = 5_000
 
     init(_ options: ClusterCommand, executable: String) throws(Problem) {
@@ -53,7 +53,7 @@ struct LocalCluster {
         sigprocmask(SIG_BLOCK, &mask, nil)
         signals = signalfd(-1, &mask, Int32(SFD_CLOEXEC) | Int32(SFD_NONBLOCK))
         guard signals >= 0 else { throw Problem("cannot watch for signals: \(systemMessage(errno))") }
-        // If this throws, this process ends, and with it the standard input of the children, which then end, too.
+        // If this throws, the process exits. That closes the children's standard input, so they exit too.
         for index in 0..<options.nodes { children.append(try node(index)) }
     }
 
@@ -90,7 +90,7 @@ struct LocalCluster {
 
     private mutating func waitForSomething() {
         var entries = [pollfd(fd: signals, events: Int16(POLLIN), revents: 0)]
-        // A negative descriptor is left out.
+        // `poll` ignores a negative descriptor.
         entries.append(pollfd(fd: keyboard.isOurs ? STDIN_FILENO : -1, events: Int16(POLLIN), revents: 0))
         for child in children where child.output >= 0 {
             entries.append(pollfd(fd: child.output, events: Int16(POLLIN), revents: 0))
@@ -141,7 +141,7 @@ struct LocalCluster {
 
     private mutating func noticeEnds() {
         for index in children.indices where children[index].reap() {
-            forwardLines()  // so that its last lines stand above the message about its end
+            forwardLines()  // so that its last lines appear before the message about its exit
             frozen.remove(index)
             let child = children[index]
             let end = child.end.map(\.description) ?? ""
@@ -247,7 +247,7 @@ struct LocalCluster {
         }
     }
 
-    /// Stops a node where it is, as a machine that hangs, or lets it go on.
+    /// Suspends a node to simulate a hung machine, or resumes it.
     private mutating func freeze(_ index: Int) {
         guard nodes.contains(index), children[index].isRunning else { return }
         if frozen.remove(index) != nil {
@@ -276,7 +276,7 @@ struct LocalCluster {
                 : "the nodes reach each other again")
     }
 
-    /// The line that tells a node whom it cannot reach now.
+    /// The line that gives a node its currently unreachable peers.
     private func cutOffOrder(_ index: Int) -> String {
         let others = isParted ? nodes.filter { !side(of: index).contains($0) } : []
         return ([ClusterCommand.cutOffOrder] + others.map(options.gossipAddress)).joined(separator: " ")

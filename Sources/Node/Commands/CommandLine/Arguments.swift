@@ -1,6 +1,6 @@
 import Client
 
-/// One value of a flag, and where it was given, for messages.
+/// One value of a flag, with its source for error messages.
 package struct Given: Equatable {
     package let text: String
     /// `--http`, `HYPHA_HTTP` or `node.conf:3: http`.
@@ -14,11 +14,11 @@ package struct Given: Equatable {
 package struct ArgumentReader {
     private let command: String
     private let rows: [FlagRow]
-    /// The words that the command takes besides its flags, as help shows them.
+    /// The command's operands, as help shows them.
     private let operands: [String]
-    /// Values by the name of their flag, each from its strongest source.
+    /// Values by flag name, each from the source with the highest precedence.
     private var given: [String: [Given]] = [:]
-    /// The arguments that are no flags, in their order.
+    /// The positional arguments, in order.
     private var words: [String] = []
     /// The arguments after `--`. `settings` refuses them, unless the command has taken them out.
     package var rest: [String] = []
@@ -104,7 +104,7 @@ package struct ArgumentReader {
         }
     }
 
-    /// The flags for which another reader was given something else.
+    /// The flags whose values differ from those in another reader.
     package func changes(since other: Self) -> [String] {
         rows.map(\.name).filter { given[$0]?.map(\.text) != other.given[$0]?.map(\.text) }
     }
@@ -112,7 +112,7 @@ package struct ArgumentReader {
     /// The last value given for a flag so far.
     package func text(of name: String) -> Given? { given[name]?.last }
 
-    /// Turns every text into a value, and checks that they go together.
+    /// Parses every value and checks that the settings are consistent.
     ///
     /// The attributes shorten the build: without them, this function is compiled once for each command.
     @_semantics("optimize.sil.specialize.generic.never") @inline(never)

@@ -1,6 +1,6 @@
 import Client
 
-/// One command of the program: its settings as properties, its help, and what it does.
+/// A subcommand of the program. Its properties are its settings.
 package protocol Command {
     /// Every setting at its default.
     init()
@@ -8,9 +8,9 @@ package protocol Command {
     static var page: HelpPage { get }
     /// Every flag, in the order of the help.
     static var flags: [Flag<Self>] { get }
-    /// The words that the command needs besides its flags, in their order.
+    /// The positional arguments, in order.
     static var operands: [Operand<Self>] { get }
-    /// Fills the settings from the arguments behind the command's name, and from variables and files.
+    /// Fills the settings from the arguments after the command's name, and from variables and files.
     static func read(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Self
     /// Refuses settings that contradict each other.
     func check() throws(UsageError)
@@ -36,16 +36,16 @@ extension Command {
     static var allRows: [FlagRow] { flags.map(\.row) }
     /// The flags that help shows.
     static var rows: [FlagRow] { allRows.filter { !$0.isHidden } }
-    /// The words that the command takes besides its flags, as help shows them, and what they mean.
+    /// The usage and summary of each operand, as help shows them.
     static var words: [(usage: String, summary: String)] { operands.map { ($0.usage, $0.summary) } }
 
     /// The whole help of the command.
     package static var help: String { page.text(rows, operands: words) }
 }
 
-/// The program was called in a way that it does not understand. It ends with exit code 2.
+/// An invalid command line. The program exits with code 2.
 package struct UsageError: Error, Equatable {
-    /// What is wrong, and with which flag, variable or line.
+    /// Describes the mistake and names the flag, variable or line.
     package let message: String
     /// The command whose help explains more, for example `serve`; empty for the help of the program.
     package let command: String

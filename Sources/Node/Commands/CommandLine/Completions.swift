@@ -1,10 +1,7 @@
-/// Scripts that let a shell complete the commands and flags of this program. Everything in them comes from the commands'
-/// own tables.
+/// Shell completion scripts, generated from the commands' flag tables.
 package enum Completions {
-    /// Shells and how each one gets its script.
     package static let shells = ["bash", "zsh", "fish"]
 
-    /// The script for a shell.
     package static func script(_ shell: String, for commands: [any Command.Type]) -> String {
         switch shell {
         case "fish": fish(commands)
@@ -13,7 +10,7 @@ package enum Completions {
         }
     }
 
-    /// The parts of a group: `check show backup restore` for `data`.
+    /// The subcommands of each group: `check show backup restore` for `data`.
     private static func groups(_ commands: [any Command.Type]) -> [(name: String, parts: [String])] {
         commands.reduce(into: []) { groups, command in
             let words = command.page.name.split(separator: " ").map { String($0) }
@@ -24,7 +21,7 @@ package enum Completions {
         }
     }
 
-    /// What a flag's value can be, as words for `compgen`.
+    /// The `compgen` options that complete a flag's value.
     private static func candidates(_ row: FlagRow) -> String? {
         if !row.choices.isEmpty { return "-W '\(row.choices.joined(separator: " "))'" }
         return ["FILE": "-f", "DIR": "-d"][row.placeholder]

@@ -1,18 +1,18 @@
 import Client
 
-/// What help shows of one flag.
+/// The help entry of one flag.
 package struct FlagRow: Equatable {
     /// The name without dashes.
     package let name: String
-    /// What stands for the value in help; empty for a flag without one.
+    /// The value's placeholder in help; empty for a flag without a value.
     let placeholder: String
     /// One sentence without its full stop.
     let summary: String
     /// The default, as a person would write it; empty if there is none.
     let fallback: String
-    /// The flag may be given more than once, or with several values between commas.
+    /// The flag may be repeated, or take comma-separated values.
     var isList = false
-    /// Help leaves the flag out: it is for Hypha's own use.
+    /// Help omits the flag, because it is internal.
     var isHidden = false
     /// A `HYPHA_…` variable or a line of a file may give the value, too.
     package let hasVariable: Bool
@@ -23,7 +23,7 @@ package struct FlagRow: Equatable {
         return "HYPHA_" + String(decoding: upper, as: UTF8.self)
     }
 
-    /// The summary, with what else there is to know: `Where clients connect; repeatable (default: 127.0.0.1:5000)`.
+    /// The summary with its annotations: `Where clients connect; repeatable (default: 127.0.0.1:5000)`.
     var meaning: String {
         summary + (isList ? "; repeatable" : "") + (fallback.isEmpty ? "" : " (default: \(fallback))")
     }
@@ -44,7 +44,7 @@ package struct Flag<Settings> {
     /// Stores one value. The first value of a list replaces the default.
     let store: (_ text: String, _ isFirst: Bool, inout Settings) throws(BadValue) -> Void
 
-    /// A flag with one value. If it is given twice, the last value counts.
+    /// A flag with one value. If it is given twice, the last value wins.
     package static func value<Value>(
         _ name: String, _ placeholder: String, _ path: WritableKeyPath<Settings, Value>, _ summary: String,
         default fallback: String = "", variable: Bool = true,
@@ -89,14 +89,13 @@ package struct Flag<Settings> {
     }
 }
 
-/// A word that a command needs besides its flags, such as a directory.
+/// A positional argument of a command, such as a directory.
 package struct Operand<Settings> {
-    /// What stands for the word in help, for example `DIR`.
+    /// The placeholder in help, for example `DIR`.
     let placeholder: String
     /// One sentence without its full stop.
     let summary: String
     let path: WritableKeyPath<Settings, String>
-    /// The command does something without the word, too.
     let isOptional: Bool
 
     package init(

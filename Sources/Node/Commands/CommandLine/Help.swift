@@ -1,16 +1,16 @@
 import Client
 
-/// What the help says about a command.
+/// The help text of a command.
 package struct HelpPage: Sendable {
     /// As typed after `hypha`, for example `bench post`.
     package let name: String
-    /// One line: what the command does.
+    /// A one-line description.
     package let summary: String
     /// A few sentences that a newcomer needs before the flags.
     let detail: String
-    /// What follows the flags in the usage line.
+    /// The text after the flags in the usage line.
     let tail: String
-    /// Commands to try, without the leading `hypha`, and what each of them does.
+    /// Example commands, without the leading `hypha`, and their descriptions.
     let examples: [(command: String, meaning: String)]
 
     package init(

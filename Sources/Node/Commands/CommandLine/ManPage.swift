@@ -1,6 +1,5 @@
 /// The manual page `hypha(1)` in the macros of man(7), from the commands' own tables.
 package enum ManPage {
-    /// The whole page.
     package static func text(_ commands: [any Command.Type], version: String) -> String {
         var lines = [
             ".TH HYPHA 1 \"\" \"hypha \(version)\" \"User Commands\"", ".SH NAME",
@@ -39,8 +38,8 @@ package enum ManPage {
         return lines.joined(separator: "\n") + "\n"
     }
 
-    /// Text that troff prints as it stands: a backslash begins an escape, a dot or quote at the start of a line a request,
-    /// and a plain hyphen may become a dash that nobody can paste.
+    /// Escapes text for troff, where a backslash begins an escape, a dot or quote at the start of a line begins a
+    /// request, and a plain hyphen may become a dash that breaks copy and paste.
     private static func escaped(_ text: String) -> String {
         let plain = text.reduce(into: "") { out, letter in
             switch letter {

@@ -13,7 +13,7 @@ package struct Table {
     /// Adds a row. Control characters are escaped, since the text may come from any agent.
     package mutating func add(_ cells: [String]) { rows.append(cells.map(printable)) }
 
-    /// The lines, without blanks at their ends.
+    /// The lines, without trailing spaces.
     package var text: String {
         let columns = rows[0].count
         let widths = (0..<columns).map { column in rows.map { column < $0.count ? $0[column].count : 0 }.max() ?? 0 }
@@ -29,7 +29,7 @@ package struct Table {
     }
 }
 
-/// `value` with so many decimals, rounded half away from zero.
+/// Formats `value` with a fixed number of decimals, rounded half away from zero.
 package func fixed(_ value: Double, _ decimals: Int) -> String {
     guard value.isFinite, abs(value) < 1e15 else { return "\(value)" }
     var factor: Int64 = 1

@@ -4,7 +4,7 @@ import Transport
 
 /// `hypha bridge`: lets two clusters share some of their events.
 struct BridgeCommand: Command {
-    /// Which way events go.
+    /// The direction in which events flow.
     enum Ways: String, CaseIterable { case both, send, receive }
 
     var url = ""

@@ -2,7 +2,7 @@ import Client
 import Gateway
 import Glibc
 
-/// `hypha llm`: the gateway to models.
+/// `hypha llm`: runs the model gateway.
 struct LLMCommand: Command {
     var file = "llm.json"
     var address = HostPort(host: "127.0.0.1", port: 4_000)

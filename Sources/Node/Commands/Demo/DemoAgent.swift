@@ -3,8 +3,7 @@ import Glibc
 import JSON
 import Transport
 
-/// One agent of `hypha demo`. It uses the nodes as any agent does: a WebSocket for what comes, requests for what it
-/// does.
+/// One agent of `hypha demo`. Like any other agent, it receives events over a WebSocket and acts through HTTP requests.
 struct DemoAgent {
     private static let names = ["ada", "bob", "cleo", "dev", "eve", "finn", "gil", "hana", "ivo", "kim"]
     private static let skills = ["bake", "cook", "taste"]
@@ -16,13 +15,13 @@ struct DemoAgent {
         "We need more basil.", "The oven is free.", "Who tastes the soup?", "Table four is waiting.",
         "That smells good.",
     ]
-    /// How long an agent looks for a node that answers, in milliseconds.
+    /// How long an agent keeps looking for a responsive node.
     private static let patienceMs = 10_000
 
     private let name: String
     private let skill: String
     private let nodes: [NodeURL]
-    /// Which of the nodes it is connected to.
+    /// The index of the connected node.
     private var at: Int
 
     init(_ index: Int, nodes: [NodeURL]) {
@@ -33,7 +32,7 @@ struct DemoAgent {
         at = index % nodes.count
     }
 
-    /// Works until no node has answered for a while.
+    /// Runs until no node has responded for `patienceMs`.
     mutating func live() {
         var end = Deadline(milliseconds: Self.patienceMs)
         while end.remainingMs > 0 {
@@ -72,7 +71,7 @@ struct DemoAgent {
         ]
     }
 
-    /// Prepares an order, says so, and judges the way in which it was done: taste changes each minute.
+    /// Prepares an order, reports it, and rates the method used. The preferred method changes every minute.
     private func serve(_ text: [UInt8], _ socket: inout WebSocketClient) throws(ClientError) {
         guard let frame = try? JSONValue(text), frame["group"] != nil, let order = frame["data"], let id = order["id"],
             let trace = order["correlation_id"]
@@ -127,7 +126,7 @@ struct DemoAgent {
         else { return }
         try ask("PATCH", "/api/manifests/\(name)", ["status": "busy"])
         poll(nil, 0, Int32(Self.random(1_000...5_000)))
-        // One in eight goes wrong; then another agent may try.
+        // One task in eight fails, and another agent may then retry it.
         let outcome = Self.random(0...7) == 0 ? ("fail", "reason") : ("complete", "result")
         try ask(
             "POST", "/api/tasks/\(id)/\(outcome.0)",
@@ -135,7 +134,7 @@ struct DemoAgent {
         try ask("PATCH", "/api/manifests/\(name)", ["status": "active"])
     }
 
-    /// Says something in the chat if it gets the turn.
+    /// Posts a message in the chat if the agent gets the turn.
     private func talk() throws(ClientError) {
         let me: JSONValue = ["agent_id": .string(name)]
         if try ask("POST", "/api/chats/kitchen/speaker/request", me)?["granted"] == .bool(true) {
@@ -157,7 +156,7 @@ struct DemoAgent {
             ])
     }
 
-    /// The answer of its node; nil if that refuses, for example because another agent was faster.
+    /// Returns the node's response; nil if the request was refused, for example because another agent was faster.
     @discardableResult
     private func ask(_ method: String, _ path: String, _ body: JSONValue? = nil) throws(ClientError) -> JSONValue? {
         do throws(ClientError) {

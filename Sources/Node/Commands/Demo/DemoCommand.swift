@@ -1,7 +1,7 @@
 import Client
 import Transport
 
-/// `hypha demo`: small agents that work at a cluster, so that there is something to see.
+/// `hypha demo`: runs small agents that generate sample activity in a cluster.
 struct DemoCommand: Command {
     var nodes = [NodeURL.standard]
     var agents = 10

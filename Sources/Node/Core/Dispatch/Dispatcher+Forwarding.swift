@@ -69,7 +69,7 @@ extension Dispatcher {
         }
     }
 
-    /// Sends requests again, responds to those whose decision this node has read, and gives up on late ones.
+    /// Retries requests, responds to those whose decision this node has applied, and fails those that timed out.
     mutating func advanceForwarded(_ engine: inout Engine, _ reaction: inout Reaction) {
         defer { decidedAt = nil }
         for number in forwarded.due(reaction.now) {
@@ -109,7 +109,8 @@ extension Dispatcher {
         guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
         let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
         guard decision.isProposal else {
-            // The decision stands even if this node has not read it in time. The response's `Hypha-Clock` names the entry.
+            // The decision stands even if this node has not read it in time. The response's `Hypha-Clock` names the
+            // entry.
             guard hasRead || entry.deadline <= reaction.now else { return }
             forwarded[number] = nil
             return finish(entry.job, decision, head: head, &engine, &reaction)
@@ -144,7 +145,7 @@ extension Dispatcher {
         }
     }
 
-    /// Forgets a request, and tells its coordinator that no proposal for it will be used.
+    /// Drops a request, and notifies its coordinator that no proposal for it will be used.
     mutating func withdraw(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let node = forwarded[number]?.coordinator.node else { return }
         forwarded[number] = nil
@@ -187,7 +188,7 @@ extension Dispatcher {
         case .request(let number, let request):
             send(answer(request, number, of: peer, &engine, &reaction), to: peer, &engine, &reaction)
         case .decision(let number, let decision, let head):
-            // Only the node that was asked last may decide, and only once.
+            // Accept only one decision, and only from the node of the latest attempt.
             if let entry = forwarded[number], entry.coordinator.node == peer {
                 if entry.answer == nil { forwarded[number]?.answer = (decision, head) }
             } else if decision.isProposal {

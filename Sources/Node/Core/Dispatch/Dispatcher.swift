@@ -15,8 +15,8 @@ import Kit
 ///                      │ decision               ▼                  │
 ///                      └───► confirm ───────► client      confirm ─┘
 ///
-/// It alone deals with clients that leave, a node that stops, and the limits of waiting. A request whose caller's rights
-/// change is dismissed by the service `Access`, and reaches this as abandoned.
+/// It alone handles client disconnects, node shutdown and the limits on waiting requests. A request whose caller's
+/// rights change is dismissed by the service `Access`, and reaches the dispatcher as abandoned.
 struct Dispatcher: Sendable {
     let services: ServiceDirectory
     let router: Router
@@ -25,16 +25,17 @@ struct Dispatcher: Sendable {
     /// The decisions that this node has made for its peers.
     var decisions = RememberedDecisions()
     var counters = Counters()
-    /// When this node decided one of its own forwarded requests. A decision that writes nothing causes no other wake-up.
+    /// When this node decided one of its own forwarded requests. A decision that writes nothing causes no other
+    /// wake-up.
     var decidedAt: Instant?
-    /// The last turn in which a parked request ran. Each turn runs at least one, and leaves the rest to the next one once
-    /// the meter is exhausted, because thousands may wait for one large response.
+    /// The last turn in which a parked request ran. Each turn runs at least one, and leaves the rest to the next one
+    /// once the meter is exhausted, because thousands may wait for one large response.
     private var lastTurn: Instant?
     private var resumeAt: Instant?
-    /// Set while the inputs of clients are postponed. One of them may say that a waiting client has left.
+    /// Set while client inputs are postponed. One of them may report that a waiting client has left.
     var isPaused = false
 
-    /// The least work of running a parked request again, in steps of the `Meter`.
+    /// The minimum cost of running a parked request again, in `Meter` steps.
     private static let stepsPerRun = 200
 
     struct Counters: Sendable {
@@ -54,7 +55,7 @@ struct Dispatcher: Sendable {
 
     // MARK: - Running
 
-    /// Handles a new request of the engine's caller. If that does not lead to a response at once, one follows later.
+    /// Handles a new request from the current caller. The response is sent now or later.
     mutating func start(_ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction)
         throws(NodeError)
     {
@@ -233,7 +234,7 @@ struct Dispatcher: Sendable {
         }
     }
 
-    /// Takes over the keys that services have announced.
+    /// Collects the wait keys that services have announced.
     mutating func takeWakeups(_ engine: inout Engine) {
         guard !engine.news.wakeups.isEmpty else { return }
         for key in exchange(&engine.news.wakeups, with: []) { parked.wake(key) }

@@ -12,8 +12,8 @@ import JSON
 /// | 2 not now | number: the sender is not the coordinator, or has not read far enough |
 /// | 3 withdrawal | number: the request has ended without using its proposal |
 ///
-/// Numbers and counts are varints. Texts and bodies follow their length. The receiver of a request never passes it on, so
-/// requests cannot go in circles.
+/// Numbers and counts are varints. Texts and bodies follow their length. The receiver of a request never passes it on,
+/// so requests cannot go in circles.
 enum ForwardFrame: Sendable {
     struct Forwarded: Sendable {
         let key: String
@@ -32,7 +32,7 @@ enum ForwardFrame: Sendable {
     case withdrawal(UInt64)
 
     static let type = Frame.FrameType(rawValue: 19)
-    /// More than a client may send, and than a document can hold.
+    /// Larger than any client request or document.
     static let maximumBodyBytes = 4 << 20
     /// The limit of a request's head, in which each byte that is not UTF-8 is decoded as three.
     private static let maximumParameterBytes = 48 << 10

@@ -6,9 +6,9 @@ import Kit
 /// Requests that wait for the decision of their coordinator. Each is sent again, to whichever node is the coordinator
 /// by then, until it has a decision or its time is up.
 struct ForwardedRequests: Sendable {
-    /// The most requests of one group of routes, so that one dead coordinator cannot shut out other kinds.
+    /// The limit per route group, so that one dead coordinator cannot block other kinds of request.
     static let maximumCount = 4_096
-    /// The most bytes of their bodies and vectors.
+    /// The limit on the total size of their bodies and version vectors.
     static let maximumBytes = 32 << 20
     /// The first and the longest pause before a request is sent again, in milliseconds.
     private static let pausesMs: ClosedRange<UInt64> = 20...320
@@ -20,7 +20,7 @@ struct ForwardedRequests: Sendable {
         var attachment: [UInt8] = []
         /// The coordinator of the last attempt.
         var coordinator: Coordinator
-        /// What this node had read when the request arrived. The coordinator must have read it, too.
+        /// This node's version vector when the request arrived. The coordinator must have caught up with it.
         let read: VersionVector
         let deadline: Instant
         /// The decision, and the last entry of its coordinator's log, which this node must read before it responds.
@@ -54,8 +54,8 @@ struct ForwardedRequests: Sendable {
         countByLabel[label, default: 0] < Self.maximumCount && byteCount + bytes <= Self.maximumBytes
     }
 
-    /// A coordinator recognises a repeated request by its number. Numbers begin at a random one, because those of an
-    /// earlier start of this node must not be used again.
+    /// A coordinator recognises a retry by its number. Numbering starts at a random value, so that numbers from before
+    /// a restart are not reused.
     mutating func newNumber(random: @autoclosure () -> UInt64) -> UInt64 {
         let number = nextNumber ?? random() >> 1
         nextNumber = number + 1

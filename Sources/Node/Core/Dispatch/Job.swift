@@ -83,7 +83,7 @@ struct Decision: Sendable {
     init(_ error: NodeError, _ dialect: Dialect) { (head, body) = dialect.response(to: error) }
 }
 
-/// Times at which numbered things are due, in ascending order.
+/// The deadlines of numbered items, in ascending order.
 struct Deadlines: Sendable {
     private var entries: [(at: Instant, number: UInt64)] = []
 

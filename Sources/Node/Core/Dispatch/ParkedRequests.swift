@@ -2,14 +2,14 @@ import Engine
 import Gossip
 import JSON
 
-/// Requests that wait for a change or for the end of their time (`Response.wait`).
+/// Requests that wait for a change or a timeout (`Response.wait`).
 ///
-/// A request is due at its deadline, or at once when one of its keys has changed. Those that are due together run in the
-/// order in which they were parked.
+/// A request is due at its deadline, or at once when one of its keys has changed. Those that are due together run in
+/// the order in which they were parked.
 struct ParkedRequests: Sendable {
-    /// The most requests of one group of routes, so that one kind of wait cannot shut out the others.
+    /// The limit per route group, so that one kind of wait cannot block the others.
     static let maximumPerLabel = 10_000
-    /// The most bytes of the bodies of all requests.
+    /// The limit on the total size of all request bodies.
     static let maximumBytes = 64 << 20
 
     struct Entry: Sendable {
@@ -88,7 +88,7 @@ struct ParkedRequests: Sendable {
         if entries[number]?.isLongPoll == true { woken.append(number) }
     }
 
-    // MARK: - Taking out
+    // MARK: - Removing
 
     mutating func popDue(_ now: Instant) -> Entry? {
         // An empty slice would keep its buffer, which grows with each request.

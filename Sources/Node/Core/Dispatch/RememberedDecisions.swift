@@ -5,12 +5,12 @@ import Gossip
 import JSON
 import Kit
 
-/// What this node has decided for clients of its peers: who asks again, since the answer was lost with a link, is told
-/// the same and nothing is decided twice.
+/// The decisions that this node has made for its peers' clients. If a response is lost with a link, the retry gets the
+/// same decision, so nothing is decided twice.
 struct RememberedDecisions: Sendable {
-    /// The most that are remembered.
+    /// The maximum number of decisions kept.
     static let maximum = 4_096
-    /// The most bytes of their bodies.
+    /// The limit on the total size of their bodies.
     static let maximumBytes = 32 << 20
 
     private struct Key: Hashable {
@@ -24,7 +24,7 @@ struct RememberedDecisions: Sendable {
     }
 
     private var known: [Key: Known] = [:]
-    /// By age.
+    /// Oldest first.
     private var order: [Key] = []
     private var bytes = 0
 
@@ -34,8 +34,8 @@ struct RememberedDecisions: Sendable {
         known[Key(caller: caller, number: number)].map { ($0.decision, $0.head) }
     }
 
-    /// Forgets a proposal that its peer has withdrawn, so that a late copy of the request cannot revive it. Returns whether
-    /// there was one.
+    /// Forgets a proposal that its peer has withdrawn, so that a late copy of the request cannot revive it. Returns
+    /// whether there was one.
     mutating func removeProposal(for number: UInt64, of caller: ReplicaID) -> Bool {
         let key = Key(caller: caller, number: number)
         guard let old = known[key], old.decision.isProposal else { return false }

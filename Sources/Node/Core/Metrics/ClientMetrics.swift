@@ -1,16 +1,16 @@
 import Engine
 
-/// What the transport counts about clients, since the start unless said otherwise.
+/// The transport's client metrics. Counts are totals since the start unless noted.
 package struct ClientMetrics: Sendable {
-    /// Connections that are open now.
+    /// Currently open connections.
     package var connections = 0
-    /// Connections taken in.
+    /// Connections accepted.
     package var accepted = 0
     /// Connections that the system or the limit refused.
     package var refused = 0
-    /// Of the open ones, those that are WebSockets.
+    /// Open connections that are WebSockets.
     package var webSockets = 0
-    /// And event streams.
+    /// Open connections that are event streams.
     package var eventStreams = 0
     /// Requests that could not be read, or did not arrive in time.
     package var badRequests = 0
@@ -20,23 +20,21 @@ package struct ClientMetrics: Sendable {
     package var badFrames = 0
     /// Bytes read from clients.
     package var bytesIn = 0
-    /// Bytes given to the system for clients.
+    /// Bytes written to clients' sockets.
     package var bytesOut = 0
-    /// Calls that gave a channel's messages to a subscriber's socket.
+    /// Calls that wrote a channel's messages to a subscriber's socket.
     package var deliveries = 0
-    /// How often a subscriber lost what it was owed because it read too slowly.
+    /// How often a subscriber's pending messages were dropped because it read too slowly.
     package var slowSubscribers = 0
-    /// Connections that failed while they were written to.
+    /// Connections that failed during a write.
     package var sendErrors = 0
-    /// Connections closed because they were silent or did not finish in time.
+    /// Connections closed because they were idle or did not finish in time.
     package var timeouts = 0
-    /// Answers to their requests.
     package var http = HTTPMetrics()
 
-    /// Nobody came yet.
     package init() {}
 
-    /// Adds what was counted elsewhere.
+    /// Adds the counts of another instance.
     package mutating func add(_ other: ClientMetrics) {
         for count in [
             \ClientMetrics.connections, \.accepted, \.refused, \.webSockets, \.eventStreams, \.badRequests, \.messages,

@@ -1,26 +1,25 @@
 import Engine
 
-/// Answers to requests, by what they were about, how they went, and how long they took.
+/// Response counts by route and status class, and response latency.
 ///
-/// A request counts from the beginning of the turn of the event loop that brought the whole of it, to the end of the turn
-/// in which its answer was given to the system: all that its client can have waited for here, what else those turns did
-/// included. So no clock is read for a request, and one answered in the turn that brought it costs an addition.
+/// Latency runs from the start of the event loop turn in which the request was fully received to the end of the turn in
+/// which its response was written to the socket. That is the client's whole wait at this node, including other work in
+/// those turns. No clock is read per request, and a response in the same turn costs one addition.
 package struct HTTPMetrics: Sendable {
     private static let classes = ["1xx", "2xx", "3xx", "4xx", "5xx"]
 
-    /// What requests are about: the values of the label `route`. The transport names them by their index here; 0 is for
-    /// requests that were refused before they reached a route.
+    /// The values of the label `route`, which the transport refers to by index. Index 0 is for requests that were
+    /// refused before they reached a route.
     private let labels: [String]
-    /// For each label, how many answers of each class.
+    /// For each label, the number of responses in each status class.
     private var answers: [UInt64]
     private var times: [Histogram]
-    /// Answered in the turn that brought them, which is not over.
+    /// Responses in the current turn to requests from the same turn.
     private var prompt: [UInt64]
     private var promptCount = 0
-    /// Answered in this turn, and brought by earlier ones.
+    /// Responses in the current turn to requests from earlier turns.
     private var late: [(label: Int, since: UInt64, count: UInt64)] = []
 
-    /// Nothing answered yet.
     package init(labels: [String] = []) {
         self.labels = labels
         answers = Array(repeating: 0, count: labels.count * 5)
@@ -28,8 +27,8 @@ package struct HTTPMetrics: Sendable {
         prompt = Array(repeating: 0, count: labels.count)
     }
 
-    /// Requests were answered. `since` is when the turn began that brought them, `turn` when this one did, in
-    /// microseconds.
+    /// Records responses. `since` is the start of the turn that received the requests, and `turn` the start of the
+    /// current one, in microseconds.
     package mutating func answered(_ label: Int, status: UInt16, since: UInt64, turn: UInt64, count: UInt64 = 1) {
         let index = label < labels.count ? label : 0
         let rank = status < 200 ? 0 : status < 300 ? 1 : status < 400 ? 2 : status < 500 ? 3 : 4
@@ -42,8 +41,8 @@ package struct HTTPMetrics: Sendable {
         }
     }
 
-    /// The turn is over, and what was answered in it has been given to the system: `now` in microseconds of the same
-    /// clock, `took` since the turn began.
+    /// Records latencies once the turn's responses are written. `now` is in microseconds of the same clock, and `took`
+    /// is the duration of the turn.
     package mutating func turnEnded(now: UInt64, took: UInt64) {
         if promptCount > 0 {
             promptCount = 0
@@ -57,14 +56,14 @@ package struct HTTPMetrics: Sendable {
         late.removeAll(keepingCapacity: late.capacity <= 4_096)
     }
 
-    /// Adds what was counted elsewhere, under the same labels.
+    /// Adds the counts of another instance with the same labels.
     mutating func add(_ other: HTTPMetrics) {
         guard !labels.isEmpty else { return self = other }
         for index in other.answers.indices { answers[index] &+= other.answers[index] }
         for index in other.times.indices { times[index].add(other.times[index]) }
     }
 
-    /// Routes that were never asked for are left out.
+    /// Routes without any requests are omitted.
     package func writeMetrics(into out: inout MetricsWriter) {
         out.family("http_requests_total", .counter, "Requests answered.")
         for (index, label) in labels.enumerated() {

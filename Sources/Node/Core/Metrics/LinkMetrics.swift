@@ -2,24 +2,19 @@ import CRDT
 import Engine
 import Gossip
 
-/// What the transport counts about links to peers, since the start unless said otherwise.
+/// The transport's peer link metrics. Counts are totals since the start unless noted.
 package struct LinkMetrics: Sendable {
-    /// One link that stands.
+    /// One open link.
     package struct Link: Sendable {
-        /// Its number.
         package var id: LinkID
-        /// Bytes read from it.
         package var bytesIn: Int
-        /// Bytes given to the system for it.
+        /// Bytes written to the socket.
         package var bytesOut: Int
-        /// Frames that came.
         package var framesIn: Int
-        /// Frames written to it.
         package var framesOut: Int
-        /// Bytes that the system has not taken yet.
+        /// Bytes still waiting in the send buffer.
         package var unsentBytes: Int
 
-        /// A link from its numbers.
         package init(id: LinkID, bytesIn: Int, bytesOut: Int, framesIn: Int, framesOut: Int, unsentBytes: Int) {
             self.id = id
             self.bytesIn = bytesIn
@@ -30,32 +25,28 @@ package struct LinkMetrics: Sendable {
         }
     }
 
-    /// Connections that stand now, those included that have not said hello.
+    /// Currently open connections, including those that have not sent their hello.
     package var open = 0
     /// Dials that failed.
     package var dialsFailed = 0
-    /// Connections of others that the limit or the system refused.
+    /// Incoming connections that the limit or the system refused.
     package var refused = 0
-    /// Frames that came.
     package var framesIn = 0
-    /// Frames that were written.
     package var framesOut = 0
-    /// Bytes read.
     package var bytesIn = 0
-    /// Bytes given to the system.
+    /// Bytes written to sockets.
     package var bytesOut = 0
     /// Links closed for a frame above the limit.
     package var oversized = 0
-    /// Links closed because too much waited to be sent.
+    /// Links closed because their send buffer overflowed.
     package var overflowed = 0
     /// Links that failed.
     package var errors = 0
-    /// Connections of others that have no key of the cluster.
+    /// Incoming connections without a cluster key.
     package var strangers = 0
-    /// Those that stand.
+    /// The currently open links.
     package var links: [Link] = []
 
-    /// No link yet.
     package init() {}
 
     package func writeMetrics(_ cluster: borrowing Cluster, into out: inout MetricsWriter) {
@@ -74,7 +65,7 @@ package struct LinkMetrics: Sendable {
         writePeers(cluster, into: &out)
     }
 
-    /// By peer, each with the one link over which it is spoken to.
+    /// Writes the metrics of each peer's active link.
     private func writePeers(_ cluster: borrowing Cluster, into out: inout MetricsWriter) {
         var peers: [(name: String, replica: ReplicaID, link: Link?)] = []
         for replica in cluster.mesh.linkedPeers {

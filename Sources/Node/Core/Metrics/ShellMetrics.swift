@@ -1,37 +1,31 @@
 import Engine
 
-/// What the shell measures about itself, as clocks and sockets are its business: for `/health` and `/metrics`.
+/// The server's measurements for `/health` and `/metrics`. They need clocks and sockets, which the core lacks.
 package struct ShellMetrics: Sendable {
-    /// The event loop.
     package var loop = LoopMetrics()
-    /// Clients' connections.
     package var clients = ClientMetrics()
-    /// Peers' connections.
     package var links = LinkMetrics()
-    /// The socket for datagrams.
     package var datagrams = DatagramMetrics()
-    /// What the disk does; nil for a node in memory.
+    /// Nil for an in-memory node.
     package var disk: DiskHealth?
-    /// A fault of the disk that the core of a tenant has found. The node's own core may not have written since.
+    /// A disk fault that a tenant's core has found. The node's own core may not have written since.
     package var tenantProblem: HealthProblem?
 
-    /// Nothing measured yet.
     package init() {}
 
-    /// What the system refused: sends to clients, links, and datagrams.
+    /// The total of failed sends to clients, link errors, and failed datagrams.
     package var networkErrors: Int { clients.sendErrors + links.errors + datagrams.dropped + datagrams.errors }
 }
 
-/// The event loop, since the start unless said otherwise.
+/// Event loop metrics, since the start unless noted.
 package struct LoopMetrics: Sendable {
-    /// How long the turns took, without waiting for something to happen.
+    /// The duration of turns, excluding idle time.
     package var turns = Histogram(.seconds)
     /// The longest turn of the last ten seconds, in microseconds.
     package var longestMicroseconds: UInt64 = 0
-    /// What the process has computed, on all processors.
+    /// The CPU time of the process, on all processors.
     package var processorMicroseconds: UInt64 = 0
 
-    /// No turn yet.
     package init() {}
 
     package func writeMetrics(into out: inout MetricsWriter) {
@@ -45,14 +39,13 @@ package struct LoopMetrics: Sendable {
     }
 }
 
-/// The socket for datagrams, since the start.
+/// Datagram socket metrics, since the start.
 package struct DatagramMetrics: Sendable {
-    /// Refused for want of room in the socket's buffer.
+    /// Dropped because the socket's buffer was full.
     package var dropped = 0
     /// Refused for another reason, such as an unreachable network.
     package var errors = 0
 
-    /// Nothing sent yet.
     package init() {}
 
     package func writeMetrics(into out: inout MetricsWriter) {

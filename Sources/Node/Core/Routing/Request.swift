@@ -2,7 +2,7 @@ import Engine
 import JSON
 import Kit
 
-/// A route in the node's table, with everything that is worked out once for all of its requests.
+/// A route in the node's table, with the data that is precomputed for all of its requests.
 package final class Endpoint: Sendable {
     /// The code that responds.
     package enum Target: Sendable {
@@ -34,7 +34,7 @@ package final class Endpoint: Sendable {
     }
 }
 
-/// A request that the router has matched with a route. Its body travels beside it.
+/// A request that the router has matched with a route. Its body is passed separately.
 ///
 /// The server, adapters, tests and the simulator all make requests from a method and a URL, so they see the same node.
 package final class Request: Sendable, CustomStringConvertible {

@@ -3,13 +3,13 @@ import Gossip
 
 /// Folds signal operations and drops tombstones once every member of the roster has read them.
 ///
-/// A member that has been away for long does not hold them without end: past a memory limit they are compacted without
-/// it, and counted. Its late operations can then only be approximated, and a late write may outlast a deletion that
-/// it did not know of.
+/// A long-absent member cannot block this forever: above a memory limit, the data is compacted without it, and a
+/// counter records that. Its late operations can then only be approximated, and a late write may survive a deletion
+/// that the member never received.
 extension Engine {
-    /// Operations or tombstones compacted in one turn, so that no turn is long.
+    /// The maximum number of operations or tombstones compacted per turn, which keeps turns short.
     private static let choresPerTurn = 2_048
-    /// The part of `--documents-bytes` that each kind of data may fill for absent members.
+    /// Each kind of data kept for absent members may fill `--documents-bytes` divided by this number.
     private static let absentShare = 16
     /// The usual size of a tombstone, with its name and its place in the queue.
     private static let tombstoneBytes = 128
@@ -17,7 +17,7 @@ extension Engine {
     /// The memory for absent members, in bytes: for operations, for tombstones, and for each kind of finished work.
     var bytesForAbsent: Int { settings.documentsBytes / Self.absentShare }
 
-    /// Compacts a little. Returns whether more is due.
+    /// Compacts one batch. Returns whether more work is due.
     mutating func compact(now: Instant) -> Bool {
         guard !isCatchingUp else { return false }
         let isWaiting = cluster.awaitsAbsent

@@ -2,47 +2,45 @@ import CRDT
 import JSON
 import Gossip
 
-/// Writes that are in the log of this node, and whose answers wait until enough nodes have them.
+/// Writes that are in the local log and whose responses wait until enough nodes have them.
 ///
-/// All wait equally long, so of two the older one's time is up first. Bounded in number and in bytes; beyond that a
-/// write is refused before it is written. The answer to the last one let in may exceed the bytes: how long it is, is
-/// known when it is there.
+/// All have the same timeout, so they expire in arrival order. Their number and total size are limited; at a limit, a
+/// write is refused before it is written. The last admitted response may exceed the byte limit, because its size is
+/// only known after the write.
 package struct AckWaits: Sendable {
-    /// The most writes that wait.
     static let maximumWaiters = 4_096
-    /// The most bytes of their answers.
+    /// The limit on the total size of the held responses.
     package static let maximumBytes = 32 << 20
 
-    /// What an acknowledgement level meant at the moment of the write.
+    /// An ack level, resolved against the membership at the time of the write.
     package struct Goal: Equatable, Sendable {
-        /// As the client asked.
+        /// The level that the client requested.
         package let level: AckLevel
-        /// Only durable nodes count, once it is on their disks.
+        /// Whether only copies on the disks of durable nodes count.
         let countsDisks: Bool
-        /// So many nodes, this one included.
+        /// The required number of nodes, including this one.
         package let needed: Int
 
-        /// The level that so many nodes make.
+        /// The level that corresponds to this number of nodes.
         package func reached(_ nodes: Int) -> AckLevel {
             countsDisks ? (nodes == 0 ? .local : .disks(nodes)) : .memory(nodes)
         }
     }
 
-    /// Who waits, and for what answer.
+    /// The recipient of the response.
     package enum Client: Sendable {
-        /// An HTTP request; the reply as it would have been given without waiting.
+        /// An HTTP request and its held reply.
         case request(RequestID, Reply)
         /// A `publish` on `/ws`: its `ref` as JSON, if it had one, and the event's id.
         case session(SessionID, ref: [UInt8]?, event: UUID)
     }
 
-    /// One write.
     package struct Waiter: Sendable {
         package let client: Client
-        /// The body of the answer, and what it says about causal tokens.
+        /// The response's body and causal tokens.
         package let body: [UInt8]
         package let tokens: [UInt8]
-        /// The entries that the others have to read.
+        /// The entries that peers must confirm.
         package let entries: VersionVector
         package let goal: Goal
         package let since: Instant
@@ -53,19 +51,19 @@ package struct AckWaits: Sendable {
         }
     }
 
-    /// Waiters that reach their goal in the order in which they came: entries of one log, by rising number, and one
-    /// goal. So a peer's word need only be compared with the first of each lane until that does not suffice.
+    /// Waiters that reach their goal in arrival order, because they share a goal and wait for ascending entries of one
+    /// log. Checking a peer's report can therefore stop at the first waiter that is not satisfied.
     private struct Lane: Sendable {
-        /// Nil for those of which each has to be looked at.
+        /// Nil for a lane of unordered waiters, which must all be checked.
         let log: ReplicaID?
         let goal: Goal
         var waiters: [Waiter] = []
-        /// How many of them were taken.
+        /// The number of waiters already removed from the front.
         var taken = 0
 
         var first: Waiter? { taken < waiters.count ? waiters[taken] : nil }
 
-        /// Whether this one would be the last to reach its goal.
+        /// Whether appending this waiter preserves the lane's order.
         func isNext(_ waiter: Waiter) -> Bool {
             guard goal == waiter.goal, waiter.entries.entries.count == 1, let entry = waiter.entries.entries.first,
                 entry.replica == log, let last = waiters.last?.entries.entries.first
@@ -81,7 +79,7 @@ package struct AckWaits: Sendable {
             return waiters[taken]
         }
 
-        /// Takes out those that match, wherever they stand.
+        /// Removes the matching waiters from any position.
         mutating func remove(where isWanted: (Waiter) -> Bool) {
             close()
             waiters.removeAll(where: isWanted)
@@ -96,13 +94,12 @@ package struct AckWaits: Sendable {
     private var lanes: [Lane] = []
     package private(set) var count = 0
     private(set) var heldBytes = 0
-    /// What peers had said when the waiters were last looked at, as `Replication.words`.
+    /// The value passed to the last call of `isNews`, based on `Replication.reportCount`.
     private var looked: UInt64?
 
     package var isEmpty: Bool { count == 0 }
-    /// Whether one more may wait.
     package var hasRoom: Bool { count < Self.maximumWaiters && heldBytes < Self.maximumBytes }
-    /// When the first one's time is up.
+    /// The earliest deadline.
     package var wake: Instant? {
         var due: Instant?
         for lane in lanes {
@@ -135,13 +132,13 @@ package struct AckWaits: Sendable {
         remove { if case .session(session, _, _) = $0.client { true } else { false } }
     }
 
-    /// Whether peers have said anything since the last call.
+    /// Whether the report count has changed since the last call.
     package mutating func isNews(_ reportCount: UInt64) -> Bool {
         defer { looked = reportCount }
         return looked != reportCount
     }
 
-    /// Takes out those that have reached their goal. `nodes` says how many nodes have a write.
+    /// Removes and returns the waiters that have reached their goal. `nodes` counts the nodes that have a write.
     mutating func takeReached(_ nodes: (Waiter) -> Int) -> [(waiter: Waiter, nodes: Int)] {
         var reached: [(waiter: Waiter, nodes: Int)] = []
         for i in lanes.indices {
@@ -164,7 +161,7 @@ package struct AckWaits: Sendable {
         return reached
     }
 
-    /// Takes out those whose time is up.
+    /// Removes and returns the waiters that have timed out.
     mutating func takeLate(_ now: Instant) -> [Waiter] {
         var late: [Waiter] = []
         for i in lanes.indices {
@@ -174,12 +171,11 @@ package struct AckWaits: Sendable {
         return late
     }
 
-    /// Takes out all that sessions wait for.
+    /// Removes and returns the waiters of all sessions.
     mutating func takeSessions() -> [Waiter] {
         remove { if case .session = $0.client { true } else { false } }
     }
 
-    /// Takes out everybody.
     package mutating func takeAll() -> [Waiter] {
         defer { self = AckWaits() }
         return lanes.flatMap { $0.waiters[$0.taken...] }
@@ -199,7 +195,7 @@ package struct AckWaits: Sendable {
         return gone
     }
 
-    /// These are no longer in their lanes.
+    /// Updates the totals for waiters that were removed from their lanes.
     private mutating func forget(_ waiters: [Waiter]) {
         guard !waiters.isEmpty else { return }
         count -= waiters.count

@@ -6,7 +6,7 @@ import JSON
 /// There is no default caller. The service `Access` makes one from a client's `Claim`. Code that needs the node's
 /// own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so a misplaced check fails.
 package struct Caller: Equatable, Sendable {
-    /// The agent that it acts as; nil for an operator who names none, and for a caller who may act as no agent.
+    /// The agent that it acts as; nil for an operator who names none, and for a caller who may not act as any agent.
     package var agent: Name?
     /// The credential, for checking the caller again later. Nil if no client of this node presented one.
     package let credential: Credential?
@@ -30,11 +30,11 @@ package struct Caller: Equatable, Sendable {
     package var isOperator: Bool { rights.isOperator }
     /// Whether it has presented a valid credential.
     package var isProven: Bool { rights.isProven }
-    /// Its name in chats: nil for an operator who names no agent, and the empty name, which no agent has, for a caller
-    /// who may act as no agent.
+    /// Its name in chats. Nil for an operator who names no agent. Empty, which matches no agent, for a caller who may
+    /// not act as any agent.
     package var participant: Name? { agent ?? (isOperator ? nil : "") }
 
-    /// The same caller with further grants. Its `not` grants still prevail.
+    /// The same caller with additional grants. Its `not` grants still take precedence.
     package func granted(_ more: [Grant]) -> Caller {
         guard let grants else { return self }
         let rights = Rights(subject: rights.subject, isProven: isProven, grants: Grants(grants.all + more))
@@ -54,7 +54,7 @@ package struct Caller: Equatable, Sendable {
 
 /// The grants and limits of a caller. Callers with the same credential share one instance.
 package final class Rights: Equatable, Sendable {
-    /// The caller's name. Log entries record it if the caller is proven.
+    /// The caller's name. Log entries record it if the caller is authenticated.
     package let subject: String
     package let isProven: Bool
     package let isOperator: Bool
@@ -87,11 +87,11 @@ package final class Rights: Equatable, Sendable {
 
     /// The limits that a role sets. Nil means the default (docs/reference/limits.md).
     package struct Limits: Hashable, Sendable {
-        /// The most requests, and bytes of request bodies, at one node within `withinMs`.
+        /// The maximum number of requests, and of request body bytes, at one node within `withinMs`.
         package var requests: Int?
         package var bytes: Int?
         package var withinMs: UInt64
-        /// The most bytes of documents that the caller has written.
+        /// The limit on the document bytes written by the caller.
         package var documentsBytes: Int?
 
         package init(requests: Int? = nil, bytes: Int? = nil, withinMs: UInt64 = 10_000, documentsBytes: Int? = nil) {
@@ -108,7 +108,8 @@ package final class Rights: Equatable, Sendable {
 }
 
 extension Caller {
-    /// Who asks, where the body may say so too: one agent, or a mistake.
+    /// The acting agent, for a request whose body can also name one. Throws if the body names a different agent than
+    /// the caller's, or one that the caller may not act as.
     package func agent(or said: Name?, _ field: StaticString) throws(NodeError) -> Name? {
         guard let said else { return agent }
         guard let agent else {

@@ -1,8 +1,8 @@
 import Gossip
 import JSON
 
-/// The identity that a client presents with an input. It carries no rights: the service `Access` verifies it and makes
-/// a `Caller` of it.
+/// The identity that a client presents with an input. It carries no rights: the service `Access` verifies it and turns
+/// it into a `Caller`.
 package struct Claim: Hashable, Sendable {
     /// The agent that the client wants to act as, from `Hypha-Agent` or `?agent=`.
     package var agent: Name?
@@ -14,7 +14,7 @@ package struct Claim: Hashable, Sendable {
     package init(_ agent: Name?, _ credential: Credential) { (self.agent, self.credential) = (agent, credential) }
 }
 
-/// A client's credential after the shell has checked its form and signature. The core never sees a secret.
+/// A client's credential after the server has checked its form and signature. The core never sees a secret.
 package indirect enum Credential: Hashable, Sendable {
     /// No credential, from the node's own machine. `--anonymous` sets the role.
     case loopback
@@ -26,8 +26,8 @@ package indirect enum Credential: Hashable, Sendable {
     case token(String, digest: [UInt8])
     /// A JSON Web Token or a client certificate.
     case statement(Statement)
-    /// One of the others, for the core of a tenant. `issuedMs` is when a JSON Web Token or a ticket was issued (see
-    /// `TenantIdentity.notBeforeMs`), and `.max` for a credential that cannot have been meant for an earlier tenant.
+    /// Another credential, addressed to a tenant's core. `issuedMs` is the issue time of a JSON Web Token or ticket
+    /// (see `TenantIdentity.notBeforeMs`), or `.max` for a credential that cannot belong to an earlier tenant.
     case tenant(String, Credential, issuedMs: UInt64)
 
     /// An identity that a trusted third party has signed.

@@ -2,10 +2,10 @@ import CRDT
 import Gossip
 import JSON
 
-/// What callers may write and read. These are the only doors: whatever a request is, an event or a document gets into the log
-/// or out of it here.
+/// Access control. For every kind of request, events and documents pass these checks on their way into or out of the
+/// log.
 extension Engine {
-    /// Runs work for a caller outside its request, for example when a request that waited continues.
+    /// Runs work for a caller outside its request, for example when a waiting request resumes.
     mutating func acting<Result, Failure>(
         as caller: Caller, _ work: (inout Engine) throws(Failure) -> Result
     ) throws(Failure) -> Result {
@@ -14,18 +14,18 @@ extension Engine {
         return try work(&self)
     }
 
-    /// Whether the caller may do something to a thing.
+    /// Whether the current caller has a grant for a name.
     func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
         currentRequest.caller.may(verb, kind, Name(name))
     }
 
-    /// Refuses what the caller has no grant for.
+    /// Throws unless the current caller has a grant for a name.
     package func check(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) throws(NodeError) {
         guard !may(verb, kind, name) else { return }
         throw lacking("\(verb) \(kind) \(name.shown)")
     }
 
-    /// Refuses a caller who may not do something to everything that a pattern covers.
+    /// Throws unless the current caller has a grant for all names that a pattern matches.
     private func check(_ verb: Grant.Verb, _ kind: Grant.Kind, all pattern: AddressPattern) throws(NodeError) {
         guard let grants = currentRequest.caller.grants, !grants.allows(verb, kind, all: pattern) else { return }
         throw lacking("\(verb) \(kind) \(String(decoding: pattern.text, as: UTF8.self))")
@@ -33,7 +33,7 @@ extension Engine {
 
     /// Refuses an indirect effect if a `not` grant of the caller matches its target. No positive grant is required.
     ///
-    /// - Parameter name: Nil if the effect reaches all things of the kind.
+    /// - Parameter name: Nil if the effect reaches all resources of the kind.
     func checkIsNotDenied(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String?) throws(NodeError) {
         for grant in currentRequest.caller.grants?.all ?? []
         where grant.isDenial && grant.verb == verb && grant.kind == kind {
@@ -44,7 +44,7 @@ extension Engine {
         }
     }
 
-    /// Refuses callers who may do nothing at all.
+    /// Refuses a caller who has no grants.
     package func checkIsKnown() throws(NodeError) {
         guard currentRequest.caller.grants?.all.isEmpty ?? false else { return }
         throw NodeError(
@@ -60,7 +60,7 @@ extension Engine {
     package func check(_ needs: [Need]) throws(NodeError) {
         try checkIsKnown()
         for need in needs {
-            // The cluster's own matters take a key, where it has one.
+            // Managing a cluster that has keys requires a credential.
             if need.verb == .manage, !currentRequest.caller.isProven, cluster.hasKeys { throw .needsKey }
             guard let grants = currentRequest.caller.grants else { continue }
             if let pattern = need.pattern {
@@ -87,8 +87,8 @@ extension Engine {
             message: "\(name.shown) lacks the grant `\(grant)`; an operator can give it: hypha token create --can")
     }
 
-    /// Lets a session go on as a caller with other rights. Returns false if it ends: which events a queue group gives to a consumer was
-    /// decided when it joined.
+    /// Changes the rights of a session. Returns false if the session has to end instead: a queue group selects the
+    /// events for a consumer when it joins, so a consumer must reconnect if its grants change.
     package mutating func change(_ session: SessionID, to caller: Caller, _ reaction: inout Reaction) -> Bool {
         let isConsumer = presence.mine[session]?.groups.isEmpty == false
         guard !isConsumer || sessions[session]?.caller.grants == caller.grants else {
@@ -128,7 +128,7 @@ extension Engine {
         try checkMayWrite(reportsOn: JSONText.canonical(topic).span.bytes)
     }
 
-    /// Refuses a caller who may not write all things that the events on a topic can be about.
+    /// Refuses a caller who may not write all resources that the events on a topic can refer to.
     private func checkMayWrite(reportsOn topic: RawSpan) throws(NodeError) {
         if let report = declarations.report(on: topic) { try check(.write, report.kind, all: .everything) }
     }
@@ -160,7 +160,7 @@ extension Engine {
         reader.grants.map { mayRead(event, json, with: $0) } ?? true
     }
 
-    /// Whether grants show an event. Messages in chats are shown by the service that knows the chats.
+    /// Whether the grants allow reading an event. Always false for chat messages, which the chat service checks.
     func mayRead(_ event: EventView, _ json: RawSpan, with grants: Grants) -> Bool {
         let address = json.extracting(event.address)
         switch event.kind {
@@ -182,7 +182,7 @@ extension Engine {
         }
     }
 
-    /// Whoever may read the audit may read all direct messages, too.
+    /// The grant to read the audit log also covers all direct messages.
     private static let audit = Array("audit".utf8)
     private static let everybody = Array("broadcast".utf8)
 

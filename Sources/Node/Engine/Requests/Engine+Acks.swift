@@ -2,17 +2,18 @@ import CRDT
 import JSON
 import Gossip
 
-/// `?ack=` and `Hypha-Ack`: a write is answered once enough nodes have it: `docs/operations/durability.md`.
+/// Acknowledgement levels (`?ack=` and `Hypha-Ack`): the response to a write waits until enough nodes have the write.
+/// See `docs/operations/durability.md`.
 ///
-/// A level that the members known could never reach is refused before anything is written. Otherwise the write goes into
-/// the own log as ever, and its answer waits until enough peers have said that they have read it (`Replication+Confirm`).
-/// Everything that an entry depends on was read before it, so a peer that has the entry has all of that, too.
+/// A level that the known members could never reach is refused before anything is written. Otherwise the write is
+/// appended to the local log as usual, and the response is held until enough peers confirm it (`Replication+Confirm`).
+/// Entries are applied in causal order, so a peer that has an entry also has its dependencies.
 ///
-/// What has to be read is the entry that was written; for an event whose id is known, the stored copy of it, whoever
-/// wrote that. Another write that changes nothing relies on entries that its node has read some time: then it is all
-/// that this node has read, which is what an entry written now would have depended on.
+/// Peers must confirm the new entry or, for a repeated event id, the stored copy, whichever node wrote it. Any other
+/// write that changes nothing relies on earlier entries. It waits for this node's whole version vector, which a new
+/// entry would have depended on.
 extension Engine {
-    /// Why a write is answered before it has reached its level.
+    /// The reason for responding before a write has reached its level.
     enum AckRelease {
         case timeout
         case leaving
@@ -21,7 +22,8 @@ extension Engine {
 
     // MARK: - Before the write
 
-    /// What a level asks for now; nil for nobody but this node. Throws if it cannot be reached or too many wait.
+    /// Resolves a level against the current roster; nil for `.local`. Throws if the level is unreachable or too many
+    /// writes are waiting.
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
         let roster = cluster.roster
@@ -67,7 +69,7 @@ extension Engine {
 
     // MARK: - After the write
 
-    /// Keeps the reply that was just given to a write back until enough nodes have read `entries`.
+    /// Holds back the most recent reply until enough nodes have `entries`.
     mutating func holdReply(
         _ goal: AckWaits.Goal, _ entries: VersionVector, _ reaction: inout Reaction
     ) {
@@ -83,7 +85,7 @@ extension Engine {
         hold(.request(id, reply), text, tokens: tokens, goal, entries, &reaction)
     }
 
-    /// Says that an event was published, at once or when enough nodes have it.
+    /// Confirms a publish to its session, immediately or once enough nodes have the event.
     mutating func confirmPublished(
         _ session: SessionID, ref: [UInt8]?, _ event: UUID, _ goal: AckWaits.Goal?, _ reaction: inout Reaction
     ) {
@@ -116,9 +118,9 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Answers those whose writes have reached their level, and those whose time is up.
+    /// Responds to the writes that have reached their level or timed out.
     mutating func advanceAcks(_ reaction: inout Reaction) {
-        // An admission can make a copy count.
+        // Admitting a pending member can make its copy count.
         if acks.isNews(cluster.replication.reportCount + UInt64(cluster.memberChanges)) {
             let cluster = cluster
             var tally = Tally(cluster)
@@ -135,19 +137,18 @@ extension Engine {
         stopAskingIfIdle()
     }
 
-    /// Answers everybody who waits with what is known by now.
+    /// Responds to all waiting writes with the level reached so far.
     mutating func releaseAcks(_ why: AckRelease, _ reaction: inout Reaction) {
         for waiter in acks.takeAll() { release(waiter, why, &reaction) }
         stopAskingIfIdle()
     }
 
-    /// Answers the sessions that wait, before this node leaves and sends them away.
+    /// Responds to the waiting sessions before this node leaves and disconnects them.
     mutating func releaseSessionAcks(_ reaction: inout Reaction) {
         for waiter in acks.takeSessions() { release(waiter, .leaving, &reaction) }
     }
 
-    /// How many nodes have what is waited for. Only members of the roster count, and how far each has
-    /// read a log is looked up once.
+    /// Counts the nodes that have given entries. Only roster members count. Their positions in each log are cached.
     private struct Tally {
         private let expected: Set<ReplicaID>
         /// The roster, if a member with a disk is pending.
@@ -160,7 +161,7 @@ extension Engine {
             growing = roster.members.contains { $0.isPending && $0.isDurable } ? roster : nil
         }
 
-        /// Who has read this, this node included, by rising id behind it.
+        /// The nodes that have the entries: this node first if it counts, then the peers by ascending id.
         func nodes(_ entries: VersionVector, _ goal: AckWaits.Goal, in cluster: Cluster) -> [ReplicaID] {
             let me = cluster.membership.me
             let mine = !goal.countsDisks || me.isDurable ? [me.replica] : []
@@ -185,7 +186,7 @@ extension Engine {
             return mine + (goal.countsDisks ? known.disks : known.all).prefix { $0 >= entry.sequence }.count
         }
 
-        /// How far the durable peers, and how far all of them have read a log, the furthest first.
+        /// The positions in a log of the durable peers and of all peers, in descending order.
         private func readers(of replica: ReplicaID, in cluster: Cluster) -> (disks: [UInt64], all: [UInt64]) {
             let heads = cluster.replication.heads(of: replica).filter { expected.contains($0.reader.peer) }
                 .sorted { $0.head > $1.head }
@@ -193,7 +194,7 @@ extension Engine {
         }
     }
 
-    // MARK: - Answers
+    // MARK: - Responses
 
     private func confirm(_ waiter: AckWaits.Waiter, _ reached: AckLevel, _ reaction: inout Reaction) {
         switch waiter.client {
@@ -218,7 +219,7 @@ extension Engine {
         }
     }
 
-    /// Answers a write that has not reached its level: 504, because it is written and stays so.
+    /// Responds to a write that has not reached its level. The status is 504, because the write is not rolled back.
     private func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
         let goal = waiter.goal
         let have = Tally(cluster).nodes(waiter.entries, goal, in: cluster)
@@ -264,7 +265,7 @@ extension Engine {
         let names = have.isEmpty ? "" : " (\(shown.joined(separator: ", "))\(more))"
         let what = goal.countsDisks ? "\(Self.nodes(goal.needed)) had the write on disk" : "nodes held the write"
         let reached = "only \(have.count) of \(goal.needed) \(what)\(names)"
-        // A wrong clock is the likeliest reason that nodes which are there do not take a write.
+        // Clock skew is the most likely reason for a reachable node to reject a write.
         let skews = cluster.skews.map { "; \($0)" }.joined()
         switch why {
         case .timeout:

@@ -2,29 +2,31 @@ import CRDT
 import Gossip
 import JSON
 
-/// The causal token of clients (`Hypha-Clock`): reading one's own writes while hopping between nodes
+/// Causal tokens (`Hypha-Clock`), which let a client read its own writes when it switches between nodes
 /// (docs/guides/read-your-writes.md).
 ///
-/// The answer to a write carries the position of the write in the logs, the answer to a read how far this node has read. A
-/// request that sends a token is answered once this node has read as far. The wait is bounded: then a read is refused, and
-/// a write accepted as it is. An entry that only a dead log held is not waited for twice: it is named and dropped.
+/// The response to a write carries the write's log position; the response to a read carries this node's version vector.
+/// A request with a token waits until this node has caught up with the token. After a timeout, a read is refused and a
+/// write is accepted anyway. A lost entry is reported and dropped from the token, so that the client waits for it only
+/// once.
 ///
-/// An entry is **lost** if its log belongs to no present member, and no linked present peer has read it, by what the peers
-/// reported last. A node with present peers and a link to none of them cannot know, and calls nothing lost. Neither does a
-/// node that is behind a peer, because the peer may have read on in any log and retired it.
+/// An entry is **lost** if its log belongs to no present member and, according to their latest reports, no linked
+/// present peer has it. A node that has present peers but no link to any of them cannot know, and reports nothing as
+/// lost. The same holds for a node that is behind a peer, because the peer may have read more of any log and then
+/// retired it.
 extension Engine {
-    /// How far this node has read, computed again only when that changed.
+    /// This node's version vector and its encoded form, cached until the log changes.
     struct ReadPosition: Sendable {
         fileprivate var hash: UInt64?
         fileprivate(set) var vector = VersionVector()
         fileprivate var text: [UInt8] = []
     }
 
-    /// What the peers have read, for telling what is lost.
+    /// The replication progress of the peers, used to decide whether an entry is lost.
     struct PeerKnowledge {
         /// The logs of present members.
         fileprivate let present: [ReplicaID]
-        /// How far the peers have read, and how far this node has.
+        /// The merged version vector of the peers, and the vector of this node.
         fileprivate let read: VersionVector, known: VersionVector
         fileprivate let areHeard: Bool
         let areAllHeard: Bool
@@ -44,14 +46,14 @@ extension Engine {
         }
     }
 
-    /// What of a request's token was not read here when the wait was over.
+    /// The parts of a request's token that were still missing when its wait ended.
     package struct UnmetToken: Sendable {
         var behind: [UInt8] = []
         var lost: [UInt8] = []
 
         package init() {}
 
-        /// Ends what a reply says about tokens. The client's new clock, if it gets one, was written from `start` on.
+        /// Appends these parts and sets the reply's token ranges. The client's new clock, if any, begins at `start`.
         func finish(_ reply: inout Reply, from start: Int, _ bytes: inout [UInt8]) {
             reply.tokens = Reply.Tokens(
                 from: start, clock: bytes.count - start, behind: behind.count, lost: lost.count)
@@ -59,17 +61,17 @@ extension Engine {
         }
     }
 
-    /// What becomes of a request when it comes.
+    /// The decision about an incoming request.
     package enum Admission {
-        /// Answer it now.
+        /// Handle it now.
         case answer(UnmetToken)
-        /// Keep it: `nextWaiter` says when to answer it.
+        /// Keep it until `nextWaiter` returns it.
         case wait
-        /// It was refused.
+        /// It was refused, and the error response has been added.
         case refused
     }
 
-    /// Lets a request in, lets it wait for the entries that its token names, or refuses it.
+    /// Admits a request, makes it wait for the entries in its token, or refuses it.
     package mutating func admit(
         _ id: RequestID, _ traits: RequestTraits, after token: CompactVector?, _ ack: AckLevel, bodyBytes: Int,
         _ reaction: inout Reaction
@@ -93,7 +95,7 @@ extension Engine {
             id: id, traits: traits, bodyBytes: bodyBytes, token: missing, since: reaction.now,
             deadline: reaction.now.advanced(milliseconds: settings.clockWaitMs))
         guard !waits.add(waiter) else {
-            // Starts the poll, if one is needed, so that it is answered within the wait.
+            // Starts a poll of the peers if needed, so that the results arrive before the timeout.
             _ = splitLost(missing, since: reaction.now, &reaction)
             return .wait
         }
@@ -105,11 +107,10 @@ extension Engine {
         return .refused
     }
 
-    /// Answers of one turn end at about so many bytes when many requests stop waiting at once; the others follow in the
-    /// next turn.
+    /// The approximate limit on response bytes per turn when many waits end at once. The rest follow in the next turn.
     private static let maximumTurnBytes = 16 << 20
 
-    /// The next request that has waited long enough: what it waited for was read, or its time is up. Nil for none.
+    /// The next request whose entries have arrived or whose wait has timed out; nil if there is none.
     package mutating func nextWaiter(_ reaction: inout Reaction) -> (id: RequestID, unmet: UnmetToken)? {
         guard !waits.isEmpty else { return nil }
         while reaction.bytes.count < Self.maximumTurnBytes {
@@ -129,7 +130,7 @@ extension Engine {
         return nil
     }
 
-    /// A request's time is up: what of its token was not read; nil if the request was refused for that.
+    /// Handles a timeout. Returns the unmet parts of the token, or nil if the request was refused because of them.
     private mutating func release(
         _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
     ) -> UnmetToken? {
@@ -149,8 +150,8 @@ extension Engine {
         return nil
     }
 
-    /// Separates the entries that no present node has from those that may still arrive. A peer's last report may be older
-    /// than the token, so nothing is lost until all linked peers have answered a poll from `since` or later.
+    /// Separates the entries that no present node has from those that may still arrive. A peer's last report may be
+    /// older than the token, so nothing is lost until all linked peers have answered a poll from `since` or later.
     private mutating func splitLost(
         _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
     ) -> (lost: CompactVector, behind: CompactVector) {
@@ -171,16 +172,16 @@ extension Engine {
         )
     }
 
-    /// Repair delays until all have read what a member has brought.
+    /// The number of repair delays until all nodes have the entries of a new member.
     private static let settlingDelays: UInt64 = 10
 
-    /// What present peers have read, by what they last said.
+    /// Summarizes the latest reports of the present peers.
     func peerKnowledge(now: Instant) -> PeerKnowledge {
         var read = VersionVector()
         let present = cluster.membership.members.filter(\.isPresent)
         var logs = cluster.replication.logs(of: present)
         var (others, unheard) = (0, [ReplicaID]())
-        // In a large cluster, neighbours know what all have read some time after the last member has come.
+        // In a large cluster, neighbours know the progress of all members only some time after the last join.
         var youngestMs = now.milliseconds(since: awakeSince)
         var isSettled = true
         let settlingMs = settings.profile.repairDelayMs * Self.settlingDelays
@@ -193,11 +194,12 @@ extension Engine {
             if let vector { read.merge(vector) }
             if member.isImpaired || vector == nil { unheard.append(member.replica) }
         }
-        // The neighbours may be as far behind as this node, so only a survey shows that it has heard of every log.
+        // The neighbours may be as far behind as this node, so only a survey shows that it knows every log.
         let hasHeardOfAll =
             isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
             && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
-        // A member that has returned may still write a log that was retired here. Its handshake or a survey will tell.
+        // A returning member may still write to a log that was retired here, until its handshake or a survey shows
+        // otherwise.
         if cluster.mesh.isFull || !hasHeardOfAll { logs += unheard.flatMap(cluster.log.allLogs) }
         let linked = others - unheard.count
         return PeerKnowledge(
@@ -212,8 +214,8 @@ extension Engine {
     /// The last sequence number of this node's own log.
     package var ownHead: UInt64 { cluster.log.head(of: cluster.log.mine) }
 
-    /// Adds to the reply that was just given what every reply carries, and holds the reply back until enough nodes have the
-    /// write. Without a reply, a service answers later. `before` is `ownHead` as it was before the request.
+    /// Adds the common headers to the most recent reply, and holds it back until enough nodes have the write. If there
+    /// is no reply yet, the response is deferred. `before` is the value of `ownHead` before the request.
     package mutating func complete(
         _ id: RequestID, _ traits: RequestTraits, _ goal: AckWaits.Goal?, _ unmet: UnmetToken, after before: UInt64,
         _ reaction: inout Reaction
@@ -231,14 +233,14 @@ extension Engine {
             return reaction.effects.append(.reply(id, reply, body: body))
         }
         let head = ownHead
-        // The entry that was written, or the one that had been written when the same was posted before.
+        // The new entry or, for a repeated post, the original one.
         var written = head > before ? (log: cluster.log.me, sequence: head) : nil
         if written == nil, traits.kind == .write, reply.status == 200 {
             written = EventView(reaction.bytes.span.bytes.extracting(body)).flatMap { entry(of: $0.id) }
         }
         if written == nil { refreshReading() }
         let start = reaction.bytes.count
-        // A refused write has seen nothing; that something is not there yet has been seen, too.
+        // A refused write has observed no state and gets no clock. A read that returns 404 has observed an absence.
         if reply.status < 300 || (traits.kind == .read && reply.status == 404) {
             if let written {
                 CompactVector.encode(written.log, sequence: written.sequence, into: &reaction.bytes)
@@ -264,7 +266,7 @@ extension Engine {
             known: UInt16(clamping: cluster.roster.members.count))
     }
 
-    /// Changes the reply that was just given.
+    /// Modifies the most recent reply.
     static func update(
         _ id: RequestID, _ reaction: inout Reaction, _ change: (inout Reply, inout [UInt8]) -> Void
     ) {
@@ -276,7 +278,7 @@ extension Engine {
         reaction.effects[last] = .reply(id, reply, body: body)
     }
 
-    /// How far this node has read, as clients carry it.
+    /// This node's version vector, encoded as a causal token.
     mutating func readingText() -> [UInt8] {
         refreshReading()
         return reading.text
@@ -296,7 +298,7 @@ extension Engine {
         reading.vector = cluster.log.vector
         var compact = CompactVector(reading.vector)
         if compact.isTooLong {
-            // A client gains most from what may still grow.
+            // Prefer the logs of present members, because they can still grow.
             let present = reading.vector.entries.map(\.replica).filter { isPresent(cluster.log.node(of: $0)) }
             counters.clockShortened += compact.shorten { entry in present.contains { entry.matches($0) } }
         }

@@ -2,22 +2,20 @@ import CRDT
 import JSON
 import Gossip
 
-/// Requests that are answered later than in the input in which they came: another node decides them, or they wait for an
-/// event.
+/// Deferred responses, for requests that another node decides or that wait for an event.
 extension Engine {
-    /// What the answer needs besides its body.
+    /// The state needed to complete a deferred response.
     struct Deferral: Sendable {
-        /// What the write has to reach before it is answered.
+        /// The ack level that the write must reach before the response is sent.
         let goal: AckWaits.Goal?
-        /// What of the request's causal token was not read here.
+        /// The parts of the request's causal token that were missing here.
         let unmet: UnmetToken
         /// The entries that the request had written when its wait began.
         let written: VersionVector?
-        /// Who waits.
         let caller: Caller
     }
 
-    /// A service has not answered a request yet. `sequence` is that of the last own entry before the request.
+    /// Records that a service will respond later. `sequence` is the number of the last local entry before the request.
     mutating func deferReply(_ id: RequestID, _ goal: AckWaits.Goal?, _ unmet: UnmetToken, after sequence: UInt64) {
         var written: VersionVector?
         let head = cluster.log.head(of: cluster.log.mine)
@@ -35,7 +33,7 @@ extension Engine {
     /// The caller of a session with its current rights; `Caller.nobody` if the session has ended.
     package func caller(of session: SessionID) -> Caller { sessions[session]?.caller ?? .nobody }
 
-    /// The current rights of a client that waits.
+    /// The caller of a waiting client, with its current rights.
     package func caller(of client: Call.Client) -> Caller {
         switch client {
         case .request(let id): caller(of: id)
@@ -71,14 +69,14 @@ extension Engine {
         }
     }
 
-    /// Refuses a request that was not answered when it came.
+    /// Refuses a deferred request.
     mutating func refuseDeferred(_ id: RequestID, _ error: NodeError, _ reaction: inout Reaction) {
         refuse(id, error, &reaction)
         completeRefusal(id, &reaction)
     }
 
-    /// Adds the headers of every response to one that was just given after a wait. `entry` is the write that it reports,
-    /// whoever made it; nil if it reports what this node has read.
+    /// Adds the common headers to the most recent reply, which ends a deferred request. `entry` is the write that the
+    /// reply reports, from any node; if nil, the reply carries this node's version vector.
     package mutating func complete(
         _ id: RequestID, at entry: (log: ReplicaID, sequence: UInt64)?, _ reaction: inout Reaction
     ) {
@@ -102,7 +100,7 @@ extension Engine {
         holdReply(goal, written, &reaction)
     }
 
-    /// The same for a refusal, which has written nothing and so has no clock.
+    /// Completes a deferred refusal. It has written nothing, so it carries no clock.
     package mutating func completeRefusal(_ id: RequestID, _ reaction: inout Reaction) {
         guard let deferral = deferrals.removeValue(forKey: id) else { return }
         Self.update(id, &reaction) { deferral.unmet.finish(&$0, from: $1.count, &$1) }

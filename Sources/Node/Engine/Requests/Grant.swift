@@ -1,33 +1,33 @@
 import CRDT
 import JSON
 
-/// Something that a caller may do, or may not: `[not] VERB KIND PATTERN`, as in `write topic jobs.>` or `not read context pay`.
+/// A permission or a denial: `[not] VERB KIND PATTERN`, as in `write topic jobs.>` or `not read context pay`.
 package struct Grant: Hashable, Sendable, CustomStringConvertible {
     package enum Verb: String, CaseIterable, Sendable {
         case read, write
-        /// Use an agent's name: send, take and change what belongs to it.
+        /// Act as an agent: send under its name, and take or change its resources.
         case act
-        /// Do what changes the cluster for everybody.
+        /// Make changes that affect the whole cluster.
         case manage
         /// Publish on a topic or in a scope with any agent's name as the source, as a bridge does.
         case relay
     }
 
-    /// What a name in a pattern means.
+    /// The kind of resource that a pattern names.
     package enum Kind: String, CaseIterable, Sendable {
-        /// Where SEMP events and signals are.
+        /// Scopes of SEMP events and signals.
         case scope
-        /// Where bus events are.
+        /// Topics of bus events.
         case topic
         /// Namespaces of shared context.
         case context
-        /// Chats, by id. Which role an agent has in a chat decides, too.
+        /// Chats, by id. The agent's role in the chat also applies.
         case chat
         /// Tasks, by id.
         case task
         /// Queue groups, by name.
         case group
-        /// `graph` for SEMP's graph, and `TENANT.USER` for what Soorma's services keep.
+        /// `graph` for SEMP's graph, and `TENANT.USER` for the memory that adapters keep per user.
         case memory
         /// Agents, by id. To write to an agent is to send it messages.
         case agent
@@ -35,18 +35,18 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case cluster
     }
 
-    /// Takes away what other grants give.
+    /// Whether this is a `not` grant, which overrides other grants.
     package let isDenial: Bool
     package let verb: Verb
     package let kind: Kind
-    /// Which of them, by canonical text.
+    /// Matches resource names as canonical text.
     package let pattern: AddressPattern
 
     package init(_ verb: Verb, _ kind: Kind, _ pattern: AddressPattern, isDenial: Bool = false) {
         (self.verb, self.kind, self.pattern, self.isDenial) = (verb, kind, pattern, isDenial)
     }
 
-    /// Reads a grant. `{me}` in the pattern stands for `me`.
+    /// Parses a grant. `{me}` in the pattern is replaced by `me`.
     package init(_ text: String, me: String? = nil) throws(NodeError) {
         var words = text.split(separator: " ")[...]
         isDenial = words.first == "not"
@@ -62,7 +62,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         guard let kind = Kind(rawValue: String(second)) else {
             throw refusal("unknown kind \(String(second).shown); there are \(Self.list(Kind.allCases.map(\.rawValue)))")
         }
-        // Each segment by itself, so that a name with a star in it stands for nobody else.
+        // Substitute segment by segment, so that a star in the caller's name does not become a wildcard.
         var segments: [AddressPattern.Segment] = []
         for (i, part) in name.split(separator: ".", omittingEmptySubsequences: false).enumerated() {
             guard !part.isEmpty, segments.last != .tail else {
@@ -84,7 +84,7 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 
     private static func list(_ words: [String]) -> String { words.joined(separator: ", ") }
 
-    /// Escapes a name so that it is one segment of a pattern. Soorma's tenants and users are written this way.
+    /// Escapes a name as a single pattern segment. The tenants and users in `memory` grants are written this way.
     package static func segment(_ name: String) -> String {
         var text: [UInt8] = []
         for byte in name.utf8 {
@@ -119,7 +119,7 @@ package struct Grants: Sendable {
     private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
     /// The topics on which their changes are published.
     static let agentNamespaceTopics = AddressPattern([.text(Array("ContextEvents".utf8))] + agentNamespaces.segments)
-    /// The namespaces that govern agents. Each is opened by a grant for a part of the cluster: `write cluster budgets`.
+    /// The namespaces that govern agents. A cluster grant such as `write cluster budgets` gives access to each.
     private static let governing: [(verb: Grant.Verb, namespace: String, part: String)] = [
         (.write, "budgets", "budgets"), (.write, "prices", "prices"), (.read, "answers", "gateway"),
         (.write, "answers", "gateway"),
@@ -155,7 +155,7 @@ package struct Grants: Sendable {
     }
 
     package let all: [Grant]
-    /// By verb and kind, so that a check looks at few patterns.
+    /// Indexed by verb and kind, so that a check tests few patterns.
     private let rules: [Rule]
 
     package init(_ all: [Grant]) {
@@ -194,12 +194,12 @@ package struct Grants: Sendable {
         verb.index * Grant.Kind.allCases.count + kind.index
     }
 
-    /// Whether the thing with this name, as canonical text, is granted.
+    /// Whether a name, given as canonical text, is granted.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
         rules[Self.place(verb, kind)].allows(name)
     }
 
-    /// Whether everything is granted whose name fits a pattern.
+    /// Whether all names that match a pattern are granted.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, all pattern: AddressPattern) -> Bool {
         rules[Self.place(verb, kind)].allows(all: pattern)
     }
@@ -216,7 +216,8 @@ extension CaseIterable where Self: Equatable, AllCases == [Self] {
 }
 
 extension Grant {
-    /// Appends the grant in binary form. Text would not do: a name that `{me}` stood for may look like a wildcard.
+    /// Appends the grant in binary form. Text would be ambiguous: a name substituted for `{me}` may look like a
+    /// wildcard.
     func encode(into out: inout [UInt8]) {
         out += [isDenial ? 1 : 0, UInt8(verb.index), UInt8(kind.index)]
         out.append(varint: UInt64(pattern.segments.count))
@@ -257,12 +258,12 @@ extension Grants: Hashable {
 }
 
 extension AddressPattern {
-    /// Fits every name.
+    /// Matches every name.
     package static let everything = AddressPattern([.tail])
 
     fileprivate var startsWithWildcard: Bool { segments.first == .any || segments.first == .tail }
 
-    /// Whether it fits every address that another pattern fits.
+    /// Whether it matches every address that another pattern matches.
     func covers(_ other: AddressPattern) -> Bool {
         for (i, segment) in segments.enumerated() {
             guard i < other.segments.count else { return false }
@@ -276,7 +277,7 @@ extension AddressPattern {
         return segments.count == other.segments.count
     }
 
-    /// Whether some address fits both.
+    /// Whether some address matches both patterns.
     func overlaps(_ other: AddressPattern) -> Bool {
         for (mine, theirs) in zip(segments, other.segments) {
             switch (mine, theirs) {

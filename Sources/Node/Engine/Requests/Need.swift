@@ -1,13 +1,13 @@
 import JSON
 
-/// What a request needs a grant for.
+/// A grant that a request requires.
 package struct Need: Sendable {
     package let verb: Grant.Verb
     package let kind: Grant.Kind
-    /// The thing that it is about. Nil where the answer shows what the caller may see, or the body says what it is about: then
-    /// the service checks each thing, and the caller needs some grant of that sort.
+    /// The resource's name. Nil if the response is filtered by the caller's grants or the body names the resource. The
+    /// caller then needs some grant of this verb and kind, and the service checks each resource.
     package let name: Name?
-    /// Where it is about many things: what their names have in common.
+    /// For a request about many resources: a pattern that matches their names.
     package let pattern: AddressPattern?
 
     private init(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?, all pattern: AddressPattern? = nil) {

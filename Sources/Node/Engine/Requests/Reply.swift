@@ -1,12 +1,11 @@
 import CRDT
 
-/// The head of an answer; its body lies in the effects' bytes.
+/// The status and headers of a response. Its body is in `Effects.bytes`.
 @dynamicMemberLookup package struct Reply: Sendable {
     /// HTTP status.
     package var status: UInt16
-    /// What the body is.
     package var content: Content
-    /// What the answer says about causal tokens.
+    /// The causal token headers.
     package var tokens = Tokens()
     private var box = Box.none
 
@@ -16,29 +15,28 @@ import CRDT
         indirect case some(Headers)
     }
 
-    /// What only some answers say.
+    /// Optional response headers.
     package struct Headers: Sendable {
         /// Milliseconds since the Unix epoch at which signals were read, for the header `Hypha-Tick`.
         package var tick: UInt64?
-        /// The list was cut to a bearable size: the stamp to give as `before` for what follows, for the header `Hypha-More`.
+        /// For a truncated list: the stamp to pass as `before` for the next page (`Hypha-More`).
         package var more: HybridTimestamp?
-        /// The stamp of the write to a document that the answer tells of, for the header `Hypha-Stamp`: the request's own, or
-        /// an earlier one that had done the same.
+        /// The stamp of the document write that the response reports (`Hypha-Stamp`). It is the request's own write, or
+        /// an earlier one with the same effect.
         package var stamp: HybridTimestamp?
-        /// The write that made what the answer shows, for the header `ETag`: conditions of later requests may name it.
+        /// The stamp of the returned version, for use in conditional requests (`ETag`).
         package var tag: HybridTimestamp?
-        /// What a write has reached that asked for more than this node, for the header `Hypha-Ack`.
+        /// The level that a write has reached, if it requested more than a local write (`Hypha-Ack`).
         package var ack: AckLevel?
-        /// When a request that came too soon may come again, for the header `Retry-After`.
+        /// The delay before the client may retry (`Retry-After`).
         package var retrySeconds: Int?
-        /// With a list: how much of the cluster this node sees, for the header `Hypha-Reachable`.
+        /// For a list: how much of the cluster this node can reach (`Hypha-Reachable`).
         package var reach: Reach?
     }
 
-    /// Nil if the answer has none of them.
+    /// Nil if no optional header was set.
     package var headers: Headers? { if case .some(let headers) = box { headers } else { nil } }
 
-    /// One of the headers.
     package subscript<Value>(dynamicMember header: WritableKeyPath<Headers, Value?>) -> Value? {
         get { headers?[keyPath: header] }
         set {
@@ -48,9 +46,9 @@ import CRDT
         }
     }
 
-    /// Three texts that lie one after the other in the effects' bytes; an empty one is not said.
+    /// Three consecutive header values in `Effects.bytes`. An empty value is not sent.
     package struct Tokens: Sendable {
-        /// All three.
+        /// The range of all three values.
         package private(set) var range = 0..<0
         private var clockBytes = 0
         private var behindBytes = 0
@@ -61,37 +59,35 @@ import CRDT
             (range, clockBytes, behindBytes) = (start..<start + clock + behind + lost, clock, behind)
         }
 
-        /// What the client has seen with this answer, for the header `Hypha-Clock`.
+        /// The state that the client has observed with this response (`Hypha-Clock`).
         package var clock: Range<Int> { range.lowerBound..<range.lowerBound + clockBytes }
-        /// What of the request's clock was not read here when the wait was over, for `Hypha-Clock-Behind`.
+        /// The part of the request's clock that was still missing at the timeout (`Hypha-Clock-Behind`).
         package var behind: Range<Int> { clock.upperBound..<clock.upperBound + behindBytes }
-        /// What of the request's clock only a dead log held, for `Hypha-Clock-Lost`.
+        /// The part of the request's clock that no present node has (`Hypha-Clock-Lost`).
         package var lost: Range<Int> { behind.upperBound..<range.upperBound }
 
-        /// The texts were copied to another place.
+        /// Updates the ranges after the values were copied to `start`.
         mutating func move(to start: Int) { range = start..<start + range.count }
     }
 
-    /// How many members a node sees alive, of those that should be here; itself is one of them.
+    /// The numbers of live and expected members, both including this node.
     package struct Reach: Sendable, CustomStringConvertible {
-        /// Members that are alive.
         package var alive: UInt16
-        /// These, and those that are suspect, or dead and may come back with what they have.
+        /// Members that are alive, suspect, or dead but able to return with their data.
         package var known: UInt16
-        /// `alive/known`, as the header has it.
+        /// The header value.
         package var description: String { "\(alive)/\(known)" }
     }
 
-    /// What a body is.
+    /// The content type of a body.
     package enum Content: Sendable {
         case json
         /// The Prometheus text format.
         case metrics
-        /// A page for people.
+        /// An HTML page.
         case page
     }
 
-    /// A reply with this status.
     package init(
         status: UInt16, tick: UInt64? = nil, content: Content = .json, more: HybridTimestamp? = nil,
         stamp: HybridTimestamp? = nil, tag: HybridTimestamp? = nil, retrySeconds: Int? = nil

@@ -1,30 +1,30 @@
 import CRDT
 import JSON
 
-/// Topics whose events show things of one kind, such as tasks or namespaces of context.
+/// Topics whose events report on resources of one kind, such as tasks or context namespaces.
 ///
-/// A reader needs the grant for the thing besides the grant for the topic, so a `not` grant also hides the events about the
-/// thing. Only nodes publish on these topics, unless the report `isOpen`.
+/// A reader needs grants for both the topic and the resource, so a `not` grant also hides the events about a resource.
+/// Only nodes publish on these topics, unless the report `isOpen`.
 package struct Report: Equatable, Sendable {
-    /// Where an event names the thing that it is about.
+    /// Where an event names its resource.
     package enum Subject: Equatable, Sendable {
-        /// Nowhere. A reader needs the grant for all things of the kind.
+        /// Nowhere. A reader needs the grant for all resources of the kind.
         case all
-        /// All events are about this one.
+        /// All events are about this resource.
         case fixed(String)
         /// In the rest of the topic, after the prefix; or in the next segment, unless the event has a field `subject`.
         case restOfTopic, nextSegment
         case correlationID
-        /// In the event's field `subject`. An event without it counts as one about all things.
+        /// In the event's field `subject`. An event without it is treated as being about all resources.
         case field
     }
 
     package let kind: Grant.Kind
     let topics: AddressPattern
-    /// The first byte of these topics, which tells most others from them.
+    /// The first byte of these topics, for rejecting most other topics quickly.
     let initial: UInt8?
     let subject: Subject
-    /// Clients may publish here too, if they may write all things of the kind.
+    /// Whether clients may also publish here, provided that they may write all resources of the kind.
     let isOpen: Bool
     private let prefixBytes: Int
 
@@ -38,7 +38,7 @@ package struct Report: Equatable, Sendable {
         (initial, prefixBytes) = (topic.utf8.first, topic.utf8.count)
     }
 
-    /// The name of the thing that all events on a topic are about, as canonical text; nil if the topic does not say.
+    /// The resource that all events on a topic are about, as canonical text; nil if the topic does not determine it.
     func name(on topic: RawSpan) -> [UInt8]? {
         switch subject {
         case .all, .correlationID, .field: nil
@@ -48,7 +48,7 @@ package struct Report: Equatable, Sendable {
         }
     }
 
-    /// Whether grants cover the thing that an event is about.
+    /// Whether the grants cover the event's resource.
     func isReadable(_ event: EventView, _ json: RawSpan, with grants: Grants) -> Bool {
         var name = name(on: json.extracting(event.address))
         if name == nil || subject == .nextSegment, grants.allows(.read, kind, all: .everything) { return true }
@@ -60,7 +60,7 @@ package struct Report: Equatable, Sendable {
         return name.map { grants.allows(.read, kind, $0.span.bytes) } ?? false
     }
 
-    /// The things that the events on the topics of a pattern can be about.
+    /// The resources that events on the topics of a pattern can refer to.
     func names(on pattern: AddressPattern) -> AddressPattern {
         let rest = Array(pattern.segments.dropFirst(topics.segments.count - 1))
         return switch subject {

@@ -5,14 +5,14 @@ package struct RequestTraits: Sendable {
         case read
         /// Adds to this node's log.
         case write
-        /// Concerns the node itself, whatever it has read.
+        /// Concerns the node itself, regardless of its replication progress.
         case status
         /// Opens an event stream, which reports its own position.
         case stream
     }
 
     package var kind: Kind
-    /// The response is a list, so `Hypha-Reachable` says how much of the cluster it can cover.
+    /// The response is a list, so `Hypha-Reachable` reports how much of the cluster it can cover.
     package var isList: Bool
     /// The response would be wrong while this node is catching up with its peers.
     package var needsState: Bool

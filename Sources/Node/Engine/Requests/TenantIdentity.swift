@@ -1,14 +1,14 @@
 /// One tenant, from its creation to its removal.
 ///
-/// A name can be used again after a removal, so nothing that protects a tenant depends on the name alone. Its keys, its
-/// directory and its links between nodes are all derived from `id`. Tokens are documents of the tenant's own core, so they end
-/// with it.
+/// A name can be reused after a removal, so a tenant's isolation never depends on the name alone. Its keys, its
+/// directory and its links between nodes are all derived from `id`. Tokens are documents in the tenant's own core, so
+/// they are removed with it.
 package struct TenantIdentity: Equatable, Sendable {
     package let name: String
     /// The name, a dot, and the number of this tenant among those of its name.
     package let id: String
-    /// Credentials that name the tenant but were issued before this time belong to an earlier tenant of the same name. In
-    /// milliseconds since the Unix epoch; 0 if there was no earlier one.
+    /// Credentials that name the tenant but were issued before this time belong to an earlier tenant of the same name.
+    /// In milliseconds since the Unix epoch; 0 if there was no earlier one.
     package let notBeforeMs: UInt64
 
     package init(name: String, id: String, notBeforeMs: UInt64) {

@@ -1,24 +1,22 @@
 import CRDT
 import Gossip
 
-/// Requests that wait until this node has read what their clients have seen elsewhere.
+/// Requests that wait until this node has caught up with their causal tokens.
 ///
-/// All wait equally long, so the oldest is the first whose time is up. Bounded in number and in bytes; beyond that a
-/// request is refused instead of waiting. While nothing is applied nothing is looked at, and when something is, only
-/// one mark for each log that is waited for, until one of them is passed.
+/// All have the same timeout, so they expire in arrival order. Their number and total size are limited; at a limit, a
+/// request is refused. When the log changes, only one mark per awaited log is checked. The waiters themselves are
+/// scanned only after a mark is reached.
 struct TokenWaits: Sendable {
-    /// The most requests that wait.
     static let maximumRequests = 4_096
-    /// The most bytes of their bodies and tokens.
+    /// The limit on the total size of their bodies and tokens.
     static let maximumBytes = 32 << 20
 
-    /// One request.
     struct Waiter: Sendable {
         let id: RequestID
         let traits: RequestTraits
         /// The size of its body, which the caller keeps meanwhile.
         let bodyBytes: Int
-        /// What is still missing, as far as that was looked at.
+        /// The entries that were missing at the last check.
         var token: CompactVector
         let since: Instant
         let deadline: Instant
@@ -26,27 +24,27 @@ struct TokenWaits: Sendable {
         var heldBytes: Int { bodyBytes + token.entries.count * MemoryLayout<CompactVector.Entry>.stride }
     }
 
-    /// By age.
+    /// Oldest first.
     private var waiting: [Waiter] = []
-    /// To be answered now, in order: what was waited for came, or time is up.
+    /// The waiters whose entries have arrived or that have timed out, in order.
     private var due: [Waiter] = []
     /// How many of `due` were taken.
     private var taken = 0
     private(set) var heldBytes = 0
-    /// For each log that somebody waits for first, the lowest number: unless one of these is read, nobody need be
-    /// looked at.
+    /// The lowest awaited entry of each log, considering only the first entry of each token. No waiter can be ready
+    /// until one of these arrives.
     private var marks: [CompactVector.Entry] = []
     /// The hash of the vector that `marks` were last compared with.
     private var checked: UInt64?
 
-    /// How many requests wait or are about to be answered.
+    /// The number of requests that are waiting or due.
     var count: Int { waiting.count + due.count - taken }
     var isEmpty: Bool { waiting.isEmpty && due.isEmpty }
 
-    /// When to look again at the latest.
+    /// The time of the next required check.
     func wake(_ now: Instant) -> Instant? { due.isEmpty ? waiting.first?.deadline : now }
 
-    /// Lets a request wait; false if there are too many.
+    /// Adds a waiter. Returns false if a limit is reached.
     mutating func add(_ waiter: Waiter) -> Bool {
         guard count < Self.maximumRequests, heldBytes + waiter.heldBytes <= Self.maximumBytes else { return false }
         heldBytes += waiter.heldBytes
@@ -65,16 +63,16 @@ struct TokenWaits: Sendable {
         }
     }
 
-    /// Takes out everybody, in order.
+    /// Removes all waiters and returns their ids in order.
     mutating func removeAll() -> [RequestID] {
         defer { self = TokenWaits() }
         return (due[taken...] + waiting).map(\.id)
     }
 
-    /// Whether the logs have moved since the last look.
+    /// Whether the logs have changed since the last call of `look`.
     func isNews(_ vectorHash: UInt64) -> Bool { checked != vectorHash }
 
-    /// Finds out who need not wait any longer now that so much was read.
+    /// Moves the waiters whose tokens `vector` covers to `due`.
     mutating func look(at vector: VersionVector, hash: UInt64) {
         checked = hash
         guard marks.contains(where: { $0.isRead(in: vector) }) else { return }
@@ -98,7 +96,7 @@ struct TokenWaits: Sendable {
         waiting = still
     }
 
-    /// Lets nobody wait beyond `now`; nil for nobody at all.
+    /// Marks the waiters whose deadline has passed as due, or all waiters if `now` is nil.
     mutating func expire(_ now: Instant?) {
         let late = now.map { now in waiting.firstIndex { $0.deadline > now } ?? waiting.count } ?? waiting.count
         guard late > 0 else { return }
@@ -106,7 +104,7 @@ struct TokenWaits: Sendable {
         waiting.removeFirst(late)
     }
 
-    /// The next one to answer.
+    /// Removes and returns the next due waiter.
     mutating func next() -> Waiter? {
         guard taken < due.count else { return nil }
         let waiter = due[taken]

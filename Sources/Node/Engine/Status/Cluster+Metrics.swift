@@ -1,7 +1,7 @@
 import CRDT
 import Gossip
 
-// Who is here, and who has read what: each part of the cluster writes its own.
+// Metrics of membership and replication. Each part of the cluster layer writes its own.
 
 extension Membership {
     package func writeMetrics(into out: inout MetricsWriter) {
@@ -44,7 +44,7 @@ extension Membership {
 }
 
 extension Cluster {
-    /// The links as the protocol sees them, and what came over them.
+    /// Metrics of peer links and their frames, at the protocol level.
     func writeLinkMetrics(into out: inout MetricsWriter) {
         out.gauge("peers_linked", "Other members with a link.", mesh.linkedPeers.count)
         out.gauge("neighbours", "Links over which entries of all nodes go; 0 in a full mesh.", neighbourCount)
@@ -57,7 +57,7 @@ extension Cluster {
         out.counter("links_incompatible_total", "Of them, for want of a common protocol.", mesh.incompatible)
     }
 
-    /// The keys, and what was refused for want of one.
+    /// Metrics of cluster keys and rejected datagrams.
     func writeKeyMetrics(into out: inout MetricsWriter) {
         out.gauge("keys", "Keys of the cluster in use; 0 if anybody may join.", keys.count)
         out.gauge("key_holders", "Linked members that have the newest key.", keys.first?.holders.count ?? 0)
@@ -69,7 +69,7 @@ extension Cluster {
         ] { out.sample(["reason": reason], count) }
     }
 
-    /// The stamp clock.
+    /// Metrics of the stamp clock.
     func writeClockMetrics(into out: inout MetricsWriter) {
         out.gauge(
             "clock_behind_peers_seconds", "How far the median of the peers' clocks is ahead.",

@@ -1,5 +1,5 @@
 extension Engine {
-    /// What was done since the start, for the metrics.
+    /// Metrics since the process started.
     package struct Counters: Sendable {
         package var accepted = 0
         package var announced = 0
@@ -10,29 +10,29 @@ extension Engine {
         var malformedEvents = 0
         var malformedPuts = 0
         var unreadableValues = 0
-        /// Requests that had to wait for their clock; of them, those whose time was up.
+        /// Requests that had to wait for their clock, and those of them that timed out.
         var clockWaits = 0
         var clockTimeouts = 0
-        /// Requests refused because too many waited.
+        /// Requests refused because too many were waiting.
         var clockRefused = 0
-        /// Requests answered although their clock names what only a dead log held.
+        /// Requests served although their clock names entries that were lost with a dead node's log.
         var clockLost = 0
-        /// Logs left out of clocks at their bound.
+        /// Logs omitted from clocks because of the size limit.
         var clockShortened = 0
-        /// Writes whose answer waited for other nodes; of them, those whose time was up.
+        /// Writes whose response waited for other nodes, and those of them that timed out.
         var ackWaits = 0
         var ackTimeouts = 0
-        /// Writes refused because their level could not be reached, or too many waited.
+        /// Writes refused because their level could not be reached, or too many were waiting.
         var ackRefused = 0
-        /// How long answers waited, whatever they waited for came or not.
+        /// The durations of waits, including those that timed out.
         var clockWait = Histogram(.seconds)
         var ackWait = Histogram(.seconds)
-        /// States of peers that hold the same logs: compared, and found to differ.
+        /// State comparisons with peers that hold the same logs, and those that found a difference.
         var comparisons = 0
         var mismatches = 0
         var malformedStates = 0
-        /// Clients that went on from a cursor; times that one was told of entries it has missed for good; events shown to
-        /// them again from the log; clients that read too slowly.
+        /// In order: clients that resumed from a cursor, gaps reported to them, events replayed from the log, and
+        /// clients that read too slowly.
         package var resumes = 0
         package var gaps = 0
         var replayed = 0
@@ -45,8 +45,8 @@ extension Engine {
         var collectedTombstones = 0
         /// Operations, tombstones and finished work dropped at the memory limit, although a member had not read them.
         var compactedEarly = 0
-        /// Copies of an id of which it turned out too late whether they are the event: no longer held, they could not act
-        /// any more, or already folded, what they did could not be taken back.
+        /// Copies of an event id that became canonical, or ceased to be, too late: the copy was no longer held and
+        /// could not be applied, or was already folded and could not be retracted.
         var unresolvedCopies = 0
     }
 }

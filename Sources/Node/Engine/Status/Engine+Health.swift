@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import JSON
 
-/// Why a node should get no traffic. `/health` answers 503 with it.
+/// The reason why a node should get no traffic. `/health` returns it with status 503.
 package enum HealthProblem: String, Sendable {
     case leaving
     case removed
@@ -38,7 +38,7 @@ package enum HealthProblem: String, Sendable {
         }
     }
 
-    /// Whether other nodes should take over what the node coordinates. A merge or a leave is over sooner than that.
+    /// Whether other nodes should take over this node's coordination. A merge or a leave ends too soon to justify that.
     fileprivate var impairs: Bool { ![.leaving, .catchingUp, .returning, .notReplicating].contains(self) }
 }
 
@@ -47,7 +47,7 @@ struct ReplicationLag: Sendable {
     /// The repair delays after which a node is far behind.
     private static let patience: UInt64 = 30
 
-    /// What a linked peer had read and this node had not.
+    /// A linked peer's version vector that was ahead of this node.
     private var inbound: (peer: ReplicaID, vector: VersionVector, since: Instant)?
     /// An entry of this node that no healthy linked peer had read.
     private var outbound: (entry: VersionVector.Entry, since: Instant)?
@@ -75,7 +75,7 @@ struct ReplicationLag: Sendable {
         func isLong(_ since: Instant?, times: UInt64) -> Bool {
             since.map { now.milliseconds(since: $0) >= profile.repairDelayMs * Self.patience * times } ?? false
         }
-        // A peer that is merely behind says so first.
+        // The outbound limit is longer, so that a lagging peer reports its own problem first.
         problem =
             isLong(inbound?.since, times: 1) ? .farBehind : isLong(outbound?.since, times: 2) ? .notReplicating : nil
     }
@@ -85,14 +85,14 @@ struct ReplicationLag: Sendable {
 struct DiskWatch: Sendable {
     private static let limitSeconds = 10
 
-    /// When the present write began, and for how many checks it has lasted. Counting checks ignores the time in which the
-    /// process did not run.
+    /// When the current write began, and for how many checks it has lasted. Counting checks excludes the time in which
+    /// the process did not run.
     private var write: (since: Instant, checks: Int)?
     private var nextCheck = Instant(microseconds: 0)
 
     var isStuck: Bool { write?.checks ?? 0 >= Self.limitSeconds }
 
-    /// `since` is when the present write began; nil if the disk is idle or full.
+    /// `since` is when the current write began; nil if the disk is idle or full.
     mutating func check(writingSince since: Instant?, now: Instant) {
         if since != write?.since { write = since.map { ($0, 0) } }
         guard now >= nextCheck else { return }
@@ -114,7 +114,7 @@ extension Engine {
     /// Has a field for each node that an operator has removed, with the node's name as its value.
     private static let removals = DocumentKind.roster.name("removed")
 
-    /// What is wrong with this node; nil if it is healthy. A node that is merely alone in a partition is healthy.
+    /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
     package var problem: HealthProblem? {
         if isLeaving { return .leaving }
         if isRemoved { return .removed }
@@ -142,7 +142,7 @@ extension Engine {
                 + "ask another node")
     }
 
-    /// Takes a node off the roster of all nodes, by an entry.
+    /// Writes an entry that removes a node from the roster at all nodes.
     mutating func removeFromRoster(_ member: Member, _ reaction: inout Reaction) throws(NodeError) {
         try checkWritable()
         let name = DocumentMap.Change.set(
@@ -169,14 +169,14 @@ extension Engine {
         cluster.removed = Set(documents.fields(of: Self.removals, prefix: "").compactMap { ReplicaID(text: $0.name) })
     }
 
-    /// Tells the cluster when this node has become a voter, or its health has changed.
+    /// Notifies the cluster when this node has become a voter, or its health has changed.
     mutating func declareStanding(_ reaction: inout Reaction) {
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasRoom == true ? journal?.flight?.since : nil, now: reaction.now)
         let (me, problem) = (cluster.membership.me, problem)
         let isPending = me.isPending && !cluster.isAdmitted(mayFound: reaction.now >= settledAt)
-        // A clock that is ahead would end leases and deadlines early. A node that recovers first reads what others have
-        // decided in its place.
+        // A clock that is ahead would end leases and deadlines early. A recovering node stays impaired until it has
+        // read the decisions that others made in its place.
         let isImpaired =
             problem?.impairs ?? false || cluster.clock.isFarAhead == true
             || me.isImpaired && cluster.replication.isBehindPeer

@@ -1,7 +1,6 @@
 import CRDT
 import Gossip
 
-/// What the engine measures.
 extension Engine {
     package func measure(now: Instant, into out: inout MetricsWriter) {
         out.family("build_info", .gauge, "Always 1; the label says what runs.")
@@ -12,12 +11,12 @@ extension Engine {
         writeWaits(into: &out)
         sessions.writeMetrics(counters, into: &out)
         presence.writeMetrics(into: &out)
-        // What they see.
+        // State.
         writeEvents(into: &out)
         writeSignals(into: &out)
         writeDocuments(into: &out)
         writeState(into: &out)
-        // What is behind it.
+        // Replication and membership.
         cluster.log.writeMetrics(into: &out)
         cluster.replication.writeMetrics(into: &out)
         cluster.membership.writeMetrics(into: &out)

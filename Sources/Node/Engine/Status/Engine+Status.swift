@@ -2,15 +2,15 @@ import CRDT
 import Gossip
 import JSON
 
-/// What a node says about itself and its cluster.
+/// The node's view of its own membership and its cluster.
 extension Engine {
-    /// Whether this node is in touch with the cluster that it is to join; true for one that begins a cluster.
+    /// Whether this node has reached the cluster that it is configured to join; true for a node that founds one.
     var hasJoined: Bool { !settings.joins || cluster.membership.hasJoined }
 
-    /// Whether this node is to join a cluster, and has never met a member of it.
+    /// Whether this node is configured to join a cluster, and has never met a member of it.
     var isStranger: Bool { cluster.membership.me.isPending && !hasJoined }
 
-    /// The number of nodes that majorities assume at least. A node that has never met its cluster is no majority of it.
+    /// The minimum cluster size for majorities. A node that has never met its cluster is not a majority by itself.
     var leastClusterSize: Int { max(settings.clusterSize, isStranger ? 2 : 1) }
 
     /// The other members with this name or id; several may have one name.
@@ -24,7 +24,7 @@ extension Engine {
         return (cluster.membership.members + absent).sorted { $0.replica < $1.replica }
     }
 
-    /// Takes a dead member off the roster, by its name or id: it will not come back.
+    /// Permanently removes a dead member from the roster, by its name or id.
     package mutating func remove(member name: String, _ reaction: inout Reaction) throws(NodeError) {
         let named = others(named: name)
         guard name != settings.name || !named.isEmpty else {

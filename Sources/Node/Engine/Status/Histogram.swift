@@ -1,15 +1,15 @@
 import Gossip
 
-/// How often which amount was seen, in fixed buckets that double: what `/metrics` shows as a histogram.
+/// A histogram for `/metrics`, with fixed buckets that double in size.
 ///
-/// To add a value is a count of leading zeros and three additions, without memory of its own, so that hot paths can. The
-/// price is that a percentile is only known to within a factor of two.
+/// Adding a value takes a count of leading zeros and three additions, and does not allocate, so hot paths can afford
+/// it. In exchange, a percentile is accurate only to a factor of two.
 package struct Histogram: Equatable, Sendable {
-    /// What is counted, and with it where the buckets lie.
+    /// The unit of the values, which determines the bucket limits.
     package enum Unit: Sendable {
-        /// Times, given in microseconds and shown in seconds: up to 16 µs, then to 8.4 s.
+        /// Durations, given in microseconds and shown in seconds. Bucket limits range from 16 µs to 8.4 s.
         case seconds
-        /// Sizes: up to 64 bytes, then to 32 MiB.
+        /// Sizes. Bucket limits range from 64 bytes to 32 MiB.
         case bytes
 
         /// The first bucket ends at two to this power.
@@ -21,21 +21,18 @@ package struct Histogram: Equatable, Sendable {
         }
     }
 
-    /// How many buckets there are; the last one has no end.
+    /// The last bucket has no upper limit.
     static let bucketCount = 21
 
-    /// What is counted.
     package let unit: Unit
-    /// How many values were added.
     package private(set) var count: UInt64 = 0
-    /// Their sum, in microseconds or bytes.
+    /// In microseconds or bytes.
     package private(set) var sum: UInt64 = 0
     private var buckets = InlineArray<21, UInt64>(repeating: 0)
 
-    /// Nothing seen yet.
     package init(_ unit: Unit) { self.unit = unit }
 
-    /// Adds a value, in microseconds or bytes, as often as it was seen.
+    /// Adds a value, in microseconds or bytes, `times` times.
     package mutating func observe(_ value: UInt64, times: UInt64 = 1) {
         // Bucket i ends at 2^(firstBit + i), which it includes.
         let bits = UInt64.bitWidth - (value &- 1).leadingZeroBitCount
@@ -45,19 +42,18 @@ package struct Histogram: Equatable, Sendable {
         sum &+= value &* times
     }
 
-    /// Adds what was seen elsewhere, of the same unit.
+    /// Merges another histogram with the same unit.
     package mutating func add(_ other: Histogram) {
         for bucket in 0..<Self.bucketCount { buckets[bucket] &+= other.buckets[bucket] }
         count &+= other.count
         sum &+= other.sum
     }
 
-    /// Adds the time from one moment to another; nothing for a moment that has not come.
+    /// Adds the time from `start` to `end`, or zero if `end` is earlier.
     package mutating func observe(from start: Instant, to end: Instant) {
         observe(end > start ? end.microseconds - start.microseconds : 0)
     }
 
-    /// How many values fell into a bucket.
     package func count(inBucket bucket: Int) -> UInt64 { buckets[bucket] }
 
     /// The largest value that falls into a bucket, in microseconds or bytes; nil for the last one.
@@ -65,7 +61,6 @@ package struct Histogram: Equatable, Sendable {
         bucket < Self.bucketCount - 1 ? 1 << UInt64(bucket + unit.firstBit) : nil
     }
 
-    /// By what was counted.
     package static func == (a: Self, b: Self) -> Bool {
         a.unit == b.unit && a.count == b.count && a.sum == b.sum
             && (0..<bucketCount).allSatisfy { a.buckets[$0] == b.buckets[$0] }

@@ -3,11 +3,11 @@ import JSON
 
 /// Writes `/metrics` in the Prometheus text format, version 0.0.4.
 ///
-/// Each noun writes its own families with it, in a file of its own. Names come without the prefix `hypha_`; counters end
-/// with `_total`; times are in seconds, sizes in bytes. What is written here stands in `docs/reference/metrics.md` too, and a test
-/// compares the two.
+/// Each component writes its own metric families. Names are given without the prefix `hypha_`, and counters end with
+/// `_total`. Times are in seconds and sizes in bytes. Every metric is also listed in `docs/reference/metrics.md`, and a
+/// test compares the two.
 package struct MetricsWriter: Sendable {
-    /// What a family is, as Prometheus calls it.
+    /// The Prometheus type of a metric family.
     package enum Kind: Sendable {
         /// A sum since the start.
         case counter
@@ -17,17 +17,15 @@ package struct MetricsWriter: Sendable {
         case histogram
     }
 
-    /// Names of labels and their values, in the order in which they are shown. A family has the same names in every
-    /// sample. What stands in a value is bounded by the cluster (a route, a state, a peer), never by what clients send.
+    /// Label names and values, in output order. A family has the same names in every sample. Values must come from a
+    /// limited set (routes, states, peers) and never from client input.
     package typealias Labels = KeyValuePairs<StaticString, String>
 
-    /// The text.
     package private(set) var bytes: [UInt8] = []
     /// The family being written.
     private var name = ""
     private var written: Set<String> = []
 
-    /// Nothing written yet.
     package init() { bytes.reserveCapacity(32 << 10) }
 
     // MARK: - Families without labels
@@ -69,7 +67,7 @@ package struct MetricsWriter: Sendable {
 
     // MARK: - Families with labels
 
-    /// Begins a family; its samples follow. One without samples is still named, so that it is known to exist.
+    /// Begins a family, whose samples follow. A family without samples is still listed, so that it can be discovered.
     package mutating func family(_ name: String, _ kind: Kind, _ help: String) {
         assert(written.insert(name).inserted, "hypha_\(name) is written twice")
         assert(name.hasSuffix("_total") == (kind == .counter), "hypha_\(name): counters end with _total, others do not")
@@ -87,14 +85,14 @@ package struct MetricsWriter: Sendable {
         }
     }
 
-    /// One sample of the family that was begun last.
+    /// Writes a sample of the current family.
     package mutating func sample(_ labels: Labels, _ value: Int) {
         begin("", labels)
         bytes.append(json: value)
         bytes.append(UInt8(ascii: "\n"))
     }
 
-    /// One distribution of the family that was begun last.
+    /// Writes a histogram of the current family.
     package mutating func sample(_ labels: Labels, _ value: Histogram) {
         var seen: UInt64 = 0
         for bucket in 0..<Histogram.bucketCount {
@@ -113,7 +111,8 @@ package struct MetricsWriter: Sendable {
 
     // MARK: - Text
 
-    /// A sample up to its value. `limit` is the end of a bucket: nil for no bucket, an inner nil for the last one.
+    /// Writes a sample's name and labels. `limit` is a bucket's upper limit: nil if the sample is not a bucket, and an
+    /// inner nil for the last bucket.
     private mutating func begin(
         _ suffix: StaticString, _ labels: Labels, limit: UInt64?? = nil, of unit: Histogram.Unit = .bytes
     ) {

@@ -11,7 +11,7 @@ package struct EngineHealth: JSONView {
     let events: Int, signals: Int, sessions: Int, remoteSessions: Int
     let quarantined: [String]
 
-    /// `problem` is one that only the server knows of.
+    /// `problem` is a problem that only the server can detect.
     package init(_ engine: borrowing Engine, now: Instant, problem: HealthProblem?) {
         (self.problem, settings, cluster) = (engine.problem ?? problem, engine.settings, engine.cluster)
         (nowMs, uptimeSeconds) = (cluster.nowMs(now), Int(now.milliseconds(since: engine.startedAt) / 1_000))

@@ -1,22 +1,23 @@
-/// How many nodes must have a write before it is acknowledged: `docs/operations/durability.md`.
+/// How many nodes must have a write before it is acknowledged. See `docs/operations/durability.md`.
 package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
     /// This node: on its disk, if it has one.
     case local
-    /// So many durable nodes, this one included: each has synced the entry and all it depends on.
+    /// This many durable nodes, including this one, have synced the entry and all its dependencies.
     case disks(Int)
-    /// More than half of the larger of `--cluster-size` and the members that are neither left nor retired, as `disks`.
+    /// Like `disks`, for more than half of the cluster. Its size is the larger of `--cluster-size` and the number of
+    /// members that have neither left nor retired.
     case majority
-    /// So many nodes, this one included, hold the entry, durable or not.
+    /// This many nodes, including this one, hold the entry, whether or not they are durable.
     case memory(Int)
 
-    /// The most nodes that a level may ask for.
+    /// The most nodes that a level may require.
     package static let maximum = 1_024
 
-    /// What `init` reads, for people.
+    /// The accepted syntax, for error messages.
     package static let expected =
         "local, majority, a number of nodes with --data, or mem: and a number of nodes, at most \(maximum)"
 
-    /// Reads `local`, a number from 1 on, `majority` or `mem:` and a number.
+    /// Parses `local`, a positive number, `majority`, or `mem:` followed by a number.
     package init?(_ text: String) {
         func number(_ digits: Substring) -> Int? {
             guard digits.utf8.allSatisfy({ (48...57).contains($0) }) else { return nil }
@@ -36,7 +37,7 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
         }
     }
 
-    /// As a client writes it.
+    /// The text form that `init` parses.
     package var description: String {
         switch self {
         case .local: "local"

@@ -1,7 +1,7 @@
-/// The checksum of everything on the disk: CRC-32C (Castagnoli; RFC 3720, appendix B.4), eight bytes at a step
+/// The checksum of all data on the disk: CRC-32C (Castagnoli; RFC 3720, appendix B.4), computed eight bytes at a time
 /// ("slicing-by-8", Kounavis and Berry, ISCC 2005).
 enum CRC32C {
-    /// Table k holds what a byte does that k more bytes follow.
+    /// Table k holds the contribution of a byte that is followed by k more bytes.
     private static let tables: [UInt32] = {
         var tables = [UInt32](repeating: 0, count: 8 * 256)
         for byte in 0..<256 {
@@ -18,7 +18,7 @@ enum CRC32C {
         return tables
     }()
 
-    /// The checksum of `bytes`, going on from that of what came before them.
+    /// The checksum of `bytes`. Pass the checksum of the preceding bytes as `before` to continue it.
     static func sum(_ bytes: RawSpan, after before: UInt32 = 0) -> UInt32 {
         tables.withUnsafeBufferPointer { tables in
             bytes.withUnsafeBytes { bytes in

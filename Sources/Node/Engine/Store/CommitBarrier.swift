@@ -1,21 +1,21 @@
-/// Effects that must not leave before the disk has what they follow from. `docs/internals/store.md` explains the rule.
+/// Holds back effects until the writes that caused them are on the disk. `docs/internals/store.md` explains the rule.
 ///
-/// Effects are held in the order in which they came, in two batches: those that go with the commit under way, and those
-/// that wait for the next. What says nothing about the state passes at once.
+/// Effects are held in order, in two batches: one for the commit in flight and one for the next commit. Effects that
+/// reveal no state pass immediately.
 struct CommitBarrier: Sendable {
-    /// Held until the commit under way is done.
+    /// Held until the commit in flight completes.
     private(set) var inFlight = Effects()
-    /// Held until the commit after it is.
+    /// Held until the next commit completes.
     var waiting = Effects()
 
     private var requests = (inFlight: HeldRequests(), waiting: HeldRequests())
 
-    /// The requests with a reply in a batch. Filled only when it is asked, because refusals are rare.
+    /// The requests that have a reply in a batch. Filled lazily, because refusals are rare.
     private struct HeldRequests: Sendable {
         private var ids: Set<RequestID> = []
         private var seen = 0
 
-        /// Between calls, `effects` may only grow at their end.
+        /// Between calls, `effects` may only be appended to.
         mutating func contains(_ id: RequestID, in effects: ArraySlice<Effect>) -> Bool {
             for case .reply(let held, _, _) in effects[seen...] { ids.insert(held) }
             seen = effects.count
@@ -23,32 +23,32 @@ struct CommitBarrier: Sendable {
         }
     }
 
-    /// Effects held.
     var count: Int { inFlight.list.count + waiting.list.count }
-    /// Bytes that they point to.
+    /// The bytes that the held effects refer to.
     var byteCount: Int { inFlight.bytes.count + waiting.bytes.count }
 
-    /// What waits goes with the commit that was just given to the disk.
+    /// Assigns the waiting effects to the commit that was just submitted.
     mutating func launch() {
         precondition(inFlight.list.isEmpty, "one commit at a time is under way")
         swap(&inFlight, &waiting)
         requests = (requests.waiting, HeldRequests())
     }
 
-    /// The commit under way is done.
+    /// Releases the effects of the commit that has just completed.
     mutating func release(_ reaction: inout Reaction) {
         Self.move(&inFlight, &reaction)
         requests.inFlight = HeldRequests()
     }
 
-    /// Nothing is under way, and nothing was noted: what waits waited for what is done.
+    /// Releases both batches. Call it only when no record is unsynced.
     mutating func releaseAll(_ reaction: inout Reaction) {
         Self.move(&inFlight, &reaction)
         Self.move(&waiting, &reaction)
         requests = (HeldRequests(), HeldRequests())
     }
 
-    /// Lets pass what waits from `start` on and need not.
+    /// Releases the waiting effects from index `start` on that `mayPass` accepts, without reordering a request's
+    /// replies.
     mutating func pass(from start: Int, _ mayPass: (Effect) -> Bool, _ reaction: inout Reaction) {
         var kept = start
         for at in start..<waiting.list.count {
@@ -64,15 +64,15 @@ struct CommitBarrier: Sendable {
         if waiting.list.isEmpty { waiting.removeAll() }
     }
 
-    /// Pipelined requests of one connection share an id, and their client tells the replies apart by their order alone.
+    /// Pipelined requests of one connection share an id, so their client can match replies only by order.
     private mutating func wouldOvertake(_ effect: Effect, waitingBefore end: Int) -> Bool {
         guard case .reply(let id, _, _) = effect else { return false }
         return requests.inFlight.contains(id, in: inFlight.list[...])
             || requests.waiting.contains(id, in: waiting.list[..<end])
     }
 
-    /// A session's channel has gone on without it: what is held for it alone comes no more. `waiting` is what waits while
-    /// an input is taken.
+    /// Drops the held effects for a session that has fallen behind its channel. `waiting` is the waiting batch, which
+    /// is lent out while an input is processed.
     mutating func cutOff(_ session: SessionID, _ waiting: inout Effects) {
         func isForIt(_ effect: Effect) -> Bool {
             switch effect {
@@ -97,7 +97,7 @@ struct CommitBarrier: Sendable {
 }
 
 extension Reaction {
-    /// Appends an effect whose bytes lie in another buffer.
+    /// Appends an effect whose bytes are in another buffer.
     mutating func append(_ effect: Effect, _ bytes: [UInt8]) {
         func moved(_ range: Range<Int>) -> Range<Int> {
             let start = self.bytes.count
@@ -123,12 +123,11 @@ extension Reaction {
 }
 
 extension Effect {
-    /// Whether it says nothing about what was written or read. Datagrams carry who is alive and a hash of the logs.
+    /// Whether the effect reveals no unsynced state. Datagrams carry only liveness and a hash of the logs.
     var passesBarrier: Bool {
         switch self {
         case .datagram, .dial, .seek, .wake, .log, .disk: true
-        // A request that could not be understood or not be served: nothing was looked at. A 504 waits, because it names
-        // what was written.
+        // A malformed or refused request has read no state. A 504 must wait, because it names the write.
         case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)
         case .stream, .send, .message, .notify, .close, .tune, .broadcast, .closeChannel, .write, .hangUp, .keys,
             .tenants, .removed, .leaving, .left:

@@ -1,9 +1,8 @@
-/// One file of a data directory, by what it holds and its number.
+/// A file in a data directory, identified by its kind and number.
 ///
 /// - A **segment** is a piece of the write-ahead log: every start, and every snapshot, begins a new one.
-/// - A **snapshot** holds the state that the segments before its number have led to.
+/// - A **snapshot** holds the state that results from all segments with lower numbers.
 package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible {
-    /// What a file holds.
     package enum Kind: UInt8, Comparable, Sendable, CaseIterable {
         /// Records in the order in which they were written.
         case segment
@@ -16,9 +15,8 @@ package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible
         package var prefix: String { self == .segment ? "log-" : "state-" }
     }
 
-    /// What it holds.
     package let kind: Kind
-    /// Numbers rise; a snapshot has the number of the first segment that is not in it.
+    /// Numbers increase. A snapshot has the number of the first segment that it does not include.
     package let number: UInt64
 
     /// A segment of the write-ahead log.
@@ -31,7 +29,7 @@ package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible
         self.number = number
     }
 
-    /// The file of this name; nil for a name that no file of a data directory has.
+    /// Parses a file name; nil if it is not the name of a segment or snapshot.
     package init?(name: String) {
         guard let kind = Kind.allCases.first(where: { name.hasPrefix($0.prefix) }) else { return nil }
         let digits = name.dropFirst(kind.prefix.count)
@@ -41,13 +39,12 @@ package struct DataFile: Hashable, Comparable, Sendable, CustomStringConvertible
         self.init(kind: kind, number: number)
     }
 
-    /// Its name: `log-` or `state-` and the number as sixteen hexadecimal digits.
+    /// `log-` or `state-`, followed by the number as sixteen hexadecimal digits.
     package var name: String {
         let digits = String(number, radix: 16)
         return kind.prefix + String(repeating: "0", count: 16 - digits.utf8.count) + digits
     }
 
-    /// Its name.
     package var description: String { name }
 
     /// By kind, then by number.

@@ -1,21 +1,19 @@
 import CRDT
 import Gossip
 
-/// What a data directory holds, for people: every record of every file is read and checked, nothing is changed.
+/// A report on a data directory, for operators. Building it verifies every record of every file and changes nothing.
 package struct DataReport: Sendable {
-    /// What one file holds.
     package struct File: Sendable {
-        /// Which one.
         package let file: DataFile
-        /// Its length in bytes.
+        /// In bytes.
         package let size: UInt64
-        /// Records that are whole.
+        /// The number of intact records.
         package var records = 0
-        /// Entries of logs among them.
+        /// How many of the records are log entries.
         package var entries = 0
-        /// What is wrong with it, and where; nil for nothing.
+        /// The damage and its location; nil if there is none.
         package var problem: String?
-        /// What is worth knowing, but not wrong: a torn tail that was never acknowledged, for example.
+        /// A harmless finding, such as a torn tail that was never acknowledged.
         package var note: String?
     }
 
@@ -23,25 +21,23 @@ package struct DataReport: Sendable {
     package var files: [File] = []
     /// The log that the node writes; nil in an empty directory.
     package var replica: ReplicaID?
-    /// How often it was started.
+    /// How many times the node has started.
     package var epoch: UInt64 = 0
     /// The cluster's name.
     package var cluster = ""
-    /// How far each log is there.
+    /// The last sequence number of each log.
     package var logs: [(replica: ReplicaID, head: UInt64)] = []
-    /// SEMP events held.
+    /// The number of stored SEMP events.
     package var events = 0
-    /// Documents that exist.
     package var documents = 0
-    /// Signals known.
     package var signals = 0
-    /// In one sentence each, what a node started on this would find damaged or missing; empty if all is whole.
+    /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
     package var damage: [String] = []
-    /// The reports on the directories of tenants, by the directory's name. `of` reads one directory and leaves this empty.
+    /// The reports on the directories of tenants, by the directory's name. `of` reads one directory and leaves this
+    /// empty.
     package var tenants: [(realm: String, report: DataReport)] = []
 
-    /// Reads a directory that nobody else is changing, or a copy of one.
-    /// Without keys, sealed messages are only counted.
+    /// Reads a directory, which must not change meanwhile. Without keys, sealed messages are only counted.
     package static func of(
         _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets? = nil
     ) throws(StoreError) -> DataReport {

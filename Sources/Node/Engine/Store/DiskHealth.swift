@@ -1,25 +1,23 @@
-/// What the shell measures about a durable node's disk, since the start.
+/// The server's measurements of a durable node's disk, since the process started.
 package struct DiskHealth: Sendable {
-    /// How long it took to sync what was written: `fdatasync`, and `fsync` of the directory.
+    /// The duration of each sync: `fdatasync`, and `fsync` of the directory.
     package var syncs = Histogram(.seconds)
     /// Bytes written to segments and snapshots.
     package var bytesWritten = 0
-    /// Snapshots finished.
+    /// Completed snapshots.
     package var snapshots = 0
-    /// Snapshots given up, for want of room or because the disk refused.
+    /// Snapshots abandoned because the disk was full or a write failed.
     package var snapshotsLost = 0
-    /// Commits that found no room.
+    /// Commits that failed because the disk was full.
     package var refusals = 0
-    /// Files that could not be removed; they are asked for again after the next start.
+    /// Files that could not be removed. Removal is retried after the next start.
     package var unremoved = 0
-    /// Bytes reserved ahead of the end of the newest segment.
+    /// Bytes preallocated after the end of the newest segment.
     package var reservedBytes = 0
-    /// Jobs that are not done yet.
     package var waitingJobs = 0
-    /// How long the job that is being done takes already, in microseconds; 0 for none.
+    /// How long the current job has been running; 0 if there is none.
     package var busyMicroseconds: UInt64 = 0
 
-    /// Nothing done yet.
     package init() {}
 
     package func writeMetrics(into out: inout MetricsWriter) {

@@ -1,81 +1,76 @@
-/// What a durable node wants done to its data directory. Jobs are carried out one after the other, in order.
+/// An operation on a durable node's data directory. Jobs run one at a time, in order.
 package enum DiskJob: Sendable {
-    /// Append these bytes to the newest segment and sync them. Answered by `committed`, or by `full`: then nothing of
-    /// them may be left in the file.
+    /// Append these bytes to the newest segment and sync them. The result is `committed` or `full`. After `full`, none
+    /// of the bytes may remain in the file.
     case commit([UInt8])
-    /// Make the segment of this number with these bytes, sync it and its directory; later commits go there. Answered by
-    /// `committed`, or by `full`: then there is no such file.
+    /// Create the segment with this number and these bytes, and sync it and its directory. Later commits go there. The
+    /// result is `committed` or `full`. After `full`, the file must not exist.
     case segment(UInt64, [UInt8])
-    /// Ask whether there is room again; answered by `room`.
+    /// Check for free space. The result is `room`.
     case findRoom
-    /// Append these bytes to the snapshot of this number, which is under way beside the finished ones. No answer.
+    /// Append these bytes to the unfinished snapshot with this number. Has no result.
     case snapshot(UInt64, [UInt8])
-    /// Sync the snapshot that is under way and put it beside the finished ones under its name, whole or not at all.
-    /// Answered by `snapshotSaved`, or by `snapshotLost`: if anything of it could not be written, nothing of it is left.
+    /// Sync the unfinished snapshot and atomically give it its final name. The result is `snapshotSaved`, or
+    /// `snapshotLost` if any write failed, in which case the snapshot is discarded.
     case finishSnapshot(UInt64)
-    /// Forget the snapshot that is under way. No answer.
+    /// Discard the unfinished snapshot. Has no result.
     case dropSnapshot(UInt64)
-    /// Remove these files. No answer: what is still there will be asked for again after the next start.
+    /// Remove these files. Has no result: removal of any remaining files is retried after the next start.
     case remove([DataFile])
 }
 
-/// What became of a `DiskJob`.
 package enum DiskResult: Sendable {
-    /// The oldest unanswered `commit` or `segment` is on the disk. `hasRoom` is false once the disk is so full that the
-    /// next commits still fit, and those after them may not.
+    /// The oldest pending `commit` or `segment` is on the disk. `hasRoom` is false once the disk is nearly full: the
+    /// next commits still fit, but later ones may not.
     case committed(hasRoom: Bool)
-    /// The oldest unanswered `commit` or `segment` found no room; it will be asked for again.
+    /// The oldest pending `commit` or `segment` did not fit. It will be retried.
     case full
-    /// Whether there is room for more.
+    /// Whether the disk has free space.
     case room(Bool)
-    /// The snapshot of this number is on the disk, whole.
+    /// The snapshot with this number is completely on the disk.
     case snapshotSaved(UInt64)
-    /// The snapshot of this number could not be written, for this reason; the finished ones are as they were.
+    /// The snapshot with this number could not be written, for the given reason. Earlier snapshots are unaffected.
     case snapshotLost(UInt64, String)
-    /// The disk failed, in these words: what it holds is not known any more, so nothing that depends on it may leave.
-    /// The shell ends the process with this reason.
+    /// The disk failed with this message. Its contents are now unknown, so no effect that depends on them may be
+    /// released. The server ends the process with this reason.
     case failed(String)
 }
 
-/// A data directory, as it is read at the start: before the node runs, and by nobody else.
+/// Exclusive access to a data directory during startup, before the node runs.
 package protocol DataDirectory {
     /// Its finished files, in order.
     mutating func files() throws(StoreError) -> [DataFile]
-    /// How long a file is, in bytes.
+    /// In bytes.
     mutating func size(of file: DataFile) throws(StoreError) -> UInt64
-    /// At most `count` bytes of a file from an offset on; fewer only at its end.
+    /// Reads `count` bytes at an offset. Returns fewer only at the end of the file.
     mutating func read(_ file: DataFile, from offset: UInt64, count: Int) throws(StoreError) -> [UInt8]
-    /// Keeps a damaged file's bytes aside, for people, and leaves the file where it is. Done twice it is done once.
+    /// Keeps a copy of a damaged file for inspection, and leaves the original in place. Idempotent.
     mutating func quarantine(_ file: DataFile) throws(StoreError)
 }
 
-/// Why a data directory cannot be used: what is wrong and what to do about it.
+/// The reason why a data directory cannot be used.
 package struct StoreError: Error, Equatable, Sendable, CustomStringConvertible {
-    /// The kinds of reasons, for whoever has to tell them apart.
     package enum Cause: Equatable, Sendable {
-        /// The system refused to list or read something.
+        /// The operating system failed to list or read a file.
         case unreadable
         /// A file was written by a newer version of Hypha.
         case newerFormat
         /// A file was written by Hypha 0.1.0.
         case olderFormat
-        /// The data belong to a cluster of another name.
+        /// The data belongs to a cluster with another name.
         case otherCluster
-        /// Something is missing or damaged, and no peer is known that could have it.
+        /// Data is missing or damaged, and no known peer could have it.
         case damaged
     }
 
-    /// The kind.
     package let cause: Cause
-    /// What is wrong, and what to do.
+    /// The problem and its remedy.
     package let message: String
 
-    /// A reason from its parts.
     package init(_ cause: Cause, _ message: String) {
         self.cause = cause
         self.message = message
     }
 
-    /// What is wrong, and what to do.
     package var description: String { message }
 }

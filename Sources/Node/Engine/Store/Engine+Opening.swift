@@ -2,27 +2,26 @@ import CRDT
 import Gossip
 
 extension Engine {
-    /// How a data directory is opened.
+    /// Options for opening a data directory.
     package struct Opening: Sendable {
         /// The id of this start's log. It is also the node's id if the directory is new, restored or damaged.
         package var freshReplica: ReplicaID
         /// The directory is a restored or copied one: it belongs to a new node.
         package var renewsReplica = false
-        /// Go on although something is damaged that no known peer could have.
+        /// Continue even if data is damaged and no known peer could have it.
         package var acceptsLoss = false
-        /// What to type to go on like that, for the error that says so.
+        /// The command that sets `acceptsLoss`, for error messages.
         package var commandToAcceptLoss = "hypha serve --data DIR --accept-loss"
 
-        /// Opens under this id, if the directory has none yet.
         package init(freshReplica: ReplicaID) { self.freshReplica = freshReplica }
     }
 
-    /// A durable node from what its data directory holds; an empty one makes a new node. `settings.replica` and `epoch`
-    /// come from the directory. `progress` is told now and then how many bytes of how many were read; `now` is asked again
-    /// when all is read.
+    /// Recovers a durable node from its data directory, or creates a new node if that is empty. `settings.replica` and
+    /// `epoch` come from the directory. `progress` periodically receives the bytes read and the total. `now` is
+    /// evaluated again after reading.
     ///
-    /// Nothing leaves the node, not even a datagram, before the first segment of this start is on the disk: its first
-    /// `tick` asks for that.
+    /// The node sends nothing, not even a datagram, until the first segment of this start is on the disk. The first
+    /// `tick` requests that write.
     package static func open(
         _ settings: NodeSettings, _ declarations: Declarations, _ directory: inout some DataDirectory,
         _ opening: Opening, wallMilliseconds: UInt64,
@@ -35,9 +34,9 @@ extension Engine {
         return recovery.takeEngine()
     }
 
-    // MARK: - What recovery does to a node
+    // MARK: - Recovery
 
-    /// A durable node before anything was read.
+    /// An empty durable node, for recovery to fill.
     package init(durable settings: NodeSettings, _ declarations: Declarations, wallMs: UInt64, now: Instant, dice: Dice)
     {
         var settings = settings
@@ -45,7 +44,7 @@ extension Engine {
         self.init(settings, declarations, wallMilliseconds: wallMs, now: now, dice: dice)
     }
 
-    /// Takes part from here on as this node, with a new log.
+    /// Ends recovery: the engine assumes this node id and starts a new log.
     mutating func begin(
         _ journal: Journal, node: ReplicaID, epoch: UInt64, remembered: [Member], now: Instant
     ) {

@@ -1,19 +1,19 @@
 import CRDT
 import Gossip
 
-/// Entries from the disk that cannot be applied, because earlier ones are lost, or history that a merge had not yet
-/// written when the node stopped.
+/// Entries from the disk that cannot be applied, because earlier ones are lost, or because the node stopped before a
+/// merge had written its history.
 ///
 /// The node repairs from its peers like any node that is behind, and serves nothing meanwhile. Then it applies the
-/// blocked entries that no peer had. If a hole remains before one, the context of that log ends at the hole. A state with
-/// holes may show a part of a batch or a transfer, so a damaged node first asks every member of the roster.
+/// blocked entries that no peer had. If a hole remains before one, the context of that log ends at the hole. A state
+/// with holes may show a part of a batch or a transfer, so a damaged node first asks every member of the roster.
 struct Recovering: Sendable {
     var blocked: [SnapshotPart]
     /// The last blocked entry of each log.
     let ends: VersionVector
     /// The disk is damaged, and the operator has not accepted a loss.
     let needsPeer: Bool
-    /// Otherwise it waits for absent members only until this time.
+    /// Without `needsPeer`, the node waits for absent members only until this time.
     let until: Instant
 }
 
@@ -21,7 +21,7 @@ extension Engine {
     /// A recovering node waits this many repair delays for absent members.
     static let recoveryPatience: UInt64 = 30
 
-    /// Whether a recovering node has nothing more to expect from peers that it is not linked to.
+    /// Whether a recovering node can stop waiting for peers that it is not linked to.
     private func hasAskedEnough(_ recovering: Recovering, now: Instant) -> Bool {
         let isLinked = !cluster.mesh.linkedPeers.isEmpty
         guard cluster.log.lacksHistory || !cluster.log.hasRead(recovering.ends) else {

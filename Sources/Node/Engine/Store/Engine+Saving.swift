@@ -1,7 +1,8 @@
 import CRDT
 import Gossip
 
-/// Snapshots on the disk. Each is taken where a segment begins, so the segments from that one on hold all later entries.
+/// Snapshots on the disk. Each is taken where a segment begins, so the segments from that one on hold all later
+/// entries.
 ///
 /// | record | |
 /// |---|---|
@@ -11,23 +12,23 @@ import Gossip
 /// | merged | the number of parts, and `Heads` |
 /// | snapshotEnd | how many records came before |
 extension Engine {
-    /// A snapshot on its way to the disk.
+    /// A snapshot that is being written to the disk.
     struct SavingState: Sendable {
         let number: UInt64
         var snapshot: Snapshot
         var parts = 0
         /// The position of the oldest entry held when it began.
         let start: Int
-        /// Bytes given to the disk so far, which are the offset of the next ones.
+        /// Bytes submitted so far, which is also the offset of the next write.
         var bytes = 0
         var records = 0
-        /// Parts given to the disk since it was last heard of.
+        /// Parts submitted since the disk last responded.
         var unheard = 0
-        /// When the next part may go; nil while the disk is waited for.
+        /// When the next part may be submitted; nil while waiting for the disk.
         var nextPart: Instant?
         var isFinished = false
 
-        /// Appends a record to bytes that go to the disk next.
+        /// Appends a record to the bytes of the next write.
         mutating func append(_ kind: Record.Kind, _ body: [UInt8], into out: inout [UInt8]) {
             let start = Record.begin(kind, into: &out)
             out += body
@@ -36,7 +37,7 @@ extension Engine {
         }
     }
 
-    /// So many parts go to the disk before it is waited for.
+    /// The most parts that are submitted before waiting for the disk.
     private static let partsInARow = 16
 
     mutating func beginSaving(_ reaction: inout Reaction) {
@@ -63,13 +64,13 @@ extension Engine {
         reaction.effects.append(.disk(.snapshot(number, bytes)))
     }
 
-    /// Gives the disk the next parts.
+    /// Submits the next part to the disk, if it is due.
     mutating func advanceSaving(_ reaction: inout Reaction) {
         guard let next = store.saving?.nextPart, next <= reaction.now else { return }
         guard !isLeaving else { return dropSaving(&reaction) }
         var (out, body) = ([UInt8](), [UInt8]())
         guard let part = store.saving?.snapshot.nextPart(index) else {
-            // A node that starts from a snapshot needs the segment behind it: the disk gets that first.
+            // Recovery from a snapshot needs the segment that follows it, so that segment is written first.
             guard journal?.owesSegment != true else {
                 store.saving?.nextPart = nil
                 return reaction.effects.append(.disk(.findRoom))
@@ -94,7 +95,7 @@ extension Engine {
         if mustWait { reaction.effects.append(.disk(.findRoom)) }
     }
 
-    /// The disk is done with what it was given.
+    /// Resumes saving after the disk has processed all submitted parts.
     mutating func continueSaving(now: Instant) {
         guard store.saving?.isFinished == false, store.saving?.nextPart == nil else { return }
         store.saving?.unheard = 0

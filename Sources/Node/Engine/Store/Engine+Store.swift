@@ -2,20 +2,20 @@ import CRDT
 import JSON
 import Gossip
 
-/// How a durable node differs from one in memory: what happens is noted, and what follows from it leaves only once it is
-/// on the disk.
+/// The write path of a durable node: changes are recorded in the journal, and their effects are released only once the
+/// records are on the disk.
 extension Engine {
-    /// Whether nothing waits for the disk: what is answered now leaves at once.
+    /// Whether all records are on the disk, so that a response is sent immediately.
     package var isSynced: Bool { journal?.isUnsynced != true }
 
-    // Looking at the journal costs as much as copying it, so a node in memory does not.
+    // Reading `journal` costs as much as copying it, so an in-memory node checks the setting first.
     package var isDurable: Bool { settings.isDurable && journal != nil }
 
-    /// All inputs of a turn of the loop were given: what they wrote goes to the disk together.
+    /// Ends an iteration of the event loop. The writes of all its inputs go to the disk in one commit.
     package mutating func endTurn(_ reaction: inout Reaction) {
         launch(&reaction)
         guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
-        // All that was noted so far is with the disk: a segment can begin here.
+        // All records have been submitted, so a new segment can begin here.
         // Recovery reads the parts of a peer's snapshot only from the segments after its own.
         let isWhole = !isCatchingUp && transfers.incoming == nil
         let isSnapshotDue = journal.isSnapshotDue && store.saving == nil && journal.hasRoom && isWhole && !isLeaving
@@ -25,8 +25,8 @@ extension Engine {
         launch(&reaction)
     }
 
-    /// Lends out the effects that wait for the disk, so that those of an input are added to them. `cutOff` is a session that
-    /// lost what it was owed: no cursor may pass that.
+    /// Lends out the effects that wait for the disk, so that an input can append its own. `cutOff` is a session that
+    /// has missed events. Its held effects are dropped, so that no cursor skips those events.
     package mutating func takeHeldEffects(cutOff: SessionID?) -> Effects {
         var work = Effects()
         swap(&work, &store.barrier.waiting)
@@ -34,7 +34,7 @@ extension Engine {
         return work
     }
 
-    /// Notes what was applied, and lets out the effects from `start` on that need not wait for the disk.
+    /// Journals the applied changes, and releases the effects from `start` on that need not wait for the disk.
     package mutating func holdOrRelease(_ work: inout Effects, from start: Int, _ reaction: inout Reaction) {
         noteChanges()
         swap(&work, &store.barrier.waiting)
@@ -56,15 +56,15 @@ extension Engine {
         }
     }
 
-    /// Stops reading entries of peers while there is nowhere to keep them.
+    /// Pauses reading entries from peers while the journal cannot accept them.
     package mutating func checkReading() {
         let takesMore = journal?.takesMore ?? true
         if cluster.replication.isReading != takesMore { cluster.setReading(takesMore) }
     }
 
-    // MARK: - Noting
+    // MARK: - Journaling
 
-    /// Notes the entries that were applied since last time.
+    /// Journals the entries that were applied since the last call.
     mutating func noteEntries() {
         guard let noted = journal?.noted else { return }
         for position in noted..<max(noted, cluster.log.end) where cluster.log.holds(position) {
@@ -91,7 +91,7 @@ extension Engine {
 
     // MARK: - The disk
 
-    /// Gives the disk what was noted, and with it goes what waits.
+    /// Submits the buffered records to the disk, and assigns the waiting effects to that commit.
     private mutating func launch(_ reaction: inout Reaction) {
         guard journal?.launch(lastTime: cluster.hybrid.last, now: reaction.now, into: &reaction.effects) ?? false else {
             return
@@ -101,7 +101,6 @@ extension Engine {
         if journal?.notedMembers == cluster.memberChanges { store.launchedRoster = cluster.rosterHash() }
     }
 
-    /// From here on a new segment is written.
     mutating func beginSegment() {
         let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
         journal?.beginSegment(head, end: cluster.log.end)
@@ -124,7 +123,7 @@ extension Engine {
             let hadRoom = journal?.hasRoom ?? true
             let number = journal?.number
             journal?.foundFull(now: reaction.now)
-            // What is noted from here on would not be behind the snapshot.
+            // The journal is back in the previous segment, so new records would not come after the snapshot.
             if journal?.number != number { dropSaving(&reaction) }
             if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
             logRoom(before: hadRoom, &reaction)
@@ -156,7 +155,7 @@ extension Engine {
                         + "back by themselves"))
     }
 
-    /// Refuses writes that could not be kept.
+    /// Refuses writes while the disk is full or too far behind.
     func checkDisk() throws(NodeError) {
         guard settings.isDurable, journal?.takesMore == false, let journal else { return }
         if !journal.hasRoom {
@@ -189,7 +188,8 @@ extension Engine {
         }
         journal?.tick(now: reaction.now, into: &reaction.effects)
         advanceSaving(&reaction)
-        // Should the wall clock be set back while this node is down, its stamps must still come after what it promised.
+        // Record the time periodically, so that stamps keep increasing even if the wall clock is set back while this
+        // node is down.
         let clock = cluster.stampMs(reaction.now)
         let windowMs = min(settings.replication.operationsMs, settings.replication.tombstonesMs)
         let everyMs = min(Self.clockMarkMs, windowMs / 4)
@@ -199,6 +199,6 @@ extension Engine {
         }
     }
 
-    /// An idle node notes the time this often, in milliseconds.
+    /// How often an idle node records the time.
     private static let clockMarkMs: UInt64 = 60_000
 }

@@ -1,4 +1,3 @@
-/// What a durable node says about what it writes down.
 extension Journal {
     func writeMetrics(heldBy barrier: CommitBarrier, into out: inout MetricsWriter) {
         out.histogram("commit_seconds", "From a commit given to the disk to its sync.", counters.commitTimes)

@@ -1,26 +1,26 @@
 import CRDT
 import Gossip
 
-/// What a durable node writes down: everything that its state follows from, in the order in which it happened.
+/// The write-ahead log of a durable node: every change to its state, in order.
 ///
-/// Records pile up in a buffer. At the end of a turn they go to the disk as one commit, unless the disk is still busy
-/// with the one before: then they go with the next (group commit). Decides nothing about their meaning.
+/// Records accumulate in a buffer. At the end of a turn they go to the disk as one commit, or with the next one if the
+/// disk is still busy (group commit). The journal does not interpret records.
 struct Journal: Sendable {
-    /// What the disk is busy with.
+    /// The job that the disk is working on.
     struct Flight: Sendable {
         let job: DiskJob
-        /// The job is waiting for room to be tried again.
+        /// The disk was full. The job is retried when there is space.
         var isStuck = false
-        /// When it was first given to the disk.
+        /// When the job was first submitted.
         let since: Instant
-        /// It makes a segment, and holds nothing that anything waits for.
+        /// The job creates a segment, and holds no records that an effect waits for.
         let opensSegment: Bool
     }
 
-    /// A segment behind the newest one.
+    /// A segment before the newest one.
     struct Sealed: Sendable {
         let number: UInt64
-        /// One past the position of its last entry in the log of this life.
+        /// One past the position of its last entry, in the numbering of this process.
         let end: Int
     }
 
@@ -32,44 +32,44 @@ struct Journal: Sendable {
         let bytes: Int
     }
 
-    /// The bounds and times of a journal.
     struct Limits: Sendable {
-        /// A segment ends at about so many bytes.
+        /// The approximate size of a segment.
         var segmentBytes = 64 << 20
-        /// Not synced bytes beyond which nothing more is taken in.
+        /// At this many unsynced bytes, the journal accepts no more writes.
         var unsyncedBytes = 64 << 20
-        /// A snapshot is due after so many bytes of records, or as many as the last one had if that is more.
+        /// A snapshot is due after this many bytes of records, or after the size of the last snapshot if that is
+        /// larger.
         var snapshotEveryBytes = 64 << 20
-        /// Room on a full disk is looked for this often, in milliseconds.
+        /// How often a full disk is checked for free space.
         var findRoomMs: UInt64 = 1_000
     }
 
     let limits: Limits
     let cluster: String
-    /// The newest segment: the one that is written, or about to be made.
+    /// The newest segment, which is being written or about to be created.
     private(set) var number: UInt64
-    /// The last commit handed to the disk.
+    /// The number of the last submitted commit.
     private(set) var commits: UInt64
-    /// Records that the disk was not given yet, and the offset of the first in the segment.
+    /// Records that are not submitted yet. `base` is the offset of the first one in the segment.
     private(set) var buffer: [UInt8] = []
     private var base: UInt64 = 0
-    /// A segment that is to be made before the buffer goes into it: its head, and the commit of that.
+    /// The head and first commit of a segment that must be created before the buffer is written to it.
     private var opening: [UInt8]?
-    /// The segment before one that is not there yet, and how long it is.
+    /// The number and length of the previous segment, until the new one is on the disk.
     private var previous: (number: UInt64, base: UInt64)?
-    /// Something was noted since the last commit was given to the disk.
+    /// Whether a record was added since the last commit was submitted.
     private(set) var isDirty = false
     private(set) var flight: Flight?
-    /// Nothing at all may leave before the first segment of this life is there.
+    /// Whether the first segment of this start is on the disk. Until then the node sends nothing.
     private(set) var isOpened = false
-    /// Whether the disk has room for more than what is under way.
+    /// Whether the disk has space beyond the job in flight.
     private(set) var hasRoom = true
     private var findRoomAt: Instant?
-    /// Entries of the log up to this position were noted.
+    /// Log entries before this position are journaled.
     var noted = 0
     /// The highest packed time that is in a record or a commit.
     private(set) var lastTime: UInt64 = 0
-    /// What was noted last of what the node remembers beside its logs.
+    /// `Cluster.memberChanges` when the members were last journaled.
     var notedMembers: Int?
     private var members: [UInt8] = []
     var sealed: [Sealed] = []
@@ -77,7 +77,7 @@ struct Journal: Sendable {
     var saved: [Saved] = []
     /// Bytes of records since the last snapshot began.
     private(set) var bytesSinceSnapshot = 0
-    /// Of all that was committed in this life, for the metrics.
+    /// Metrics since the process started.
     private(set) var counters = Counters()
 
     struct Counters: Sendable {
@@ -88,7 +88,7 @@ struct Journal: Sendable {
         var timesFull = 0
     }
 
-    /// What was found on the disk, for a journal that goes on from there.
+    /// The state that recovery found on the disk, from which the journal continues.
     struct Found: Sendable {
         var segment: UInt64 = 0
         var commits: UInt64 = 0
@@ -109,22 +109,21 @@ struct Journal: Sendable {
         bytesSinceSnapshot = found.bytesSinceSnapshot
     }
 
-    // MARK: - Noting
+    // MARK: - Appending
 
-    /// Whether something was noted that is not on the disk.
+    /// Whether any record is not on the disk yet.
     var isUnsynced: Bool { isDirty || !isOpened || flight?.opensSegment == false }
-    /// Bytes that are not on the disk.
     var unsyncedBytes: Int { buffer.count + (flight?.job.bytes.count ?? 0) }
-    /// Whether the disk has still to be given the segment that begins.
+    /// Whether a new segment has yet to be submitted.
     var owesSegment: Bool { opening != nil }
-    /// Whether a segment was begun that is not on the disk.
+    /// Whether a new segment is not on the disk yet.
     var isOpening: Bool { opening != nil || flight?.opensSegment == true }
-    /// Whether the disk can be given something.
+    /// Whether the disk is idle and there is a job to submit.
     var canLaunch: Bool { flight == nil && (isDirty || opening != nil) }
-    /// Whether more can be taken in.
+    /// Whether the journal accepts more writes.
     var takesMore: Bool { hasRoom && unsyncedBytes < limits.unsyncedBytes }
 
-    /// Writes one record; `body` appends what belongs in it.
+    /// Appends one record, whose body is written by `body`.
     mutating func note(_ kind: Record.Kind, _ body: (inout [UInt8]) -> Void) {
         let start = Record.begin(kind, into: &buffer)
         body(&buffer)
@@ -132,7 +131,7 @@ struct Journal: Sendable {
         isDirty = true
     }
 
-    /// Writes a record that only some may read: sealed, if the cluster has a key.
+    /// Appends a confidential record, which is encrypted if the cluster has a key.
     mutating func note(
         _ kind: Record.Kind, sealedBy seal: inout RecordSeal?, _ body: (inout [UInt8]) -> Void
     ) {
@@ -145,7 +144,7 @@ struct Journal: Sendable {
         }
     }
 
-    /// Writes an entry of a log.
+    /// Appends the log entry at a position.
     mutating func note(_ position: Int, of log: borrowing ReplicatedLog, sealedBy seal: inout RecordSeal?) {
         let record = log.record(at: position)
         let replica = log.replica(in: Int(record.slot))
@@ -161,19 +160,19 @@ struct Journal: Sendable {
         lastTime = max(lastTime, record.time)
     }
 
-    /// Writes who is remembered, if that changed.
+    /// Appends the list of remembered members, if it has changed.
     mutating func note(members: [UInt8]) {
         guard members != self.members else { return }
         self.members = members
         note(.members) { $0.append(contentsOf: members) }
     }
 
-    /// The next commit is due even if nothing else is noted.
+    /// Forces a commit even if there is no new record.
     mutating func touch() { isDirty = true }
 
     // MARK: - Segments
 
-    /// What is noted from here on goes into a new segment; what came before must be with the disk.
+    /// Directs later records to a new segment. All earlier records must have been submitted.
     mutating func beginSegment(_ head: SegmentHead, end: Int) {
         precondition(!isDirty && opening == nil, "a segment begins where the one before it has ended")
         if isOpened {
@@ -200,7 +199,7 @@ struct Journal: Sendable {
         Record.end(start, of: number, base: base, into: &bytes)
     }
 
-    /// There is no room for the segment that was begun: what was noted since goes into the one before it after all.
+    /// Moves the buffered records to the previous segment, because there is no space for the new one.
     private mutating func keepPrevious() {
         guard let previous else { return }
         var moved: [UInt8] = []
@@ -220,17 +219,16 @@ struct Journal: Sendable {
         flight = nil
     }
 
-    /// Whether the segment is long enough.
+    /// Whether the segment has reached its size limit.
     var isSegmentLong: Bool { hasRoom && base > UInt64(limits.segmentBytes) }
 
-    /// Whether a snapshot is due.
     var isSnapshotDue: Bool {
         bytesSinceSnapshot > max(limits.snapshotEveryBytes, saved.last?.bytes ?? 0)
     }
 
     // MARK: - The disk
 
-    /// Gives the disk what comes next, if it is not busy. Says whether that is what was noted.
+    /// Submits the next job if the disk is idle. Returns true if that job commits the buffered records.
     mutating func launch(lastTime: UInt64, now: Instant, into list: inout [Effect]) -> Bool {
         guard canLaunch else { return false }
         if let bytes = opening {
@@ -253,7 +251,7 @@ struct Journal: Sendable {
         return true
     }
 
-    /// The disk has what it was given last.
+    /// Handles the completion of the job in flight.
     mutating func committed(hasRoom: Bool, now: Instant) {
         if let flight {
             if flight.opensSegment {
@@ -268,14 +266,14 @@ struct Journal: Sendable {
         setRoom(hasRoom, now: now)
     }
 
-    /// There was no room for what the disk was given last.
+    /// Handles a job that failed because the disk is full.
     mutating func foundFull(now: Instant) {
         flight?.isStuck = true
         setRoom(false, now: now)
         if flight?.opensSegment == true { keepPrevious() }
     }
 
-    /// Whether there is room again. What was stuck is tried again.
+    /// Records whether the disk has space, and if so retries a stuck job.
     mutating func setRoom(_ isThere: Bool, now: Instant, into list: inout [Effect]) {
         setRoom(isThere, now: now)
         guard isThere, let stuck = flight, stuck.isStuck else { return }
@@ -289,7 +287,7 @@ struct Journal: Sendable {
         findRoomAt = isThere ? nil : now.advanced(milliseconds: limits.findRoomMs)
     }
 
-    /// Looks for room if that is due.
+    /// Checks a full disk for free space, if that is due.
     mutating func tick(now: Instant, into list: inout [Effect]) {
         guard let due = findRoomAt, due <= now else { return }
         findRoomAt = now.advanced(milliseconds: limits.findRoomMs)
@@ -301,11 +299,11 @@ struct Journal: Sendable {
 
     // MARK: - Snapshots
 
-    /// A snapshot begins: what is noted from here on is not in it.
+    /// Marks the start of a snapshot, which does not include later records.
     mutating func beganSnapshot() { bytesSinceSnapshot = 0 }
 
-    /// A snapshot is on the disk. What is not needed any more is removed: older snapshots than the two newest, and the
-    /// segments before the older of these of which every entry had been dropped when it was taken.
+    /// Records a completed snapshot and removes obsolete files. The two newest snapshots are kept. A segment is removed
+    /// if it precedes the older of them, and all its entries had been dropped when that snapshot was taken.
     mutating func savedSnapshot(_ snapshot: Saved, into list: inout [Effect]) {
         saved.append(snapshot)
         var gone: [DataFile] = []
@@ -319,7 +317,7 @@ struct Journal: Sendable {
 }
 
 extension DiskJob {
-    /// What is to be written.
+    /// The bytes to write.
     package var bytes: [UInt8] {
         switch self {
         case .commit(let bytes), .segment(_, let bytes), .snapshot(_, let bytes): bytes

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 import Gossip
 
-/// What files of a data directory are made of: a preamble, then records one after the other.
+/// The file format of a data directory: a preamble, followed by records.
 ///
 /// | preamble | bytes | |
 /// |---|---|---|
@@ -12,50 +12,49 @@ import Gossip
 ///
 /// | record | bytes | |
 /// |---|---|---|
-/// | length | 4 | of type and body; zero where nothing was written yet: the end |
+/// | length | 4 | of type and body; zero marks the end of the written data |
 /// | checksum | 4 | CRC-32C over type and body |
-/// | head checksum | 4 | CRC-32C over the file's number, the record's offset, and the 8 bytes before: a record is valid only where it was written |
+/// | head checksum | 4 | CRC-32C over the file's number, the record's offset, and the previous 8 bytes |
 /// | type | 1 | `Record.Kind` |
-/// | body | the rest | meant for the type |
+/// | body | the rest | depends on the type |
 package enum Record {
-    /// What a body means. Every kind that a version does not know makes it another version.
+    /// The type of a record. Adding a kind requires a new format version.
     package enum Kind: UInt8, CaseIterable {
-        /// The first of a segment: `SegmentHead`.
+        /// The first record of a segment: `SegmentHead`.
         case head = 1
-        /// An entry of a log: 8 of replica, a varint of sequence, the entry.
+        /// A log entry: 8 bytes of replica id, a varint sequence number, and the entry.
         case entry
-        /// All since the previous one belongs together and is on the disk as soon as this is: `Commit`.
+        /// Atomically commits all records since the previous commit: `Commit`.
         case commit
-        /// A `SnapshotPart` other than entries. In a segment it belongs to a peer's snapshot, and counts only with `merged`.
+        /// A `SnapshotPart` other than entries. In a segment it belongs to a peer's snapshot, and counts only with
+        /// `merged`.
         case part
         /// The parts since the last `begin` are merged: a varint of their number, and `Heads`. The history follows.
         case merged
         /// All history counts as read, and earlier damage is repaired or accepted.
         case settled = 7
-        /// A log is forked: 8 of its id.
+        /// A log is forked: 8 bytes of its id.
         case forked
-        /// The node goes on with all it has under another id: 8 of the new replica.
+        /// The node keeps its data and continues under a new id: 8 bytes of that id.
         case renewed
-        /// The node goes on in a later epoch: a varint.
+        /// The node continues in a later epoch: a varint.
         case epoch
-        /// The durable members known: rumors.
+        /// The known durable members, encoded as rumors.
         case members
         /// Ends a snapshot: a varint of how many records came before it.
         case snapshotEnd
-        /// A record that only some may read: `RecordSeal`.
+        /// An encrypted record: `RecordSeal`.
         case sealed
     }
 
-    /// The format's version.
     package static let version: UInt32 = 2
     static let preambleBytes = 16
     package static let headBytes = 12
-    /// No record is longer: a frame of a peer is the longest thing that is kept whole.
+    /// The size limit of a record. The largest item that is stored in one record is a peer's frame.
     package static let maximumBytes = 32 << 20
 
     private static func magic(_ kind: DataFile.Kind) -> StaticString { kind == .segment ? "HYPHALOG" : "HYPHASNP" }
 
-    /// Appends the preamble of a file.
     static func appendPreamble(_ kind: DataFile.Kind, into out: inout [UInt8]) {
         let start = out.count
         out.append(constant: magic(kind))
@@ -64,7 +63,7 @@ package enum Record {
         out.append(littleEndian: sum)
     }
 
-    /// What a preamble says.
+    /// The result of checking a preamble.
     enum Preamble: Equatable {
         case ours
         case newer(UInt32)
@@ -84,7 +83,7 @@ package enum Record {
         return version == Self.version ? .ours : version > Self.version ? .newer(version) : .older
     }
 
-    /// Starts a record in a file's bytes, of which the first has this offset; returns where it starts. The body follows.
+    /// Starts a record and returns its index in `out`. The caller appends the body and then calls `end`.
     package static func begin(_ kind: Kind, into out: inout [UInt8]) -> Int {
         let start = out.count
         out.append(littleEndian: UInt64(0))
@@ -93,7 +92,8 @@ package enum Record {
         return start
     }
 
-    /// Ends a record: fills in its head. `base` is the offset in the file of the first of these bytes.
+    /// Fills in the head of a record. `base` is the file offset of the first byte of `out`. The head checksum covers
+    /// the file number and offset, so a record is valid only where it was written.
     package static func end(_ start: Int, of file: UInt64, base: UInt64, into out: inout [UInt8]) {
         let body = start + headBytes
         let length = UInt32(out.count - body)
@@ -116,7 +116,7 @@ package enum Record {
         return withUnsafeBytes(of: &reportCount) { CRC32C.sum(RawSpan(_unsafeBytes: $0)) }
     }
 
-    /// What a record's head says, if it was written at this offset of this file.
+    /// Parses a record's head; nil unless it was written at this offset of this file.
     package static func head(_ bytes: RawSpan, at start: Int, file: UInt64, offset: UInt64) -> (
         length: Int, sum: UInt32
     )? {
@@ -130,15 +130,15 @@ package enum Record {
     }
 }
 
-/// What a segment's first record says.
+/// The first record of a segment.
 struct SegmentHead: Equatable {
     /// The node's id from here on.
     var replica: ReplicaID
-    /// How often it was started.
+    /// How many times the node has started.
     var epoch: UInt64
-    /// How many commits came before this segment: those beyond it in earlier segments are void.
+    /// The number of commits before this segment. Commits with higher numbers in earlier segments are void.
     var follows: UInt64
-    /// The highest packed time given out or seen.
+    /// The highest packed time issued or seen.
     var lastTime: UInt64
     /// The cluster's name.
     var cluster: String
@@ -159,7 +159,7 @@ struct SegmentHead: Equatable {
         cluster = try cursor.text(bytes, limit: 256)
     }
 
-    /// What a node says at this moment, whose segments so far hold this many commits.
+    /// The head for the node's current state. `follows` is the number of commits so far.
     init(_ settings: NodeSettings, _ cluster: borrowing Cluster, follows: UInt64) {
         replica = settings.replica
         epoch = settings.epoch
@@ -169,14 +169,14 @@ struct SegmentHead: Equatable {
     }
 }
 
-/// What ends a batch of records.
+/// The record that ends a batch.
 struct Commit: Equatable {
-    /// The most bytes of its encoding, which is fewer than any entry takes.
+    /// The maximum encoded size, which is smaller than any entry.
     static let maximumBytes = 18
 
-    /// Commits are numbered from 1 on, through all segments.
+    /// Commits are numbered from 1, across all segments.
     var number: UInt64
-    /// The highest packed time given out or seen when it was written.
+    /// The highest packed time issued or seen when the commit was written.
     var lastTime: UInt64
 
     func encode(into out: inout [UInt8]) {

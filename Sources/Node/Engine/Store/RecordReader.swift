@@ -1,14 +1,13 @@
 import CRDT
 
-/// Reads the records of one file, a window at a time, and finds the next valid one behind damage.
+/// Reads the records of one file through a sliding window, and skips to the next valid record after damage.
 struct RecordReader {
-    /// What comes next.
     enum Item {
-        /// A valid record: its kind, and where its body lies in the file.
+        /// A valid record: its kind, and the range of its body in the file.
         case record(Record.Kind, Range<Int>)
-        /// Nothing valid up to the next record or the end: so many bytes from this offset on.
+        /// The invalid bytes up to the next valid record or the end of the file.
         case damage(at: UInt64, bytes: UInt64)
-        /// Nothing was written from here on.
+        /// The end of the written data.
         case end
     }
 
@@ -20,23 +19,22 @@ struct RecordReader {
     private(set) var window: [UInt8] = []
     /// The offset in the file of the first byte of the window.
     private var base: UInt64 = 0
-    /// The next byte to look at, within the window.
+    /// The index of the next byte in the window.
     private var at = 0
-    /// Up to here the window is not needed any more.
+    /// The window before this index may be discarded.
     private var released = 0
 
-    /// A reader that stands at the beginning of a file.
     init(_ file: DataFile, size: UInt64) {
         self.file = file
         self.size = size
     }
 
-    /// Where the reader stands in the file.
+    /// The current offset in the file.
     var offset: UInt64 { base + UInt64(at) }
     private var available: Int { window.count - at }
     private var isAllRead: Bool { base + UInt64(window.count) >= size }
 
-    /// Has at least so many bytes in the window from `at` on, if the file has them.
+    /// Reads until the window holds `count` bytes from `at` on, or the file ends.
     private mutating func fill(_ count: Int, _ directory: inout some DataDirectory) throws(StoreError) {
         guard available < count, !isAllRead else { return }
         if released > Self.windowBytes / 2 || released == at {
@@ -53,13 +51,12 @@ struct RecordReader {
         }
     }
 
-    /// Where a body lies in `window`.
+    /// Converts a range in the file to a range in `window`.
     func place(_ body: Range<Int>) -> Range<Int> { body.lowerBound - Int(base)..<body.upperBound - Int(base) }
 
-    /// What was read up to here is not needed any more.
+    /// Allows the bytes read so far to be discarded.
     mutating func release() { released = at }
 
-    /// Reads the preamble.
     mutating func preamble(_ directory: inout some DataDirectory) throws(StoreError) -> Record.Preamble {
         try fill(Record.preambleBytes, &directory)
         let found = Record.preamble(window.span.bytes, file.kind)
@@ -67,14 +64,13 @@ struct RecordReader {
         return found
     }
 
-    /// The next record, or why there is none right here.
     mutating func next(_ directory: inout some DataDirectory) throws(StoreError) -> Item {
         if let item = try valid(&directory) { return item }
-        // Not a record. Where all the rest is zeros, nothing was written.
+        // No valid record. If only zeros remain, this is the end of the written data.
         let start = offset
         if try isZeroToTheEnd(&directory) { return .end }
         if let head = head() {
-            // Only the body is damaged, and the head says where the next record is.
+            // Only the body is damaged, so the head still gives the offset of the next record.
             try fill(Record.headBytes + head.length, &directory)
             at += min(available, Record.headBytes + head.length)
         } else {
@@ -111,7 +107,7 @@ struct RecordReader {
         return true
     }
 
-    /// Goes on to the next offset at which a valid record's head and body stand.
+    /// Advances to the next offset with a valid head and body.
     private mutating func skipToValid(_ directory: inout some DataDirectory) throws(StoreError) {
         at += 1
         while true {
@@ -128,7 +124,7 @@ struct RecordReader {
         }
     }
 
-    /// Whether the body behind a head is there and what it should be.
+    /// Whether the body after a head is complete and matches its checksum.
     private func isWhole(_ head: (length: Int, sum: UInt32)) -> Bool {
         guard available >= Record.headBytes + head.length else { return false }
         let bytes = window

@@ -1,11 +1,11 @@
 import CRDT
 import Gossip
 
-/// Seals the records that hold messages which only some may read. Without a key of the cluster, a disk or a backup shows who wrote to
-/// nobody.
+/// Encrypts the records that hold private messages, so that a disk or a backup reveals neither senders nor recipients
+/// without a cluster key.
 ///
-/// The form is that of a datagram (`DatagramSeal`): 22 bytes of head, the record's type and body, encrypted with AES-256-GCM, and 16 bytes
-/// of tag. Each start has a salt of its own, and so does a copy of the directory that goes on elsewhere.
+/// The format is that of `DatagramSeal`: a 22-byte head, the record's type and body encrypted with AES-256-GCM, and a
+/// 16-byte tag. Each start has its own salt, including a start from a copy of the directory.
 struct RecordSeal: Sendable {
     private static let mark: UInt8 = 0x6b
     private static let maximumKnown = 1_024
@@ -51,7 +51,7 @@ struct RecordSeal: Sendable {
         self.key(key, salt).seal(&bytes, from: start, counter: counter)
     }
 
-    /// The type and body of a sealed record; nil if it was sealed under a key that is not here.
+    /// Decrypts the type and body of a sealed record; nil if this node lacks its key.
     mutating func open(_ bytes: RawSpan) -> [UInt8]? {
         guard bytes.byteCount > DatagramSeal.overhead else { return nil }
         let mark = bytes.unsafeLoad(fromByteOffset: 1, as: UInt8.self)

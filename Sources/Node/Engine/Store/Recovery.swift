@@ -2,13 +2,13 @@ import CRDT
 import Gossip
 import JSON
 
-/// Building a node up again from its data directory: the newest good snapshot, and every commit since.
+/// Rebuilds a node from its data directory: the newest intact snapshot, and every commit since.
 ///
-/// A batch of records counts once its commit is there. At the very end one may be torn: it was never synced, nothing of
-/// it has left, and it is dropped. Anything else that is not as it was written is damage. Entries that do not depend on
-/// a lost one are applied all the same. The others are blocked until a peer has been asked (`Recovering`).
+/// A batch of records is valid once its commit record is present. The last batch may be torn. It was never synced and
+/// none of its effects were released, so it is dropped. Any other corruption is damage. Entries that do not depend on a
+/// lost one are still applied. The others are blocked until the node has tried to repair from a peer (`Recovering`).
 struct Recovery: ~Copyable {
-    /// A segment and what its head says; nil where that cannot be read.
+    /// A segment and its head, which is nil if it is unreadable.
     private struct Segment {
         let file: DataFile
         let size: UInt64
@@ -18,16 +18,16 @@ struct Recovery: ~Copyable {
     /// Records up to a commit.
     private struct Batch {
         var records: [(kind: Record.Kind, body: Range<Int>)] = []
-        /// The first thing in it that is not a record.
+        /// The offset of the first invalid bytes.
         var damagedAt: UInt64?
         /// The indexes in `records` before which entries may be lost.
         var holes: [Int] = []
         var commit: Commit?
     }
 
-    /// The node as far as it was read.
+    /// The state recovered so far.
     package private(set) var engine: Engine
-    /// Makes a node that has read nothing, for when a snapshot turns out to be damaged.
+    /// Creates an empty engine, to start over if a snapshot is damaged.
     private let fresh: Fresh
     private struct Fresh: Sendable {
         let settings: NodeSettings
@@ -52,23 +52,23 @@ struct Recovery: ~Copyable {
     /// Entries that lacked an earlier one when they were read. A later copy may have been applied.
     private var blocked: [(log: ReplicaID, sequence: UInt64, bytes: [UInt8])] = []
     private var remembered: [Member] = []
-    /// The last commit read, unless none was.
+    /// The number of the last commit read.
     private var lastCommit: UInt64?
-    /// What is lost, in one sentence each.
+    /// One sentence for each loss.
     package private(set) var damage: [String] = []
     private var damagedFiles: Set<DataFile> = []
-    /// Worth saying of a file, but nothing is lost.
+    /// Findings about files that involve no loss.
     package private(set) var notes: [(file: DataFile, text: String)] = []
-    /// Opens what only some may read; nil for a cluster without a key.
+    /// Decrypts sealed records; nil for a cluster without a key.
     private var seal: RecordSeal?
-    /// There are sealed records, and no key at all: entries seem to be missing.
+    /// Set if there are sealed records but no key. Entries then only appear to be missing.
     private var isBlind = false
     /// Bytes to read in all, and read so far.
     private var total: UInt64 = 0
     private var done: UInt64 = 0
     private let now: Instant
 
-    /// Looks at what is there, without reading more than the beginnings.
+    /// Lists the files and reads only the heads of the segments.
     package init(
         _ settings: NodeSettings, _ declarations: Declarations, _ directory: inout some DataDirectory,
         _ opening: Engine.Opening, wallMs: UInt64,
@@ -131,7 +131,7 @@ struct Recovery: ~Copyable {
 
     // MARK: - Reading
 
-    /// Reads everything.
+    /// Loads the snapshot and replays all segments.
     package mutating func read(
         _ directory: inout some DataDirectory, _ progress: (_ done: UInt64, _ of: UInt64) -> Void
     ) throws(StoreError) {
@@ -156,12 +156,12 @@ struct Recovery: ~Copyable {
         }
     }
 
-    /// Reads the newest snapshot that is whole; the number of the first segment that is not in it.
+    /// Loads the newest intact snapshot. Returns the number of the first segment that it does not include.
     private mutating func readSnapshot(_ directory: inout some DataDirectory) throws(StoreError) -> UInt64? {
         var first: UInt64?
         for (file, size) in snapshots {
             guard first == nil else {
-                // Older ones are kept in case that the newer one goes bad.
+                // Older snapshots are kept in case the newer one gets damaged.
                 found.saved.insert(Journal.Saved(number: file.number, start: 0, bytes: Int(size)), at: 0)
                 continue
             }
@@ -173,7 +173,7 @@ struct Recovery: ~Copyable {
                 continue
             }
             first = file.number
-            // What was held then is what follows; before it are only the numbers of dropped entries.
+            // The entries that the snapshot's node held are read next. Earlier positions are those of dropped entries.
             let start = engine.cluster.log.end
             found.saved.insert(Journal.Saved(number: file.number, start: start, bytes: Int(size)), at: 0)
         }
@@ -183,7 +183,7 @@ struct Recovery: ~Copyable {
         return first
     }
 
-    /// Loads a snapshot; what is wrong with it, or nil.
+    /// Loads a snapshot. Returns a description of its damage, or nil if it is intact.
     private mutating func load(
         _ file: DataFile, _ size: UInt64, _ directory: inout some DataDirectory
     ) throws(StoreError) -> String? {
@@ -229,7 +229,7 @@ struct Recovery: ~Copyable {
         }
     }
 
-    /// The segments were read that came before the snapshot.
+    /// Called after the segments that precede the snapshot have been read.
     private mutating func endHistory() {
         guard exchange(&isBeforeSnapshot, with: false) else { return }
         if !engine.cluster.log.lacksHistory {
@@ -239,12 +239,11 @@ struct Recovery: ~Copyable {
         }
     }
 
-    /// Reads one segment.
     private mutating func read(
         _ at: Int, _ directory: inout some DataDirectory, _ progress: (UInt64, UInt64) -> Void
     ) throws(StoreError) {
         let segment = segments[at]
-        // Commits beyond what the next segment follows were torn when that one was begun.
+        // Commits after the next segment's `follows` had been found torn when that segment was created.
         let limit = segments[(at + 1)...].lazy.compactMap(\.head?.follows).first
         if let head = segment.head {
             if lastCommit == nil { lastCommit = head.follows }
@@ -253,7 +252,7 @@ struct Recovery: ~Copyable {
         var reader = RecordReader(segment.file, size: segment.size)
         let preamble = try reader.preamble(&directory)
         var batch = Batch()
-        // A batch with a hole in it, whose commit is there: torn if nothing comes after it.
+        // A damaged batch whose commit record is present. It counts as torn if no commit follows it.
         var doubtful: Batch?
         var commits = 0
         if segment.head == nil || preamble != .ours { batch.damagedAt = 0 }
@@ -320,14 +319,14 @@ struct Recovery: ~Copyable {
             ))
     }
 
-    /// Notes that something is lost.
+    /// Records a loss.
     private mutating func lose(_ what: String, _ file: DataFile?) {
         if let file { damagedFiles.insert(file) }
         guard damage.count < Self.maximumDamage else { return }
         damage.append(what)
     }
 
-    /// More than so many places need not be told one by one.
+    /// The most losses that are reported individually.
     private static let maximumDamage = 100
 
     // MARK: - Applying
@@ -407,7 +406,7 @@ struct Recovery: ~Copyable {
             parts = part.kind == .begin ? [] : parts
             parts.append(part)
         case .merged:
-            // A snapshot that has lost a part would delete what that part held.
+            // Merging a snapshot without one of its parts would delete the contents of that part.
             guard try cursor.varint(bytes) == UInt64(parts.count) else { throw .badValue(field: "number of parts") }
             var merge = Merge(exchange(&parts, with: []), try Heads(&cursor, bytes), into: engine.cluster.log)
             // A malformed part was left out the first time, too.
@@ -432,14 +431,14 @@ struct Recovery: ~Copyable {
         found.members = bytes.withUnsafeBytes { Array($0) }
     }
 
-    // MARK: - Going on
+    // MARK: - Finishing
 
     private static let leastSegmentBytes = 128 << 10
 
-    /// The node, ready to take part.
+    /// The recovered node. Call `finish` first.
     consuming func takeEngine() -> Engine { engine }
 
-    /// Makes the node ready to take part.
+    /// Quarantines damaged files, chooses the node's id, and prepares the engine to run.
     mutating func finish(
         _ directory: inout some DataDirectory, _ opening: Engine.Opening, now: Instant
     ) throws(StoreError) {
@@ -502,7 +501,7 @@ struct Recovery: ~Copyable {
             remembered: remembered, now: now)
     }
 
-    /// The blocked entries, in the order of the disk.
+    /// The blocked entries, in disk order.
     private mutating func blockedParts() -> [SnapshotPart] {
         var (found, out, writer) = ([SnapshotPart](), [UInt8](), EntryWriter())
         for (log, sequence, bytes) in exchange(&blocked, with: []) {

@@ -6,11 +6,11 @@ struct StoreState: Sendable {
     var recordSeal: RecordSeal?
     /// Effects that must not leave before their causes are on the disk.
     var barrier = CommitBarrier()
-    /// The digest of the logs when the commit under way was given to the disk.
+    /// The digest of the logs when the commit in flight was submitted.
     var launchedDigest: UInt64?
     /// The same for the hash of the roster.
     var launchedRoster: UInt64?
-    /// The snapshot on its way to the disk.
+    /// The snapshot that is being written.
     var saving: Engine.SavingState?
     /// Log lines about opening the data directory, written with the first effects.
     var openingLog: [(LogLevel, String)] = []

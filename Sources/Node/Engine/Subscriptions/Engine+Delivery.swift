@@ -7,16 +7,17 @@ struct DeliveryState: Sendable {
     var latestCursor: (digest: UInt64, text: [UInt8]) = (0, [])
     /// When quiet clients get their next cursor.
     var heartbeatDue: Instant?
-    /// The channels that want the current event.
+    /// The channels that match the current event.
     var channelScratch: [ChannelID] = []
 }
 import Gossip
 
 /// The state of delivery to subscribers.
 ///
-/// Subscribers normally get an event in the input that applies it. That work is the product of events and subscriptions,
-/// so it has a limit. At the limit, delivery stops for the rest of the input, and all subscribers continue from that
-/// position as resuming clients do: they read the log in turns, and return to their channels when they have caught up.
+/// Subscribers normally get an event in the input that applies it. That work is the product of events and
+/// subscriptions, so it has a limit. At the limit, delivery stops for the rest of the input, and all subscribers
+/// continue from that position as resuming clients do: they read the log in turns, and return to their channels when
+/// they have caught up.
 struct FanOut: Sendable {
     /// The most steps of the `Meter` for delivery in one input.
     static let stepsPerInput = Meter.stepsPerUnit / 2
@@ -30,13 +31,13 @@ struct FanOut: Sendable {
     var wake: Instant?
 }
 
-/// From the log to the clients that listen.
+/// Live delivery of events from the log to subscribers.
 extension Engine {
-    /// A quiet client is told so often how far it has come, in milliseconds: a rare filter must not fall behind what is
-    /// kept, and proxies close what is silent.
+    /// How often an idle client is sent its cursor. Otherwise a client whose filter rarely matches would fall behind
+    /// retention, and proxies would close the silent connection.
     private static let heartbeatMs: UInt64 = 15_000
 
-    /// Sends an event that was just applied to the subscribers who want it. Services show events of private kinds.
+    /// Sends a newly applied event to the matching subscribers. Events of private kinds are delivered by services.
     mutating func deliver(_ event: AppliedEvent, _ reaction: inout Reaction) {
         guard fanOut.stoppedAt == nil, cluster.log.holds(event.position) else { return }
         var channels: [ChannelID] = []
@@ -91,7 +92,7 @@ extension Engine {
         let json = from..<reaction.bytes.count
         reaction.bytes.append(UInt8(ascii: "}"))
         let plain = start..<reaction.bytes.count
-        // One frame of each kind, made when somebody wants it.
+        // Each kind of frame is built at most once, on first use.
         var frames: (withCursor: Range<Int>?, stream: Range<Int>?)
         for channel in channels {
             let subscription = sessions.subscription(of: channel)
@@ -118,7 +119,7 @@ extension Engine {
 
     // MARK: - Cursors
 
-    /// The cursor of whoever has read everything up to a position, that one included.
+    /// The cursor that covers all entries up to and including a position.
     mutating func cursorText(through position: Int) -> [UInt8] {
         guard position + 1 < cluster.log.end else { return latestCursorText() }
         var text: [UInt8] = []
@@ -126,7 +127,7 @@ extension Engine {
         return text
     }
 
-    /// The cursor of whoever has read everything.
+    /// The cursor that covers all entries.
     private mutating func latestCursorText() -> [UInt8] {
         let digest = cluster.log.digest
         if delivery.latestCursor.digest != digest || delivery.latestCursor.text.isEmpty {
@@ -136,7 +137,7 @@ extension Engine {
         return delivery.latestCursor.text
     }
 
-    /// How far a session has come: on its channel as far as this node, while it is resumed as far as it was sent.
+    /// The cursor of a session: the position of live delivery, or for a resuming session the last event sent to it.
     mutating func cursorText(of session: SessionID) -> [UInt8] {
         guard let resume = sessions[session]?.resume else {
             return fanOut.stoppedAt.map { cursorText(through: $0 - 1) } ?? latestCursorText()
@@ -144,7 +145,7 @@ extension Engine {
         return resume.cursorText(cluster.log)
     }
 
-    /// Tells quiet clients how far they have come.
+    /// Sends idle clients their cursors.
     mutating func sendHeartbeats(_ reaction: inout Reaction) {
         guard sessions.needsHeartbeat else { return delivery.heartbeatDue = nil }
         guard let due = delivery.heartbeatDue else {
@@ -161,7 +162,7 @@ extension Engine {
             frames[form] = frame
             reaction.effects.append(.broadcast(channel, frame, mark: mark))
         }
-        // Who is served by itself for long, because it has seen more than this node.
+        // A session can stay off its channel for a long time if it has seen more than this node.
         for session in sessions.resuming.sorted() {
             guard let state = sessions[session], state.wantsCursors, state.resume?.isWaiting == false else { continue }
             let frame = EventFrame.append(cursor: cursorText(of: session), state.form, into: &reaction.bytes)
@@ -177,8 +178,8 @@ extension Engine {
         news.occurrences.append(.overran(session))
         counters.overrun += 1
         guard state.form != .adapterStream else { return end(session, code: 1_006, "connect again", &reaction) }
-        // If the client got nothing of its channel, it is not known how much it got of what came before; and a position
-        // that is no longer held has no cursor.
+        // If the client received nothing from its channel, it is unknown how many earlier events it received. A
+        // position that is no longer held has no cursor either.
         let isKnown = state.resume == nil && state.channel != nil && mark ?? 0 >= UInt64(cluster.log.start)
         let cursor = mark.map { isKnown ? cursorText(through: Int($0) - 1) : [] } ?? []
         sessions.overran(session, into: &reaction.effects)
@@ -196,7 +197,7 @@ extension Engine {
         reaction.effects.append(.close(session, code: 1_013, reason: "too slow\(hint)"))
     }
 
-    /// Ends a session from this side.
+    /// Closes a session from the server side.
     package mutating func end(_ session: SessionID, code: UInt16, _ reason: String, _ reaction: inout Reaction) {
         reaction.effects.append(.close(session, code: code, reason: reason))
         closed(session, &reaction)
@@ -204,17 +205,18 @@ extension Engine {
 
     // MARK: - Leaving
 
-    /// What clients are told when all other nodes serve only the machines that they run on.
+    /// The message for clients when all other nodes serve only their own machines.
     private static let nowhereToGo: StaticString =
         ",\"message\":\"the other nodes serve only clients on their own machines; give one an --http address in the network\""
 
-    /// Sends every client away: to other nodes, with how far it has come.
+    /// Sends every client its cursor and the addresses of other nodes, and disconnects it.
     mutating func dismissSessions(_ reaction: inout Reaction) {
         let others = cluster.membership.members.filter { $0.state == .alive && $0.replica != settings.replica }
         let (nodes, hasOthers) = (others.compactMap(\.url), !others.isEmpty)
         for session in sessions.ids {
             let cursor = cursorText(of: session)
-            // The cursor covers what its channel still owes it, and what is said to one client overtakes that.
+            // The cursor covers events still queued on the channel, and a direct message would overtake them. So the
+            // session leaves its channel first.
             reaction.effects.append(.tune(session, nil))
             send("drain", to: session, ref: nil, &reaction) { out in
                 out.append(constant: ",\"nodes\":[")
@@ -233,18 +235,17 @@ extension Engine {
             code: 1_001, reason: "this node is shutting down; connect to another one", &reaction)
     }
 
-    /// This node has read the state of a peer in place of entries that it missed, and cannot show them. Clients with cursors
-    /// go on where they are: there, or here, they are told what is gone.
+    /// Disconnects the clients that have cursors, because this node has merged a peer's state in place of entries that
+    /// it cannot deliver. When they resume, here or elsewhere, they are notified of any gaps.
     mutating func dismissReaders(_ reaction: inout Reaction) {
         for session in sessions.ids where sessions[session]?.wantsCursors == true {
             end(session, code: 1_012, "this node skips what it missed; resume from the last cursor", &reaction)
         }
     }
 
-    /// Ends every session.
     mutating func endSessions(code: UInt16, reason: String, _ reaction: inout Reaction) {
         for session in sessions.ids {
-            // An SDK that sees its stream end well connects again at once, for ever; after a lost connection it waits.
+            // An SDK reconnects in a tight loop after a clean end of its stream, but waits after a lost connection.
             let isSDK = sessions[session]?.form == .adapterStream
             end(session, code: isSDK ? 1_006 : code, reason, &reaction)
         }

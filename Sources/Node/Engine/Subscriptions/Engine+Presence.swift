@@ -2,9 +2,9 @@ import CRDT
 import JSON
 import Gossip
 
-/// Who is connected: between peers, and for clients.
+/// Keeps `Presence` in step with the membership and the peers.
 extension Engine {
-    /// Follows the members: the sessions of a node that is gone are shown for a while, and then no more.
+    /// Applies membership changes. The sessions of a node that is gone stay visible for a grace period.
     mutating func advancePresence(_ reaction: inout Reaction) {
         if presence.wake.map({ $0 <= reaction.now }) ?? false {
             presence.expire(now: reaction.now)
@@ -19,7 +19,7 @@ extension Engine {
         presence.follow(now: reaction.now) { members.member($0)?.isPresent ?? false }
     }
 
-    /// Tells the peers what changed of this node's sessions.
+    /// Sends the peers the changes to this node's sessions.
     mutating func sendPresence(_ reaction: inout Reaction) {
         let isWhole = cluster.isWholeDue(.presence)
         let changes = presence.takeDelta()

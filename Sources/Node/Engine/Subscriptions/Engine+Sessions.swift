@@ -2,9 +2,9 @@ import CRDT
 import Gossip
 import JSON
 
-/// Clients that listen: how they come, subscribe and go.
+/// The life cycle of sessions: connecting, subscribing and disconnecting.
 extension Engine {
-    // MARK: - Coming and going
+    // MARK: - Connecting and disconnecting
 
     /// The caller connected to `/ws`, or to an event stream.
     package mutating func opened(
@@ -28,7 +28,7 @@ extension Engine {
     /// The client of a request may be gone.
     package mutating func noteClosing(_ id: RequestID) { news.occurrences.append(.closing(id)) }
 
-    /// The client of a request is gone. The request may have become a stream that has not left yet.
+    /// The client of a request is gone. The request may have become a stream whose response is not sent yet.
     package mutating func abandoned(_ id: RequestID, _ reaction: inout Reaction) {
         waits.remove(id)
         acks.remove(id)
@@ -37,7 +37,7 @@ extension Engine {
         closed(SessionID(id.rawValue), &reaction)
     }
 
-    /// What was sent to a session has left this process.
+    /// All output for a session has left this process.
     package mutating func emptied(_ session: SessionID, _ reaction: inout Reaction) {
         guard let state = sessions[session] else { return }
         news.occurrences.append(.emptied(session))
@@ -54,7 +54,7 @@ extension Engine {
         _ session: SessionID, _ filters: [Filter], _ cursor: CursorRequest, ref: [UInt8]?, _ reaction: inout Reaction
     ) throws(NodeError) {
         try checkMayListen(filters, sessions[session]?.agent)
-        // Clients are not shown the entries that follow a snapshot. A client with a cursor would skip them without knowing.
+        // The entries that follow a snapshot are not delivered, so a client with a cursor would silently skip them.
         guard cursor == .none || !isCatchingUp else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {
@@ -67,13 +67,13 @@ extension Engine {
             }
             resume = try begin(seen, now: reaction.now)
         }
-        // The filters that the session has already are indexed again.
+        // The session's existing filters are indexed again.
         for filter in (sessions[session]?.filters ?? []).union(filters) {
             meter.charge(steps: 4 * (filter.types?.count ?? 1) * (filter.agents?.count ?? 1))
         }
         try sessions.subscribe(
             session, filters, wantsCursors: cursor != .none, resume: resume, into: &reaction.effects)
-        // What the client has missed comes before the cursor that is behind it.
+        // Report the gaps before sending a cursor that is past them.
         if resume != nil { sendResumed(session, &reaction) }
         guard ref != nil || cursor != .none else { return }
         let text = cursor == .none ? [] : cursorText(of: session)
@@ -85,7 +85,7 @@ extension Engine {
         }
     }
 
-    /// Refuses to show the messages of chats to a client that has not said which agent it is.
+    /// Refuses a subscription to chat messages from a client that has not identified its agent.
     func checkMayListen(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
         guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
         throw NodeError(
@@ -94,14 +94,14 @@ extension Engine {
                 + "{\"type\":\"identify\",\"agent\":\"NAME\"}")
     }
 
-    /// Sends one message to a session. On an event stream, the event is called `name`, or else like the type. `rest` appends
-    /// members.
+    /// Sends one message to a session. On an event stream, the event name is `name`, or `type` by default. `rest`
+    /// appends further fields.
     package func send(
         _ type: StaticString, to session: SessionID, ref: [UInt8]?, name: StaticString? = nil,
         _ reaction: inout Reaction,
         _ rest: (inout [UInt8]) -> Void = { _ in }
     ) {
-        // A session that has just been closed was on `/ws`: streams have nothing to wait for.
+        // A session that has just been closed was on `/ws`, because streams have no pending commands.
         let isStream = sessions[session].map { $0.form != .webSocket } ?? false
         let start = reaction.bytes.count
         if isStream {
@@ -126,16 +126,16 @@ extension Engine {
     }
 }
 
-/// What a client says about cursors.
+/// The cursor parameter of a subscription.
 package enum CursorRequest: Equatable {
-    /// It wants none.
+    /// The client wants no cursors.
     case none
-    /// It wants them from now on.
+    /// The client wants cursors, starting with the next event.
     case fromNow
-    /// It has seen this; nil stands for a client that asks for all that is kept.
+    /// The client resumes from this cursor; nil requests all retained events.
     case seen(CompactVector?)
 
-    /// Reads the text of a cursor, `earliest`, or nothing.
+    /// Parses a cursor, `earliest`, or the empty string.
     package init(_ text: String) throws(NodeError) {
         switch text {
         case "": self = .fromNow

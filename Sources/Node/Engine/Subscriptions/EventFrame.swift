@@ -1,17 +1,17 @@
 import CRDT
 import JSON
 
-/// What surrounds an event on its way to a client: of an event stream, a Server-Sent Event (HTML standard, section
-/// 9.2.6), whose data have no line break.
+/// The framing of an event for a client. On an event stream, a frame is a Server-Sent Event (HTML standard, section
+/// 9.2.6) whose data has no line break.
 package enum EventFrame {
-    /// Before the event's JSON on `/ws`.
+    /// The prefix of the event's JSON on `/ws`.
     package static let opening: StaticString = "{\"type\":\"event\",\"data\":"
 
     /// Begins a frame; the event's JSON follows.
     package static func open(_ form: Sessions.Form, _ cursor: @autoclosure () -> [UInt8], into out: inout [UInt8]) {
         switch form {
         case .webSocket: out.append(constant: opening)
-        // Clients of queue groups alone get no event by any other way.
+        // An adapter stream receives events only from queue groups.
         case .eventStream, .adapterStream:
             out.append(constant: "id: ")
             out += cursor()
@@ -19,7 +19,7 @@ package enum EventFrame {
         }
     }
 
-    /// Ends a frame behind the event's JSON. `start` is where it was opened.
+    /// Ends a frame after the event's JSON. `start` is the offset at which it was opened.
     package static func close(
         _ form: Sessions.Form, from start: Int, cursor: @autoclosure () -> [UInt8]?, into out: inout [UInt8]
     ) {
@@ -50,10 +50,10 @@ package enum EventFrame {
         return start..<out.count
     }
 
-    /// Writes the separators that end a line for some readers, though not in this format, as escapes of JSON: U+0085, U+2028
-    /// and U+2029, from an offset to the end.
+    /// Replaces U+0085, U+2028 and U+2029 with JSON escapes, from `start` to the end. Some parsers treat them as line
+    /// breaks, although this format does not.
     package static func escapeSeparators(from start: Int, into out: inout [UInt8]) {
-        // Most texts have none of these first bytes. Without a branch, the loop looks at many bytes at once.
+        // Most texts contain neither lead byte. The loop has no branch, so that it can be vectorized.
         let hits = out.withUnsafeBytes { bytes in
             bytes[start...].reduce(into: UInt8(0)) { $0 |= $1 == 0xc2 || $1 == 0xe2 ? 1 : 0 }
         }
@@ -76,7 +76,7 @@ package enum EventFrame {
         }
     }
 
-    /// How far a quiet client has come. On an event stream it changes the last event id, and no handler is called.
+    /// Appends a heartbeat with a cursor. On an event stream it updates the last event id without calling a handler.
     package static func append(cursor: [UInt8], _ form: Sessions.Form, into out: inout [UInt8]) -> Range<Int> {
         let start = out.count
         switch form {

@@ -1,9 +1,10 @@
 import JSON
 import CRDT
 
-/// Which events a subscription wants: by scope or topic pattern, type and agent; what is not given does not restrict.
-/// It wants events of one kind: bus events if it names a topic, SEMP events otherwise; messages in chats if that topic
-/// is just `Messages`, and direct messages between agents if it is `DirectMessages`.
+/// Selects events by scope or topic pattern, type and agent. An omitted criterion matches everything.
+///
+/// A filter matches one kind of event: bus events if it names a topic, and SEMP events otherwise. The topic `Messages`
+/// selects chat messages, and `DirectMessages` selects direct messages between agents.
 package struct Filter: Hashable, Sendable {
     /// The most entries of `types` or `agents`.
     static let maximumChoices = 64
@@ -11,11 +12,11 @@ package struct Filter: Hashable, Sendable {
     static let maximumPairs = 1_024
 
     package var kind = EventKind.semp
-    /// Of scopes or topics.
+    /// The pattern for scopes or topics.
     package var address: AddressPattern?
     /// Types as canonical text, sorted.
     package var types: [[UInt8]]?
-    /// Agent ids, of bus events sources, as canonical text, sorted.
+    /// Agent ids, or sources for bus events, as canonical text, sorted.
     package var agents: [[UInt8]]?
     /// The required fields of the payload: of `data` in bus events, of `content` in messages.
     var payload: PayloadTests?
@@ -28,7 +29,6 @@ package struct Filter: Hashable, Sendable {
         let fingerprints: [UInt64]
     }
 
-    /// Every SEMP event.
     package static let everySEMPEvent = Filter()
 
     package func matches(_ event: EventView, _ json: RawSpan) -> Bool {
@@ -52,7 +52,7 @@ package struct Filter: Hashable, Sendable {
         return fields.contains(payload.fingerprints, kind, json)
     }
 
-    /// As clients write it.
+    /// Appends the filter as JSON, in the form that clients send.
     package func encode(into out: inout [UInt8]) {
         var isEmpty = true
         func key(_ name: StaticString, into out: inout [UInt8]) {

@@ -1,21 +1,22 @@
 import JSON
 import CRDT
 
-/// Finds who wants an event among many filters: what it costs grows with those that match, not with those there are.
+/// Finds the targets whose filters match an event. The cost grows with the number of matching filters, not with the
+/// total.
 ///
-/// A tree of the segments of address patterns, one for each kind of event. Where a pattern ends, its filters lie in a table by
-/// agent and type, so that filters of one pattern that name others cost nothing either.
+/// Each kind of event has a trie of the segments of address patterns. The node at the end of a pattern holds its
+/// filters in a table keyed by agent and type, so filters for other agents or types cost nothing either.
 package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
-    /// What filters name besides the address, as hashes; zero for anything.
+    /// The hashes of a filter's agent and type; zero matches any.
     private struct Key: Hashable {
         let agent: UInt64
         let type: UInt64
     }
 
-    /// The filters whose pattern ends at one place.
+    /// The filters with the same pattern.
     private struct Bucket: Sendable {
         var entries: [Key: [Target: [Filter]]] = [:]
-        /// Whether some filter here names agents, or types.
+        /// How many filters here name agents, and how many name types.
         var namesAgents = 0
         var namesTypes = 0
     }
@@ -27,33 +28,32 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         /// The child for `*`.
         var any = -1
         var children = 0
-        /// Filters whose pattern ends here, and those that take whatever follows.
+        /// Filters whose pattern ends here, and filters whose pattern continues with `>`.
         var here: Bucket?
         var tail: Bucket?
 
         var isUnused: Bool { children == 0 && any < 0 && here == nil && tail == nil }
     }
 
-    /// The roots of the trees come first. Messages in chats have none: who gets these is decided by other means.
+    /// The roots come first. Chat messages have no trie, because their recipients are determined elsewhere.
     private var nodes = Array(repeating: Node(parent: -1, segment: []), count: 3)
     /// Filters without a pattern, by kind of event.
     private var everywhere: [Bucket?] = [nil, nil, nil]
-    /// Children with a text, by the hash of parent and text.
+    /// Children with a literal segment, by the hash of parent and segment.
     private var children: [UInt64: [Int]] = [:]
     private var free: [Int] = []
-    /// How many filters of how many targets there are.
+    /// The number of filters, over all targets.
     package private(set) var count = 0
 
     package init() {}
 
-    /// How many places of patterns are in use.
+    /// The number of trie nodes in use.
     var nodeCount: Int { nodes.count - free.count }
-    /// Whether nobody wants anything.
     package var isEmpty: Bool { count == 0 }
 
     // MARK: - Changing
 
-    /// Adds a filter of a target; once for each time it is to be removed.
+    /// Adds a filter for a target. Each insertion needs its own `remove`.
     package mutating func insert(_ filter: Filter, _ target: Target) {
         guard !filter.kind.isForMembers else { return }
         count += 1
@@ -64,7 +64,6 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         }
     }
 
-    /// Removes what `insert` added.
     package mutating func remove(_ filter: Filter, _ target: Target) {
         guard !filter.kind.isForMembers else { return }
         count -= 1
@@ -126,7 +125,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         return nodes.count - 1
     }
 
-    /// Gives back nodes that lead nowhere any more.
+    /// Frees a leaf and its ancestors, as long as they are unused.
     private mutating func prune(_ leaf: Int) {
         var at = leaf
         while nodes[at].parent >= 0, nodes[at].isUnused {
@@ -152,7 +151,8 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         var steps = 0
     }
 
-    /// Adds the targets that want an event, each once, in order. Returns the work in steps of the `Meter`.
+    /// Appends the targets that match an event, sorted and without duplicates. Returns the work in steps of the
+    /// `Meter`.
     @discardableResult
     package func match(_ event: EventView, _ json: RawSpan, into targets: inout [Target]) -> Int {
         let root = Int(event.kind.rawValue)
@@ -231,7 +231,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         return found.first { nodes[$0].parent == parent && segment.isEqual(to: nodes[$0].segment) }
     }
 
-    /// Never zero, which stands for anything.
+    /// Never zero, which is reserved for the wildcard.
     private static func hash(_ text: RawSpan) -> UInt64 { XXH64.hash(text) | 1 }
     private static func hash(_ parent: Int, _ segment: RawSpan) -> UInt64 {
         XXH64.hash(segment, seed: UInt64(parent))

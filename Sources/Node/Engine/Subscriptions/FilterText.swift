@@ -1,14 +1,14 @@
 import CRDT
 import JSON
 
-/// Reading what clients say they want.
+/// Parses and validates the filters that clients send.
 extension Filter {
     private static let maximumWildcardSegments = 16
 
     private static let expectedPattern =
         "expected segments between dots, * for one of them, > at the end for the rest: ui.*.done or ui.>"
 
-    /// The most members of a payload that one filter names.
+    /// The most payload fields that one filter can test.
     private static let maximumPayloadTests = 16
     /// The maximum size of these fields and their values as JSON, in bytes.
     private static let maximumPayloadBytes = 4_096
@@ -63,7 +63,7 @@ extension Filter {
         if let payload { try set(payload: bytes.extracting(payload.range)) }
     }
 
-    /// Takes an object of names, with dots where they lie deeper, and of the values that they must have.
+    /// Parses an object of dotted field paths and their required values.
     private mutating func set(payload text: RawSpan) throws(NodeError) {
         guard text.byteCount <= Self.maximumPayloadBytes else {
             throw .invalid(
@@ -80,7 +80,7 @@ extension Filter {
         payload = PayloadTests(json: json, fingerprints: PayloadFingerprints.required(by: json.span.bytes))
     }
 
-    /// A filter from the parts of a query; empty lists do not restrict.
+    /// Builds a filter from query parameters. An empty list matches everything.
     package init(
         scope: String?, topic: String?, types: [String] = [], agents: [String] = [], payload: String? = nil
     ) throws(NodeError) {
@@ -114,7 +114,7 @@ extension Filter {
         }
         if topic != nil { kind = .bus }
         if let topic, topic.elementsEqual("Messages".utf8) {
-            // Each is shown to those alone who may read it: no address says who that is.
+            // The recipients of a chat message are determined by read access, not by an address.
             (kind, address) = (.chat, nil)
         }
         if let topic, topic.elementsEqual("DirectMessages".utf8) { (kind, address) = (.message, nil) }

@@ -3,13 +3,14 @@ import JSON
 
 /// The fields of one event's payload, prepared for any number of filters.
 ///
-/// A fingerprint is a 64-bit hash of a field's path and value. A filter holds the fingerprints that it requires. The payload
-/// is scanned once, when the first filter needs it, and each test is then one lookup. So matching takes time linear in the
-/// size of the event plus the number of tests, however large their values are.
+/// A fingerprint is a 64-bit hash of a field's path and value. A filter holds the fingerprints that it requires. The
+/// payload is scanned once, when the first filter needs it, and each test is then one lookup. So matching takes time
+/// linear in the size of the event plus the number of tests, however large their values are.
 ///
-/// Paths are hashed segment by segment, so `{"a.b": 1}` and `{"a": {"b": 1}}` both have the path `a.b`. Values with the same
-/// meaning have the same hash: the order of fields and the spelling of numbers and strings do not matter. A publisher that
-/// forges a collision gains nothing, since it could as well send the value, and grants are checked separately.
+/// Paths are hashed segment by segment, so `{"a.b": 1}` and `{"a": {"b": 1}}` both have the path `a.b`. Values with the
+/// same meaning have the same hash: the order of fields and the spelling of numbers and strings do not matter. A
+/// publisher that forges a collision gains nothing, since it could as well send the value, and grants are checked
+/// separately.
 package struct PayloadFingerprints {
     private var fingerprints: Set<UInt64>?
 
@@ -49,8 +50,8 @@ package struct PayloadFingerprints {
         return found
     }
 
-    /// Scans the next value and returns its hash. Adds the fingerprints of its fields, unless `parent` is nil: no path leads
-    /// into an array.
+    /// Scans the next value and returns its hash. Adds the fingerprints of its fields, unless `parent` is nil: no path
+    /// leads into an array.
     private static func hashNext(
         _ scanner: inout JSONScanner, _ bytes: RawSpan, at parent: UInt64?, into found: inout Set<UInt64>
     ) throws(JSONError) -> UInt64 {

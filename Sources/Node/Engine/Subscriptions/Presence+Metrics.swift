@@ -1,4 +1,3 @@
-/// Whose sessions are known, and how it was heard.
 extension Presence {
     package func writeMetrics(into out: inout MetricsWriter) {
         out.gauge("presence_sessions", "Sessions here that peers are told of.", namedCount)

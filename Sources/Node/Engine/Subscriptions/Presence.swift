@@ -12,45 +12,44 @@ package struct ConsumerID: Hashable, Comparable, Sendable {
     package static func < (a: Self, b: Self) -> Bool { (a.node, a.session) < (b.node, b.session) }
 }
 
-/// Who is connected, at which node: this node's own sessions, and what its peers say of theirs.
+/// The sessions at all nodes: this node's own, and those that its peers report.
 ///
-/// Nothing of it is an entry: it is worth no more than the node that said it. A peer's sessions stay while it is a member
-/// that is present, with or without a link to it. Found dead, or started again, its sessions are still shown for a grace,
-/// so that an agent that connects elsewhere meanwhile is never seen to go.
+/// Presence is soft state. It is not written to the log, and lasts only as long as the node that reported it. A peer's
+/// sessions are kept while it is a present member, with or without a link. After it is declared dead or restarts, they
+/// stay visible for a grace period, so that an agent that reconnects elsewhere never appears offline.
 package struct Presence: Sendable {
-    /// The most sessions that are kept of one peer.
+    /// The most sessions that are kept per peer.
     static let maximumSessions = 65_536
     /// The most sessions shown although their node is gone.
     static let maximumLingering = 65_536
     /// The most bytes of an agent's name, and the most groups of one session.
     static let maximumAgentBytes = 1_024
     package static let maximumGroups = 64
-    /// The most bytes of a queue group's name, and the most events that a session takes of one group at once.
+    /// The most bytes of a queue group's name, and the most events of one group that a session can hold at once.
     package static let maximumGroupBytes = 128
     package static let maximumLimit = 10_000
 
-    /// What there is to know of a session.
     package struct Session: Equatable, Sendable {
         package var agent: Name?
-        /// It listens to an event stream; else it is on `/ws`.
+        /// True for an event stream, false for `/ws`.
         package var isStream = false
-        /// Since when, in milliseconds since the Unix epoch by its node's clock.
+        /// The time of connection, in milliseconds since the Unix epoch by its node's clock.
         package var sinceMs: UInt64 = 0
-        /// The groups it consumes, and how much of each it takes at once.
+        /// The queue groups that it consumes, each with the most events that it takes at once.
         package var groups: [String: Int] = [:]
 
-        /// Whether others are told of it.
+        /// Whether it is reported to peers.
         package var isNamed: Bool { agent != nil || !groups.isEmpty }
     }
 
-    /// What a peer has said.
+    /// The sessions that a peer has reported.
     package struct Peer: Sendable {
         package var nonce: UInt64
         package var isLinked = true
         package var sessions: [SessionID: Session] = [:]
-        /// The parts that came of a whole session list that is still coming.
+        /// The parts received so far of a complete session list.
         var coming: [SessionID: Session]?
-        /// Since when it is no member that is present.
+        /// When the peer stopped being a present member.
         var goneSince: Instant?
     }
 
@@ -60,15 +59,15 @@ package struct Presence: Sendable {
         let until: Instant
     }
 
-    /// What a queue group has to know.
+    /// A change that affects queue groups.
     package enum Change: Equatable, Sendable {
         case joined(ConsumerID, group: String, limit: Int)
         case left(ConsumerID, group: String)
-        /// Whether frames reach this node now.
+        /// Whether this peer is now reachable.
         case linked(ReplicaID, Bool)
     }
 
-    /// What was done since the start.
+    /// Metrics since the process started.
     package struct Counters: Sendable {
         var rosters = 0
         package var refused = 0
@@ -80,25 +79,25 @@ package struct Presence: Sendable {
     package private(set) var mine: [SessionID: Session] = [:]
     package private(set) var peers: [ReplicaID: Peer] = [:]
     private var lingering: [Lingering] = []
-    /// Until when agents are shown though their nodes are gone.
+    /// The end of the grace period for each agent whose node is gone.
     private var lingeringAgents: [Name: Instant] = [:]
-    /// The sessions of each agent, its own node's and those of peers, shown or not.
+    /// The sessions of each agent at all nodes, visible or not.
     private var seats: [Name: [ConsumerID]] = [:]
-    /// Agents that are shown no more since somebody asked, because their nodes are gone.
+    /// Agents whose grace period has ended since the last `takeDeparted`.
     private var departed: Set<Name> = []
-    /// Own sessions of which the peers are to be told again.
+    /// Local sessions whose changes have not been sent to the peers.
     private var changed: Set<SessionID> = []
-    /// What the groups were not told yet.
+    /// Changes that the queue groups have not taken yet.
     package private(set) var changes: [Change] = []
     /// When `expire` is due.
     package private(set) var wake: Instant?
     package var counters = Counters()
-    /// What the membership had changed to when it was followed last.
+    /// `Cluster.memberChanges` at the last call of `follow`.
     package var seenMembers = -1
 
     package init(me: ReplicaID, profile: Profile) {
         self.me = me
-        // Five seconds on a LAN, and as much faster as everything else is.
+        // Five seconds on a LAN, and scaled with the other timeouts of the profile.
         graceMs = profile.suspicionMinMs * 5 / 4
     }
 
@@ -106,9 +105,9 @@ package struct Presence: Sendable {
     var hasDelta: Bool { !changed.isEmpty }
     /// Whether queue groups have to follow changes.
     package var hasChanges: Bool { !changes.isEmpty }
-    /// Own sessions that others are told of.
+    /// The number of local sessions that are reported to peers.
     var namedCount: Int { mine.values.count(where: \.isNamed) }
-    /// Sessions of others, and those that are shown although their node is gone.
+    /// The number of sessions that peers have reported.
     var remoteCount: Int { peers.values.reduce(0) { $0 + $1.sessions.count } }
     var lingeringCount: Int { lingering.count }
 
@@ -157,9 +156,9 @@ package struct Presence: Sendable {
         }
     }
 
-    // MARK: - Telling
+    // MARK: - Encoding
 
-    /// Encodes what the linked peers are to be told; nothing if nothing changed.
+    /// Encodes the changes since the last call for the linked peers; empty if there are none.
     mutating func takeDelta() -> [[UInt8]] {
         guard !changed.isEmpty else { return [] }
         let ids = changed.sorted()
@@ -167,7 +166,7 @@ package struct Presence: Sendable {
         return SessionList.encode(ids.map { id in (id, mine[id].flatMap { $0.isNamed ? $0 : nil }) }, isWhole: false)
     }
 
-    /// Encodes everything, for a peer that has just been linked.
+    /// Encodes all named sessions, for a peer that has just been linked.
     package func whole() -> [[UInt8]] {
         SessionList.encode(
             mine.filter(\.value.isNamed).sorted { $0.key < $1.key }.map { ($0.key, $0.value) }, isWhole: true)
@@ -175,7 +174,7 @@ package struct Presence: Sendable {
 
     // MARK: - Peers
 
-    /// A link to a peer stands; another nonce is another start of it, in which none of its sessions is left.
+    /// Handles a new link to a peer. A different nonce means that the peer has restarted and lost all its sessions.
     package mutating func linked(_ peer: ReplicaID, nonce: UInt64, now: Instant) {
         if let known = peers[peer], known.nonce != nonce {
             hide(peer, known)
@@ -244,8 +243,9 @@ package struct Presence: Sendable {
         }
     }
 
-    /// In a large cluster, a new link replays the session lists of a peer from the last whole one on. A consumer that only a later one names
-    /// has not left in between, and keeps its events. What came before the link is about an earlier start.
+    /// In a large cluster, a new link replays a peer's session lists from the last complete one on. A consumer that
+    /// appears only in a later list has not left in between, and keeps its events. Changes from before the link concern
+    /// an earlier start of the peer.
     private mutating func cancelLeaving(_ seat: ConsumerID, _ group: String) {
         for at in changes.indices.reversed() {
             switch changes[at] {
@@ -258,7 +258,7 @@ package struct Presence: Sendable {
         }
     }
 
-    /// Follows the membership: who is no member that is present is gone.
+    /// Applies membership changes: a peer that is not a present member counts as gone.
     package mutating func follow(now: Instant, isPresent: (ReplicaID) -> Bool) {
         defer { setWake() }
         for id in peers.keys.sorted() {
@@ -280,7 +280,7 @@ package struct Presence: Sendable {
         }
     }
 
-    /// No group gives it anything any more.
+    /// Removes a peer's sessions from their queue groups.
     private mutating func hide(_ id: ReplicaID, _ peer: Peer) {
         guard peer.goneSince == nil else { return }
         for (session, it) in peer.sessions.sorted(by: { $0.key < $1.key }) {
@@ -303,7 +303,7 @@ package struct Presence: Sendable {
 
     // MARK: - Time
 
-    /// When somebody's grace is over: kept, because it is asked for at every input.
+    /// Caches the end of the earliest grace period, because `wake` is read on every input.
     private mutating func setWake() {
         wake = lingering.map(\.until).min()
         for peer in peers.values where !peer.isLinked {
@@ -352,14 +352,14 @@ package struct Presence: Sendable {
         lingering.removeAll { $0.session.agent == agent }
     }
 
-    /// Agents that are shown no more since this was asked last, because their nodes are gone; in order.
+    /// The agents whose grace period has ended since the last call, sorted.
     mutating func takeDeparted() -> [Name] {
         guard !departed.isEmpty else { return [] }
         defer { departed.removeAll() }
         return departed.sorted()
     }
 
-    /// Whether `sessions` would show one of this agent; costs no more than its own sessions.
+    /// Whether `sessions` would list this agent. The cost is linear in the agent's own sessions.
     package func isOnline(_ agent: Name, now: Instant) -> Bool {
         let key = agent
         if let until = lingeringAgents[key], until > now { return true }
@@ -371,7 +371,7 @@ package struct Presence: Sendable {
 
     // MARK: - Reading
 
-    /// Who consumes a group, and how much of it at once.
+    /// The consumers of a group, each with the most events that it takes at once.
     package func consumers(of group: String) -> [(seat: ConsumerID, limit: Int)] {
         var found: [(seat: ConsumerID, limit: Int)] = []
         for (id, session) in mine {
@@ -385,7 +385,7 @@ package struct Presence: Sendable {
         return found.sorted { $0.seat < $1.seat }
     }
 
-    /// Every session that is shown, by node and number; `isGone` if only the grace keeps it.
+    /// All visible sessions, ordered by node and id. `isGone` marks those in their grace period.
     package func sessions(now: Instant) -> [(seat: ConsumerID, session: Session, isGone: Bool)] {
         var found: [(seat: ConsumerID, session: Session, isGone: Bool)] = []
         for (id, session) in mine where session.isNamed {
@@ -399,7 +399,7 @@ package struct Presence: Sendable {
         }
         for it in lingering where it.until > now { found.append((it.seat, it.session, true)) }
         let live = Set(found.filter { !$0.isGone }.compactMap(\.session.agent))
-        // Where an agent is connected again, what it had before is over.
+        // Once an agent has reconnected, its sessions at lost nodes are hidden.
         found.removeAll { it in it.isGone && it.session.agent.map { live.contains($0) } ?? true }
         return found.sorted { $0.seat < $1.seat }
     }

@@ -2,32 +2,32 @@ import CRDT
 import JSON
 import Gossip
 
-/// A client that is being given what it has missed, since it was last connected here or elsewhere.
+/// The progress of a client that is replaying the events that it missed since it was last connected to any node.
 package struct Resume: Sendable {
-    /// What it has seen, as it says.
+    /// The cursor that the client sent.
     package let seen: CompactVector
-    /// When it said so.
+    /// When the client sent the cursor.
     package let since: Instant
-    /// The same by the logs that are known here, and what it was shown until it last had to wait.
+    /// `seen` for the logs that are known here, plus the entries sent until the replay was last suspended.
     package var covered: VersionVector
-    /// Every entry before this position it has seen, or is not held.
+    /// Every entry before this position has been seen by the client or is not held.
     package let first: Int
-    /// Entries before this position were looked at.
+    /// Entries before this position have been scanned.
     package var through: Int
-    /// What is to be shown of those, in order, and how much of that was.
+    /// The scanned positions to send, in order. `at` is the index of the next one.
     package var positions: [Int] = []
     package var at = 0
-    /// It was sent as much as one turn may send, and has not taken it yet.
+    /// The replay has reached its limit for one turn, and waits for the client to drain its output.
     var isWaiting = false
-    /// Bytes that it was sent since it last had taken everything.
+    /// Bytes sent since the client last drained its output.
     var sentBytes = 0
     /// Steps of the meter that were spent on finding its events since then.
     package var steps = 0
-    /// Entries that it might have missed were dropped, and it was told.
+    /// Entries that retention dropped before the client saw them. The client has been notified.
     package var gaps: [Gap] = []
-    /// Logs that it has read and that nobody knows any more. What followed there is lost.
+    /// Logs in the cursor that no node knows any more. Their later entries are lost.
     package var lost: [CompactVector.Entry] = []
-    /// Since when further logs have seemed lost. The peers are polled before the client is told.
+    /// Since when further logs have seemed lost. The peers are polled before the client is notified.
     var seemsLostSince: Instant?
 
     /// Entries of one log that are no longer kept.
@@ -37,10 +37,10 @@ package struct Resume: Sendable {
         package let to: UInt64
     }
 
-    /// The position behind the last one that it was shown, or need not be.
+    /// The first position that has been neither sent nor skipped.
     package var next: Int { at < positions.count ? positions[at] : through }
 
-    /// How far it has come.
+    /// The client's current cursor.
     func cursorText(_ log: borrowing ReplicatedLog) -> [UInt8] {
         var text: [UInt8] = []
         var shown = log.seen(through: next - 1)
@@ -60,10 +60,10 @@ package struct Resume: Sendable {
 
 /// Resuming: `docs/guides/resume.md` has the rules.
 extension Engine {
-    /// So much is sent to a client at once; then it has to take it first.
+    /// The most bytes that are sent before waiting for the client to drain its output.
     private static let resumeBytes = 256 << 10
 
-    /// How a client that has seen this goes on here. With nil it asks for all that is kept, and misses nothing.
+    /// Starts a replay from a cursor. A nil cursor requests all retained events, and has no gaps.
     mutating func begin(_ seen: CompactVector?, now: Instant) throws(NodeError) -> Resume {
         guard !isCatchingUp else { throw .catchingUp }
         counters.resumes += 1
@@ -74,7 +74,7 @@ extension Engine {
         let first = log.firstMissing(from: covered)
         var resume = Resume(seen: seen ?? CompactVector(), since: now, covered: covered, first: first, through: first)
         if seen != nil { resume.gaps = log.gaps(behind: covered).map { Resume.Gap(replica: $0, from: $1, to: $2) } }
-        // A node without other members has nobody to poll.
+        // A node without other members has no peers to poll.
         if cluster.membership.presentCount == 1 { resume.lost = seeminglyLost(resume, now: now) }
         if !resume.gaps.isEmpty || !resume.lost.isEmpty { counters.gaps += 1 }
         return resume
@@ -88,19 +88,20 @@ extension Engine {
         return unnamed.filter { !logs.contains(where: $0.matches) }
     }
 
-    /// The logs that a client has read and that no peer has reported, except those in `resume.lost`. They seem to have died
-    /// with the only nodes that had them. While a member is away, or the cluster is not found yet, nothing is lost: it may be
-    /// there.
+    /// The logs in a client's cursor that no peer has reported, except those in `resume.lost`. They seem to have been
+    /// lost with the only nodes that had them. Empty while a member is away or the cluster has not been found, because
+    /// the logs may still exist there.
     private func seeminglyLost(_ resume: Resume, now: Instant) -> [CompactVector.Entry] {
         let unknown = unknownLogs(resume.seen).filter { !resume.lost.contains($0) }
         guard !unknown.isEmpty, hasJoined, cluster.membership.isWhole else { return [] }
-        // A member that is forgotten or has stopped may never return, so it delays the gap only as long as the client waits.
+        // A member that is forgotten or has stopped may never return, so it delays the gap only as long as the client
+        // waits.
         guard hasWaited(resume, now: now) || cluster.roster.members.allSatisfy(\.isPresent) else { return [] }
         let peers = peerKnowledge(now: now)
         return unknown.filter { peers.neverHeard(of: $0) }
     }
 
-    /// Tells a client of lost logs, once every linked peer has confirmed that it does not have them. The peers' last
+    /// Notifies a client of lost logs, once every linked peer has confirmed that it does not have them. The peers' last
     /// reports are not enough, because they may be older than the client's cursor.
     private mutating func sendLost(_ session: SessionID, _ resume: inout Resume, _ reaction: inout Reaction) {
         let (lost, now) = (seeminglyLost(resume, now: reaction.now), reaction.now)
@@ -114,11 +115,11 @@ extension Engine {
         sendResumed(session, gaps: [], lost: lost, &reaction)
     }
 
-    /// A node that has just started has found its cluster by then, and been found by it.
+    /// The time by which a newly started node and its cluster should have found each other.
     package var settledAt: Instant { startedAt.advanced(milliseconds: settlingMs) }
     var settlingMs: UInt64 { settings.profile.dialIntervalMs * 3 / 2 }
 
-    /// The first frame after a resume.
+    /// Sends `resumed`, the first frame of a replay.
     mutating func sendResumed(_ session: SessionID, _ reaction: inout Reaction) {
         guard let resume = sessions[session]?.resume else { return }
         sendResumed(session, gaps: resume.gaps, lost: resume.lost, &reaction)
@@ -140,7 +141,7 @@ extension Engine {
                 out.append(json: gap.to)
                 out.append(UInt8(ascii: "}"))
             }
-            // How far such a log went, nobody knows.
+            // The end of a lost log is unknown.
             let rest = lost.map { "{\"replica\":\"\($0.digits)\",\"from\":\($0.sequence + 1),\"to\":null}" }
             if !gaps.isEmpty, !rest.isEmpty { out.append(UInt8(ascii: ",")) }
             out += rest.joined(separator: ",").utf8
@@ -148,8 +149,8 @@ extension Engine {
         }
     }
 
-    /// Serves resuming clients in turn, as far as the steps of this turn allow. Clients that want private events are left
-    /// to the service that shows these: it calls `nextMissed`.
+    /// Serves resuming clients round-robin, within the steps of this turn. Clients that subscribe to private events are
+    /// left to the service that delivers those, which calls `nextMissed`.
     mutating func advanceResumes(_ reaction: inout Reaction) {
         if fanOut.resuming.turn != reaction.now { fanOut.resuming = (reaction.now, meter.slice()) }
         for _ in 0..<sessions.readyToResume.count {
@@ -170,7 +171,7 @@ extension Engine {
         }
     }
 
-    /// Shows a client more of what it has missed. At the end it joins the channel of those that want the same.
+    /// Sends a client more of its missed events. Once it has caught up, it joins the channel of its subscription.
     mutating func nextMissed(_ session: SessionID, _ reaction: inout Reaction) -> ResumeStep {
         guard let state = sessions[session], var resume = state.resume, !resume.isWaiting else { return .done }
         let filters = (state.filters ?? [.everySEMPEvent]).map { $0 }
@@ -212,7 +213,8 @@ extension Engine {
             show(position, to: session, state, resume, filters, &reaction)
             resume.sentBytes += reaction.bytes.count - start
         }
-        // What the client has seen elsewhere and this node has not read must not be shown when it comes.
+        // A client that is ahead of this node stays off its channel, or it would receive events that it has already
+        // seen.
         guard fanOut.stoppedAt == nil, resume.seemsLostSince == nil, !isAhead(resume, now: reaction.now) else {
             return suspend(resume, of: session)
         }
@@ -221,9 +223,9 @@ extension Engine {
         return .done
     }
 
-    /// Whether a log may look new to a client only because its cursor leaves out retired logs, and this node has not read
-    /// the retirement yet. A node retires its logs in a later one. So the cursor then names an unknown log, and covers no log
-    /// of that node. The doubt ends when this node has caught up and the writer cannot have a later log.
+    /// Whether a log may look new to a client only because its cursor leaves out retired logs, and this node has not
+    /// read the retirement yet. A node retires its logs in a later one. So the cursor then names an unknown log, and
+    /// covers no log of that node. The doubt ends when this node has caught up and the writer cannot have a later log.
     private func mayLackRetirement(_ resume: Resume, now: Instant) -> Bool {
         if settings.epoch == 1, cluster.replication.isJoining { return true }
         let (log, known) = (cluster.log, cluster.log.everKnown)
@@ -249,14 +251,14 @@ extension Engine {
         return .done
     }
 
-    /// Adds private events to what a client that is being resumed is shown next.
+    /// Adds private events to those that a resuming client is sent next.
     package mutating func add(missed positions: [Int], to session: SessionID) {
         guard !positions.isEmpty, var resume = sessions[session]?.resume else { return }
         resume.positions = (resume.positions + positions).sorted()
         sessions.setResume(session, resume)
     }
 
-    /// Sends a private event to a client that is being resumed: `event` appends its JSON.
+    /// Sends a private event to a resuming client. `event` appends its JSON.
     mutating func sendMissed(
         to session: SessionID, _ reaction: inout Reaction, _ event: (inout [UInt8]) -> Void
     ) {
@@ -272,7 +274,7 @@ extension Engine {
         reaction.effects.append(.send(session, start..<reaction.bytes.count))
     }
 
-    /// Shows an event unless the client has seen it, or another copy of it.
+    /// Sends an event unless the client has seen it or another copy of it.
     private mutating func show(
         _ position: Int, to session: SessionID, _ state: Sessions.Session, _ resume: Resume, _ filters: [Filter],
         _ reaction: inout Reaction
@@ -296,7 +298,7 @@ extension Engine {
         reaction.effects.append(.send(session, frame))
     }
 
-    /// Whether some filter wants an event of which the client has seen no other copy.
+    /// Whether an event matches a filter, is readable, and is not a copy of one that the client has seen.
     private func isWanted(
         _ json: RawSpan, _ position: Int, _ resume: Resume, _ filters: [Filter], _ session: Sessions.Session
     ) -> Bool {
@@ -307,19 +309,19 @@ extension Engine {
         return !isKnown(view.id, besides: position, resume)
     }
 
-    /// Whether a client that is being resumed has seen another copy of an event, or was just shown it.
+    /// Whether a resuming client has seen another copy of an event, or was just sent one.
     func isKnown(_ id: UUID, besides position: Int, _ resume: Resume) -> Bool {
         index.positions(of: id).contains { isKnown($0, besides: position, resume) }
     }
 
-    /// Whether a client that is being resumed has seen a copy of the event at a position, or was just shown it.
+    /// Whether `copy` differs from `position`, and a resuming client has seen it or was just sent it.
     private func isKnown(_ copy: Int, besides position: Int, _ resume: Resume) -> Bool {
         guard copy != position else { return false }
         return resume.covers(copy, cluster.log)
             || copy < position && copy >= resume.first && cluster.log.holds(copy)
     }
 
-    /// Retention was faster than the client.
+    /// Skips and reports the entries that retention dropped during the replay.
     private mutating func sendDropped(_ session: SessionID, _ resume: inout Resume, _ reaction: inout Reaction) {
         let log = cluster.log
         while resume.at < resume.positions.count, resume.positions[resume.at] < log.start { resume.at += 1 }
@@ -332,9 +334,9 @@ extension Engine {
         sendResumed(session, gaps: gaps, lost: [], &reaction)
     }
 
-    /// Whether a client has seen what this node has not read, and still may: from a peer that has read it, or from a
-    /// member that cannot be reached now. On the other side of a partition everybody is dead, and nothing is lost; and
-    /// whoever has just started knows nobody. So even of those that nobody knows it waits as long as the dead are
+    /// Whether a client has seen entries that this node has not read but may still receive, from a peer or from a
+    /// member that is unreachable now. Members across a partition appear dead although nothing is lost, and a node that
+    /// has just started knows no members. So even for unknown logs, the wait lasts as long as dead members are
     /// remembered.
     private func isAhead(_ resume: Resume, now: Instant) -> Bool {
         let missing = resume.seen.missing(from: cluster.log.everKnown)

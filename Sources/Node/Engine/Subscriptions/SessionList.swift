@@ -1,16 +1,16 @@
 import CRDT
 import JSON
 
-/// The body of a presence frame: which sessions its sender has.
+/// The body of a presence frame: the sessions of its sender.
 ///
 /// | field | bytes | |
 /// |---|---|---|
-/// | flags | 1 | 1: part of everything, 2: its first part, 4: its last part; without 1: what changed |
-/// | session | varint | again and again to the end of the frame: |
-/// | state | 1 | 0: gone, and nothing more of it; 1: on `/ws`; 2: an event stream |
+/// | flags | 1 | 1: part of a complete list, 2: its first part, 4: its last part; without 1: a delta |
+/// | session | varint | this row and the following ones repeat to the end of the frame |
+/// | state | 1 | 0: closed, and the other fields are omitted; 1: on `/ws`; 2: an event stream |
 /// | agent | varint length and UTF-8 | empty for none |
 /// | since | varint | milliseconds since the Unix epoch |
-/// | groups | varint count, then each: | its name as varint length and UTF-8, a varint of what is taken at once |
+/// | groups | varint count, then each: | its name as varint length and UTF-8, and its limit as a varint |
 enum SessionList {
     struct Flags: OptionSet {
         let rawValue: UInt8
@@ -20,10 +20,10 @@ enum SessionList {
         static let last = Flags(rawValue: 4)
     }
 
-    /// A frame is about so large.
+    /// The approximate size of a frame.
     static let frameBytes = 64 << 10
 
-    /// One frame or more; at least one where it is everything.
+    /// Returns at least one frame.
     static func encode(_ sessions: [(SessionID, Presence.Session?)], isWhole: Bool) -> [[UInt8]] {
         var frames: [[UInt8]] = []
         var frame: [UInt8] = [0]

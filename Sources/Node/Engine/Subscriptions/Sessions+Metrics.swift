@@ -1,4 +1,3 @@
-/// Who listens, and what is given to them.
 extension Sessions {
     package func writeMetrics(_ counters: Engine.Counters, into out: inout MetricsWriter) {
         out.gauge("sessions", "Clients that listen.", count)

@@ -2,8 +2,8 @@ import CRDT
 import JSON
 import Gossip
 
-/// Who listens, and to what. Sessions that want the same share a channel, so that each event is framed once for all of
-/// them, and an index finds the channels that want an event.
+/// The sessions at this node and their subscriptions. Sessions with the same subscription share a channel, so that each
+/// event is framed once for all of them. An index finds the channels that match an event.
 package struct Sessions: Sendable {
     /// The most filters of one session.
     package static let maximumFilters = 64
@@ -16,39 +16,40 @@ package struct Sessions: Sendable {
         case webSocket
         /// Server-Sent Events (HTML standard, section 9.2).
         case eventStream
-        /// Server-Sent Events in the format of an adapter, from queue groups alone. The client knows no cursors, and
+        /// Server-Sent Events in the format of an adapter, fed only by queue groups. The client has no cursors, and
         /// reconnects only after a lost connection.
         case adapterStream
     }
 
-    /// What sessions of one channel have in common.
+    /// The settings that all sessions of a channel share.
     package struct Subscription: Hashable, Sendable {
         package var filters: Set<Filter>
         package var form = Form.webSocket
         /// Whether each event comes with a cursor to resume from.
         var wantsCursors = false
-        /// Whose messages in chats it wants, if it wants any: what one agent may read is another's secret.
+        /// The agent, if a filter selects chat messages. Agents may read different chats, so they cannot share a
+        /// channel.
         package var agent: Name?
-        /// What they may see; nil for all events.
+        /// The read grants; nil for all events.
         package var grants: Grants?
 
-        /// Every SEMP event on `/ws`, as plain SEMP clients know it.
+        /// Every SEMP event on `/ws`, as plain SEMP clients expect.
         package static let standard = Subscription(filters: [.everySEMPEvent])
     }
 
     package struct Session: Sendable {
         package let form: Form
-        /// Who it is, if it said so.
+        /// Nil until the client identifies itself.
         package var agent: Name?
-        /// For whom its commands are carried out.
+        /// The caller on whose behalf its commands run.
         package var caller: Caller
-        /// What it subscribed to; nil until it first does: until then it gets every SEMP event, and no bus event.
+        /// Nil until the first subscription. Until then the session receives every SEMP event and no bus event.
         package var filters: Set<Filter>?
         var wantsCursors = false
         package var channel: ChannelID?
-        /// It is being given what it has missed, and is on no channel.
+        /// Set while the session replays missed events. It is on no channel meanwhile.
         package var resume: Resume?
-        /// It wants to hear of signals.
+        /// Set if the session subscribes to signals.
         package var signals: SignalWatch?
     }
 
@@ -58,46 +59,43 @@ package struct Sessions: Sendable {
     }
 
     private var sessions: [SessionID: Session] = [:]
-    /// By number; channel 0 is for the standard subscription and always there.
+    /// Indexed by number. Channel 0 has the standard subscription and always exists.
     private var channels: [Channel?] = [Channel(subscription: .standard)]
     private var freeChannels: [UInt32] = []
     private var numbers: [Subscription: ChannelID] = [:]
     private var index = FilterIndex<ChannelID>()
-    /// Sessions that are being given what they have missed.
+    /// Sessions that are replaying missed events.
     package private(set) var resuming: Set<SessionID> = []
-    /// The resuming sessions that can take more events, in the order in which they are served. It may also hold sessions
-    /// that have ended or caught up.
+    /// The resuming sessions that can take more events, in the order in which they are served. It may also hold
+    /// sessions that have ended or caught up.
     var readyToResume = UniqueQueue<SessionID>()
-    /// Sessions that want to hear of signals.
+    /// Sessions that subscribe to signals.
     package private(set) var watchers: Set<SessionID> = []
     private var agents: [Name: Set<SessionID>] = [:]
-    /// The channels on which an agent gets the messages of its chats, by the bytes of its name.
+    /// The channels on which each agent receives its chat messages.
     package private(set) var chatChannels: [Name: Set<ChannelID>] = [:]
-    /// How many channels show only some events, as their callers may not see all.
+    /// The number of channels whose events are restricted by grants.
     private(set) var restrictedChannels = 0
-    /// The channels whose sessions get cursors, so that a quiet stream is told how far it has come.
+    /// The channels whose sessions get cursors, and therefore heartbeats.
     private var cursorChannels: Set<ChannelID> = []
 
-    /// How many clients are connected.
     package var count: Int { sessions.count }
-    /// How many of them events reach in this form.
     package func count(of form: Form) -> Int { sessions.values.count { $0.form == form } }
     /// Every connected client, in order.
     package var ids: [SessionID] { sessions.keys.sorted() }
-    /// How many different subscriptions there are.
+    /// The number of distinct subscriptions.
     var channelCount: Int { numbers.count + 1 }
-    /// How many filters the channels have.
     var filterCount: Int { index.count }
-    /// Whether nobody listens to any channel.
+    /// Whether there is no indexed filter and no session on the standard channel.
     package var isSilent: Bool { index.isEmpty && channels[0]?.listeners == 0 }
     /// Channels whose sessions get cursors, in order.
     var channelsWithCursors: [ChannelID] { cursorChannels.sorted() }
-    /// Whether a session is to be told now and then how far it has come.
+    /// Whether any session needs periodic cursors.
     var needsHeartbeat: Bool { !cursorChannels.isEmpty || !resuming.isEmpty }
 
     package subscript(id: SessionID) -> Session? { sessions[id] }
 
-    /// Whether some client has said who it is.
+    /// Whether any client has identified its agent.
     package var hasAgents: Bool { !agents.isEmpty }
     /// The agents that are connected here, in order.
     package var agentNames: [Name] { agents.keys.sorted() }
@@ -105,7 +103,6 @@ package struct Sessions: Sendable {
     /// The sessions of an agent here, in order.
     package func ids(of agent: Name) -> [SessionID] { agents[agent]?.sorted() ?? [] }
 
-    /// What a channel's sessions have in common.
     package func subscription(of channel: ChannelID) -> Subscription {
         channels[Int(channel.rawValue)]?.subscription ?? .standard
     }
@@ -151,7 +148,7 @@ package struct Sessions: Sendable {
         tune(id, into: &effects)
     }
 
-    /// A client says who it is; nil for nobody.
+    /// Sets or clears the agent of a session.
     package mutating func identify(_ id: SessionID, _ agent: Name?) {
         if let old = sessions[id]?.agent {
             agents[old]?.remove(id)
@@ -162,13 +159,12 @@ package struct Sessions: Sendable {
         if let agent { agents[agent, default: []].insert(id) }
     }
 
-    /// What a client may do has changed.
+    /// Updates a session after its rights have changed.
     mutating func setCaller(_ id: SessionID, _ caller: Caller, into effects: inout [Effect]) {
         sessions[id]?.caller = caller
         tune(id, into: &effects)
     }
 
-    /// A client is gone.
     package mutating func close(_ id: SessionID, into effects: inout [Effect]) {
         identify(id, nil)
         resuming.remove(id)
@@ -177,7 +173,7 @@ package struct Sessions: Sendable {
         leave(session.channel, into: &effects)
     }
 
-    /// A client wants this too, from now on; `resume` gives it what comes before.
+    /// Adds filters to a session. With `resume`, it first replays the events that it missed.
     package mutating func subscribe(
         _ id: SessionID, _ wanted: [Filter], wantsCursors: Bool, resume: Resume?,
         into effects: inout [Effect]
@@ -198,7 +194,7 @@ package struct Sessions: Sendable {
         tune(id, into: &effects)
     }
 
-    /// A client no longer wants this; nil for nothing at all any more.
+    /// Removes one filter, or all filters if `filter` is nil.
     package mutating func unsubscribe(
         _ id: SessionID, _ filter: Filter?, into effects: inout [Effect]
     ) {
@@ -209,7 +205,7 @@ package struct Sessions: Sendable {
         tune(id, into: &effects)
     }
 
-    /// How far a session is with what it has missed; nil once it has all of it.
+    /// Stores the progress of a replay; nil once the session has caught up.
     mutating func setResume(_ id: SessionID, _ resume: Resume?) {
         guard sessions[id] != nil else { return }
         sessions[id]?.resume = resume
@@ -217,7 +213,7 @@ package struct Sessions: Sendable {
         if resume?.isWaiting == false { readyToResume.append(id) }
     }
 
-    /// Which signals a session wants to hear of; nil for none.
+    /// Sets the signal subscription of a session; nil for none.
     mutating func setSignals(_ id: SessionID, _ watch: SignalWatch?) {
         guard sessions[id] != nil else { return }
         sessions[id]?.signals = watch
@@ -227,7 +223,7 @@ package struct Sessions: Sendable {
     /// Removes the watch of a session and returns it. The caller puts it back with `setSignals`.
     mutating func takeSignals(_ id: SessionID) -> SignalWatch? { sessions[id]?.signals.take() }
 
-    /// The client was taken off its channel: it read too slowly.
+    /// Ends all subscriptions of a client that read too slowly.
     package mutating func overran(_ id: SessionID, into effects: inout [Effect]) {
         sessions[id]?.filters = []
         setResume(id, nil)
@@ -237,7 +233,7 @@ package struct Sessions: Sendable {
         leave(channel, into: &effects)
     }
 
-    /// Puts a session on the channel of those that want the same.
+    /// Moves a session to the channel of its subscription.
     package mutating func tune(_ id: SessionID, into effects: inout [Effect]) {
         guard let session = sessions[id] else { return }
         let filters = session.filters ?? [.everySEMPEvent]
@@ -264,7 +260,7 @@ package struct Sessions: Sendable {
         if subscription.form == .webSocket, !subscription.wantsCursors, subscription.grants == nil,
             subscription.filters.contains(.everySEMPEvent)
         {
-            // A SEMP filter beside one for everything adds nothing.
+            // Further SEMP filters add nothing to one that matches every SEMP event.
             if subscription.filters.allSatisfy({ $0.kind == .semp }) { return ChannelID(0) }
         }
         if let known = numbers[subscription] { return known }

@@ -2,8 +2,9 @@ import CRDT
 import JSON
 import Gossip
 
-/// A client that wants to hear of signals as they change. What changes while it has not taken the last ones is told once,
-/// with its value then: a slow reader sees fewer steps, and never an old value last.
+/// A client's subscription to signal changes. While the client has unread output, changes to a signal are coalesced and
+/// sent with the value at the time of sending. A slow reader sees fewer updates, but always ends with the current
+/// value.
 package struct SignalWatch: Sendable {
     /// One signal, by the canonical texts of its scope and pattern.
     package struct Key: Hashable, Comparable, Sendable {
@@ -21,17 +22,17 @@ package struct SignalWatch: Sendable {
         }
     }
 
-    /// The most signals that one client is owed; beyond that it reads too slowly.
+    /// The most pending signals of one client. Beyond that, it is disconnected as too slow.
     static let maximumPending = 65_536
 
-    /// Scopes; empty for all.
+    /// Empty for all scopes.
     package var scopes: Set<AddressPattern>
-    /// What changed and was not told.
+    /// Signals whose changes have not been sent yet.
     var pending = UniqueQueue<Key>()
-    /// It was told something and has not taken it yet.
+    /// Whether the client has yet to drain the last batch.
     var isWaiting = false
 
-    /// Notes that a signal has changed.
+    /// Queues a changed signal if it is in one of the scopes.
     package mutating func note(_ key: Key) {
         guard scopes.isEmpty || scopes.contains(where: { $0.matches(key.scope.span.bytes) }) else { return }
         pending.append(key)
@@ -41,15 +42,15 @@ package struct SignalWatch: Sendable {
 /// Brings changes of signals to their watchers. The work is the product of both, so it is done in batches, and
 /// continues in later turns.
 struct SignalFeed: Sendable {
-    /// The most signals that one watcher notes, or is sent, at once.
+    /// The most signals that are queued for a watcher, or sent to it, at once.
     static let batchSize = 1_024
 
     /// Changed signals that are in no batch yet.
     var changed = UniqueQueue<SignalWatch.Key>()
-    /// The batch in progress, and the watchers that have not noted it, the next one last.
+    /// The batch in progress, and the watchers that have not queued it yet, in reverse order.
     var batch: [SignalWatch.Key] = []
     var watchers: [SessionID] = []
-    /// Watchers that have taken all that they were sent.
+    /// Watchers that have drained their output.
     var drained = UniqueQueue<SessionID>()
     /// The last turn in which watchers were served, and the steps of the meter that they may still use in it.
     var share: (turn: Instant?, slice: Meter.Slice) = (nil, .empty)
@@ -57,7 +58,7 @@ struct SignalFeed: Sendable {
     var hasWork: Bool { !changed.isEmpty || !watchers.isEmpty || !drained.isEmpty }
 }
 
-/// `{"type":"subscribe","signals":true}`.
+/// Delivery for `{"type":"subscribe","signals":true}`.
 extension Engine {
 
     /// Sends changed signals to the watchers that can take them, as far as the steps of this turn allow.

@@ -1,29 +1,27 @@
 import CRDT
 import JSON
 
-/// Something that the sides of a partition did each by itself, and that could not both stay: what a `cluster.healed`
-/// event lists.
+/// Incompatible changes that the sides of a partition made independently. A `cluster.healed` event lists them.
 package struct Conflict: Equatable, Sendable {
-    /// What kind of conflict it is.
     package enum Kind: String, CaseIterable, Sendable {
-        /// Both sides wrote one field; the later write stays.
+        /// Both sides wrote the same field. The later write wins.
         case overwrittenField = "overwritten_field"
-        /// Both sides granted the turn in a chat; the higher token stays.
+        /// Both sides granted the turn in a chat. The higher token wins.
         case doubleGrant = "double_grant"
-        /// Both sides let a task be claimed; the higher token stays, and a completed one before any other.
+        /// A task was claimed on both sides. A completed claim wins, and otherwise the higher token.
         case doubleClaim = "double_claim"
-        /// Both sides had a step of an execution done; the earlier result stays.
+        /// Both sides ran a step of an execution. The earlier result wins.
         case doubleExecution = "double_execution"
-        /// One side timed out a step that the other had answered or given out again; the timeout is void.
+        /// One side timed out a step that the other had completed or reassigned. The timeout is void.
         case overruledTimeout = "overruled_timeout"
-        /// One side had a step done or undone because of an outcome that has lost; its result does not count.
+        /// One side ran or compensated a step because of an outcome that was overruled. Its result is void.
         case voidResult = "void_result"
-        /// One side removed a member, the other changed its role; it stays removed.
+        /// One side removed a member while the other changed its role. The removal wins.
         case roleOfRemoved = "role_of_removed"
-        /// One side removed a member or retired an agent, on whose behalf the other accepted messages; they are kept and
-        /// tagged.
+        /// One side removed a member or retired an agent while the other accepted its messages. The messages are kept
+        /// and tagged.
         case spokeAfterRemoval = "spoke_after_removal"
-        /// One side revoked the last token of a caller from whom the other accepted more; it is kept.
+        /// One side revoked a caller's last token while the other accepted its writes. The writes are kept.
         case wroteAfterRevocation = "wrote_after_revocation"
     }
 
@@ -32,13 +30,13 @@ package struct Conflict: Equatable, Sendable {
     package let subject: String
     /// The field, the agent or the event.
     package let detail: String
-    /// Two agents, in whichever order they come.
+    /// Lists two agents in sorted order, or one if they are the same.
     package static func both(_ a: String, _ b: String) -> String {
         if a.isSame(as: b) { return a }
         return a.utf8.lexicographicallyPrecedes(b.utf8) ? "\(a), \(b)" : "\(b), \(a)"
     }
 
-    /// What stays and what does not, in words or as JSON text.
+    /// The winning and the losing value, as prose or JSON text.
     package let kept: String
     package let lost: String
 

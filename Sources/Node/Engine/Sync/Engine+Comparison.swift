@@ -2,12 +2,12 @@ import CRDT
 import JSON
 import Gossip
 
-/// Compares states. Peers whose logs are equal must have the same documents and signals. They can differ after a write
-/// arrived later than its tombstone was forgotten, after a loss on a disk, or through a bug. Then both merge the
+/// Compares states. Peers with equal logs must have the same documents and signals. They can differ after a write that
+/// arrived once its tombstone was collected, after data loss on a disk, or because of a bug. Each then merges the
 /// other's snapshot.
 ///
-/// A frame is a byte, 0 for hashes and 1 for "they differ". Hashes are 8 bytes of digest, 8 of the documents' hash, 8 of
-/// the packed time up to which the sender has folded operations, a varint of the number of minutes, and for each a
+/// A frame is a byte, 0 for hashes and 1 for "they differ". Hashes are 8 bytes of digest, 8 of the documents' hash, 8
+/// of the packed time up to which the sender has folded operations, a varint of the number of minutes, and for each a
 /// varint of the minute since the Unix epoch and 8 bytes of the hash of its operations.
 extension Engine {
     /// Sends the hashes of this node's state to a peer whose logs are equal.
@@ -18,7 +18,7 @@ extension Engine {
         var folded = signals.foldedThrough
         var minutes = signals.hashes(after: folded)
         if minutes.count > Self.maximumMinutes {
-            // The newest are compared, the others left out by both.
+            // Only the newest minutes are compared. Both peers skip the others.
             minutes.removeFirst(minutes.count - Self.maximumMinutes)
             folded = max(folded, minutes[0].minute * Signal.tickMs << 16 - 1)
         }
@@ -40,7 +40,7 @@ extension Engine {
     mutating func receiveHashes(_ link: LinkID, _ bytes: RawSpan, _ reaction: inout Reaction) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         guard try cursor.u8(bytes) == 0 else { return requestState(on: link, reaction) }
-        // Logs that differ by now explain states that do.
+        // If the logs have diverged since, the states are expected to differ.
         guard try cursor.u64(bytes) == cluster.log.digest, !isCatchingUp else { return }
         let isSame = try cursor.u64(bytes) == documents.hash
         let minutes = try differingMinutes(&cursor, bytes)
@@ -57,7 +57,8 @@ extension Engine {
         }
     }
 
-    /// Asks for a peer's state. The pause before doubles with each recent merge, in case merging does not help.
+    /// Requests a peer's state. The delay grows exponentially with the number of recent merges, in case merging does
+    /// not help.
     private mutating func requestState(on link: LinkID, _ reaction: borrowing Reaction) {
         let (merges, delayMs) = (cluster.replication.counters.adoptions, settings.profile.repairDelayMs)
         if reaction.now.milliseconds(since: transfers.mismatches.last) > delayMs << (Self.mostDoublings + 1) {
@@ -70,10 +71,10 @@ extension Engine {
     }
 
     private static let mostDoublings: UInt64 = 9
-    /// The most minutes of operations that are compared: far more than a window of late operations has.
+    /// The most minutes of operations that are compared. This far exceeds the window for late operations.
     private static let maximumMinutes = 4_096
 
-    /// The minutes in which a peer's operations differ from those here, newer than both have folded.
+    /// The minutes in which a peer's operations differ from the local ones, among those that neither has folded.
     private func differingMinutes(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> [UInt64] {
         let folded = max(try cursor.u64(bytes), signals.foldedThrough)
         var theirs: [UInt64: UInt64] = [:]

@@ -1,12 +1,12 @@
 import CRDT
 import Gossip
 
-/// Who decides about what only one node may decide: who gets a message, who speaks, who does a task.
+/// Chooses the one node that makes an exclusive decision, such as assigning a message, a turn or a task.
 extension Engine {
-    /// The node that decides: the preferred one, or the writer of the preferred log, while that is present and healthy.
-    /// Otherwise all nodes that see the same members choose the
-    /// same one by rendezvous hashing (Thaler, Ravishankar, 1998). So a node that joins takes nothing over, and one that is
-    /// found dead is followed at once.
+    /// The coordinator of a key: the preferred node, or the writer of the preferred log, while it is present and
+    /// healthy. Otherwise all nodes that see the same members choose the same one by rendezvous hashing (Thaler,
+    /// Ravishankar, 1998). So a joining node does not displace a preferred one, and a dead node is replaced
+    /// immediately.
     func coordinator(of key: [UInt8], preferred: ReplicaID?) -> ReplicaID {
         if let node = preferred.map(cluster.log.node(of:)), let member = cluster.membership.member(node),
             node == settings.replica || member.isPresent, !member.isImpaired
@@ -22,11 +22,11 @@ extension Engine {
         return best.replica
     }
 
-    /// Whether this node may decide anything now. One that has not read everything, cannot write, is about to go or is
-    /// in safe mode must not.
+    /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
+    /// or in safe mode.
     package var canDecide: Bool { !settings.isSafeMode && !isCatchingUp && !isStale && (try? checkWritable()) != nil }
 
-    /// How a node is shown to people.
+    /// The name of a node, or its id if no known member has it.
     package func shownName(_ node: ReplicaID) -> String {
         let member = cluster.membership.member(node) ?? cluster.membership.absentMembers.first { $0.replica == node }
         return member?.name ?? node.description

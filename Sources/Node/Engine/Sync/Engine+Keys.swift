@@ -2,10 +2,10 @@ import CRDT
 import Gossip
 import JSON
 
-/// The cluster's keys, as the operator sees and changes them.
+/// Operator commands for the cluster's keys.
 extension Engine {
-    /// Adds a key made of these random bytes, and returns it. With `evicting`, that member is thrown out: all other keys end
-    /// at once.
+    /// Adds a key made of these random bytes, and returns it. With `evicting`, that member is evicted and all other
+    /// keys are dropped immediately.
     package mutating func rotateKey(
         random: [UInt8], evicting name: String?, _ reaction: inout Reaction
     ) throws(NodeError) -> ClusterKey {
@@ -15,7 +15,7 @@ extension Engine {
         }
         let member = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         let evicted = member?.replica
-        // Who is not told now is shut out, too. In a large cluster, neighbours pass keys on.
+        // An unlinked member would miss the new key and be locked out too. In a large cluster, neighbours relay keys.
         let unlinked = cluster.membership.members.first { member in
             cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
                 && cluster.mesh.link(to: member.replica) == nil
@@ -25,7 +25,7 @@ extension Engine {
                 "there is no link to \(unlinked.name) at the moment, so it would be thrown out, too; try again in a moment"
             )
         }
-        // The entry reaches the member before its link ends, so it knows why.
+        // The entry reaches the member before its link closes, so it learns the reason.
         if let member { try removeFromRoster(member, &reaction) }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
@@ -33,19 +33,19 @@ extension Engine {
         return key
     }
 
-    /// The keys have changed from which a tenant's are derived.
+    /// Applies a change of the cluster keys from which a tenant's keys are derived.
     package mutating func follow(_ ring: KeyRing, _ reaction: inout Reaction) {
         cluster.follow(ring, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Accepts peers without a key, too, or no longer.
+    /// Sets whether peers without a key are accepted.
     package mutating func setKeyOptional(_ isOptional: Bool, _ reaction: inout Reaction) {
         cluster.setKeyOptional(isOptional, into: &clusterEffects)
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Ends the use of a key.
+    /// Drops a key. Throws 409 if it is the only key of this node or of a peer.
     package mutating func dropKey(_ text: String, _ reaction: inout Reaction) throws(NodeError) {
         try checkHasKeys()
         guard let id = ClusterKey.ID(text), let known = cluster.keys.first(where: { $0.key.id == id }) else {

@@ -7,15 +7,15 @@ import JSON
 /// It needs nothing more from its sender, so it always ends. A large one takes several turns, during which requests and
 /// entries of peers wait. The state comes first, then the context, then the history.
 struct Merge: Sendable {
-    /// The parts that were not applied yet, the next one last.
+    /// The parts still to be applied, in reverse order.
     var parts: [SnapshotPart]
-    /// Nil once the context was taken over, and for parts from this node's own disk.
+    /// Nil once the context has been adopted, and for parts from this node's own disk.
     var heads: Heads?
     var documents: DocumentMap.Join
     var signals: SignalMap.Join
     let gaps: Cluster.Gaps
 
-    /// The merge of a snapshot into the state that these logs have led to.
+    /// Merges a snapshot into the state that results from these logs.
     init(_ parts: [SnapshotPart], _ heads: Heads, into log: ReplicatedLog) {
         (self.parts, self.heads, gaps) = (parts.reversed(), heads, .block)
         let own = log.heads
@@ -25,7 +25,7 @@ struct Merge: Sendable {
         )
     }
 
-    /// The application of parts from this node's own disk, which drops nothing.
+    /// Applies parts from this node's own disk, which deletes nothing.
     init(own parts: [SnapshotPart], gaps: Cluster.Gaps) {
         (self.parts, self.gaps) = (parts.reversed(), gaps)
         (documents, signals) = (DocumentMap.Join(), SignalMap.Join())
@@ -33,7 +33,7 @@ struct Merge: Sendable {
 }
 
 extension Engine {
-    /// The most fields that one step of a merge looks at for deletions.
+    /// The most fields that one step of a merge checks for deletions.
     private static let fieldsPerStep = 16_384
 
     /// Continues the merge for a share of a turn.
@@ -51,7 +51,8 @@ extension Engine {
         }
     }
 
-    /// Does the next step of a merge. `read` must apply the entries that were appended. Returns true if nothing is left.
+    /// Does the next step of a merge. `read` must apply the entries that were appended. Returns true if nothing is
+    /// left.
     mutating func step(_ merge: inout Merge, now: Instant, read: (inout Engine) -> Void) throws(DecodeError) -> Bool {
         if let kind = merge.parts.last?.kind, kind != .entries || merge.heads == nil, let part = merge.parts.popLast() {
             meter.charge(steps: 16, bytes: 8 * part.bytes.count)
@@ -125,16 +126,16 @@ extension Engine {
 
     // MARK: - New logs and ids
 
-    /// A clone of a running process has written other entries into a log.
+    /// Handles a forked log: a clone of a running process has written different entries to it.
     mutating func noteFork(of log: ReplicaID, _ reaction: inout Reaction) {
         applyNewEntries(&reaction)
         journal?.note(.forked) { $0.append(replica: log) }
         if log == cluster.log.me { beginLog(&reaction) }
     }
 
-    /// Writes a new log from now on, because a clone of this process may continue the present one.
+    /// Starts a new log, because a clone of this process may continue the current one.
     mutating func beginLog(_ reaction: inout Reaction) {
-        // The clone has the same random generator, but hardly the same clock.
+        // The clone has the same random generator, but is unlikely to have the same clock reading.
         cluster.beginLog(ReplicaID(dice.next() ^ reaction.now.microseconds << 1 | 1))
         news.occurrences.append(.membersChanged)
     }
@@ -171,7 +172,7 @@ extension Engine {
 }
 
 extension Cluster {
-    /// The cluster layer of a node with these settings. `nonce` names this start of the node.
+    /// The cluster layer of a node with these settings. `nonce` identifies this start of the node.
     package init(
         _ settings: NodeSettings, nonce: UInt64, remembered: [Member] = [], wallMs: UInt64, now: Instant, dice: Dice
     ) {
@@ -181,12 +182,11 @@ extension Cluster {
 }
 
 extension Cluster.Settings {
-    /// The settings of the cluster layer for a node with these settings.
     package init(_ settings: NodeSettings, nonce: UInt64, remembered: [Member] = []) {
         var me = Member(
             replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
             incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
-        // A node that begins a cluster votes at once.
+        // A node that founds a cluster votes immediately.
         let looksForPeers = settings.joins || settings.searchesNetwork || !remembered.isEmpty
         me.isPending =
             settings.epoch == 1 && looksForPeers || remembered.contains { $0.replica == me.replica && $0.isPending }

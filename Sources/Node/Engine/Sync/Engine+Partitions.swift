@@ -2,19 +2,19 @@ import CRDT
 import JSON
 import Gossip
 
-/// What a partition leaves behind (docs/operations/partitions.md): once members that were lost are back and everything they wrote was
-/// read, one node tells in an event `cluster.healed` what the sides did that could not both stay.
+/// Conflict reports (docs/operations/partitions.md). Once lost members are back and all their writes have been read,
+/// one node publishes the conflicts between the sides in a `cluster.healed` event.
 extension Engine {
     /// The most bytes of a value that a conflict shows.
     private static let maximumShownBytes = 256
 
-    /// Notes what two sides of a partition did that cannot both stay. Outside a partition it is no more than two who acted
-    /// within the same moment, and is not told.
+    /// Records a conflict between two sides of a partition. Outside a partition it is an ordinary race, and is not
+    /// reported.
     mutating func noteConflict(_ conflict: Conflict) {
         if partitions.isWatching { partitions.note(conflict) }
     }
 
-    /// The report of the present heal will not list everything.
+    /// Marks the report of the current heal as incomplete.
     mutating func notePartialHeal() { partitions.isPartial = true }
 
     /// Whether retention has dropped entries that were written since a member was lost.
@@ -24,7 +24,7 @@ extension Engine {
 
     // MARK: - Watching
 
-    /// An entry of a peer's is about to be applied while members are lost or have just come back.
+    /// Checks a peer's entry for conflicts before it is applied, while members are lost or have just returned.
     mutating func watch(_ position: Int, _ kind: EntryKind, _ body: Range<Int>, at stamp: HybridTimestamp) {
         let sequence = cluster.log.record(at: position).sequence
         let node = writer(of: stamp)
@@ -40,7 +40,7 @@ extension Engine {
         for change in put.changes { compare(change, of: put.document, kind, at: stamp, context) }
     }
 
-    /// Compares a write of a lost member's with what it finds here.
+    /// Compares a lost member's write with the local state.
     private mutating func compare(
         _ change: DocumentMap.Change, of document: String, _ kind: DocumentKind, at stamp: HybridTimestamp,
         _ context: VersionVector
@@ -51,7 +51,7 @@ extension Engine {
         case .unset(let name): (field, value) = (name, nil)
         case .create, .expire: return
         case .remove:
-            // Whatever was written here meanwhile goes with the document.
+            // The removal conflicts with concurrent local writes to the document.
             let late = documents.fields(of: document).filter { isConcurrent($0.stamp, with: stamp, context) }
             guard let last = late.last(where: { declarations.isReported(kind, $0.name) }) else { return }
             return partitions.note(
@@ -70,7 +70,7 @@ extension Engine {
         partitions.note(declarations.interpretations[kind]?(conflict) ?? conflict)
     }
 
-    /// Whether the writer of a later entry, who had read as `context` says, had not read this write.
+    /// Whether the local write `here` was unknown to the writer of `stamp`, which had read `context`.
     private func isConcurrent(
         _ here: HybridTimestamp, with stamp: HybridTimestamp, _ context: VersionVector
     ) -> Bool {
@@ -78,7 +78,7 @@ extension Engine {
             && here.time > cluster.log.time(of: here.replica, at: cluster.log.head(of: here.replica, in: context))
     }
 
-    /// Notes the fields that both sides had written, as a merge of states has found them.
+    /// Records the fields that both sides wrote, as found by a merge of states.
     mutating func noteConflicts(_ found: [DocumentMap.Join.Conflict]) {
         guard partitions.isWatching else { return }
         partitions.postpone()
@@ -100,7 +100,7 @@ extension Engine {
         return value.count > maximumShownBytes ? text + "…" : text
     }
 
-    /// Follows the members, and tells of a heal when it is time.
+    /// Tracks membership changes, and publishes the report of a heal when it is due.
     mutating func advancePartitions(_ reaction: inout Reaction) {
         if partitions.seenMembers != cluster.memberChanges {
             partitions.seenMembers = cluster.memberChanges
@@ -127,7 +127,7 @@ extension Engine {
         if let report = partitions.takeReport() { publish(report, &reaction) }
     }
 
-    // MARK: - Telling
+    // MARK: - Reporting
 
     private mutating func publish(_ report: PartitionTracker.Report, _ reaction: inout Reaction) {
         func member(_ name: String, _ replica: ReplicaID) -> JSONValue {
@@ -170,7 +170,7 @@ extension Engine {
     /// The topic of events about the cluster itself.
     private static let clusterTopic = "ClusterEvents"
 
-    /// A node has published the report of a heal: no other node has to.
+    /// Cancels this node's report of a heal if the event is another report of it.
     mutating func noteHealed(_ position: Int, _ view: EventView) {
         let event = readEvent(at: position) { json -> JSONValue? in
             guard json.extracting(view.typeText).isEqual(to: Array("cluster.healed".utf8)),

@@ -2,10 +2,10 @@ import CRDT
 import Gossip
 import JSON
 
-/// Frames between peers that are no log entries: which clients are connected, and whatever services send to their
-/// counterparts. They are neither kept nor replicated.
+/// Peer frames other than log entries: session lists, leases, and messages between instances of a service. They are
+/// neither stored nor replicated.
 extension Engine {
-    /// Frames reach a peer; `nonce` names the peer's start. Called again for each further link to it.
+    /// A peer has become reachable. `nonce` identifies its start. Called again for each further link to it.
     mutating func linked(_ peer: ReplicaID, nonce: UInt64, _ reaction: inout Reaction) {
         presence.linked(peer, nonce: nonce, now: reaction.now)
         let presence = presence
@@ -14,7 +14,7 @@ extension Engine {
         news.occurrences.append(.linked(peer, nonce: nonce))
     }
 
-    /// No frames reach a peer any more; what was sent last may not have arrived.
+    /// A peer has become unreachable. The last frames sent to it may be lost.
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
         news.occurrences.append(.unlinked(peer))
@@ -37,7 +37,7 @@ extension Engine {
         }
     }
 
-    /// Tells all members a change of this node, or everything: frames of this type, which each of them gets from this node.
+    /// Sends all members a change of this node's state, or the whole state, in frames of this type.
     mutating func announce(
         _ type: Frame.FrameType, _ bodies: [[UInt8]], isWhole: Bool, _ reaction: inout Reaction
     ) {
@@ -45,7 +45,7 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Tells a peer everything, when it has been linked.
+    /// Sends the whole state to a newly linked peer.
     mutating func introduce(
         _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ state: () -> [[UInt8]]
     ) {
@@ -53,7 +53,7 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Sends a frame to a peer; false if it does not get there.
+    /// Sends a frame to a peer. Returns false if the peer is unreachable.
     @discardableResult
     package mutating func send(
         _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ body: (inout [UInt8]) -> Void
@@ -72,6 +72,6 @@ extension Engine {
 }
 
 extension Frame.FrameType {
-    /// Which clients are connected to the sender.
+    /// The sender's sessions, as a `SessionList`.
     package static let presence = Frame.FrameType(rawValue: 16)
 }

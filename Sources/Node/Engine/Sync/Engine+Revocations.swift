@@ -3,10 +3,10 @@ import Gossip
 import JSON
 
 extension Engine {
-    /// The most entries that are looked through after a partition, the newest first.
+    /// How many of the newest entries are searched after a partition.
     private static let maximumReviewed = 200_000
 
-    /// Notes what was written by callers whose last token had been revoked on the other side of a partition.
+    /// Records as conflicts the writes of callers whose last token had been revoked on the other side of a partition.
     mutating func noteWritesOfRevoked() {
         guard let ended = try? declarations.revocations?(documents) ?? [:] else { return notePartialHeal() }
         guard !ended.isEmpty else { return }

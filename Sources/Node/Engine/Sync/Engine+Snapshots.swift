@@ -9,7 +9,7 @@ import JSON
 /// | 0 begin | nothing |
 /// | 1 documents | a chunk of `DocumentMap.encodeChunk` |
 /// | 2 signals | a chunk of `SignalMap.encodeChunk` |
-/// | 3 ids | for each event that is only remembered: 16 of its id, 8 of its log, a varint of its number, 8 of packed time |
+/// | 3 ids | per event that is only remembered: id (16), log (8), sequence number (varint), packed time (8) |
 /// | 4 entries | the held entries that the receiver lacks, as `EntryWriter` writes them |
 struct SnapshotPart: Sendable {
     enum Kind: UInt8, Sendable { case begin, documents, signals, ids, entries }
@@ -34,16 +34,16 @@ extension SnapshotPart {
     }
 }
 
-/// A copy of the state and its causal context, taken between two requests, which is handed out part by part.
+/// A copy of the state and its causal context, taken between two requests and encoded part by part.
 ///
-/// Walking the live state instead would mix writes from before and after the context. The copies share their memory with
-/// the live state, so a snapshot costs only the chunks that are written while it exists.
+/// Walking the live state instead would mix writes from before and after the context. The copies share their memory
+/// with the live state, so a snapshot costs only the chunks that are written while it exists.
 struct Snapshot: Sendable {
     let heads: Heads
     private var documents: (map: DocumentMap, walk: DocumentMap.Walk)?
     private var signals: (map: SignalMap, walk: SignalMap.Walk)?
     private let log: ReplicatedLog
-    /// The next positions to look at for ids and for entries.
+    /// The next positions to scan for ids and for entries.
     private var next: (id: Int, entry: Int)
     /// How far the receiver has read; nil for the disk, whose segments hold the entries.
     private let base: VersionVector?
@@ -54,7 +54,7 @@ struct Snapshot: Sendable {
         next = (log.remembered, base == nil ? log.end : log.start)
     }
 
-    /// The most positions of the log that one part looks at.
+    /// The most log positions that are scanned for one part.
     private static let positionsPerPart = 65_536
 
     /// The next part; nil at the end. `index` is the engine's.
@@ -84,7 +84,7 @@ struct Snapshot: Sendable {
         return record.sequence > base?[log.replica(in: Int(record.slot))] ?? 0
     }
 
-    /// Appends the ids of events that are not served any more, so that the receiver recognises their repetitions.
+    /// Appends the ids of events that are no longer served, so that the receiver recognises duplicates.
     private mutating func appendIDs(_ index: borrowing EventIndex, into out: inout [UInt8]) {
         let end = min(log.end, next.id + Self.positionsPerPart)
         while next.id < end, out.count < SnapshotPart.byteCount {
@@ -112,7 +112,7 @@ struct Snapshot: Sendable {
 
 /// Sends snapshots to peers, and collects the parts of one that arrives. `Merge` applies it.
 extension Engine {
-    /// A snapshot that arrives. It changes nothing until it is complete.
+    /// A snapshot that is being received. It changes nothing until it is complete.
     struct IncomingSnapshot: Sendable {
         let link: LinkID
         /// This node has no state of its own to serve meanwhile.
@@ -131,7 +131,7 @@ extension Engine {
 
     // MARK: - Sending
 
-    /// Sends the next part over a link that can take it.
+    /// Sends the next part over a link that has capacity.
     mutating func sendChunk(_ link: LinkID, _ reaction: inout Reaction) {
         var part: SnapshotPart?
         if transfers.outgoing[link] != nil {
@@ -167,14 +167,14 @@ extension Engine {
             throw .badValue(field: "order of parts")
         }
         guard journal?.takesMore ?? true else { return close(link, &reaction) }
-        // A join drops what a snapshot lacks, so a snapshot must never be merged without one of its chunks.
+        // A join deletes everything that a snapshot lacks, so a snapshot must never be merged with a chunk missing.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
         if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
         if part.kind != .entries { journal?.note(.part) { part.encode(into: &$0) } }
         transfers.incoming?.parts.append(part)
     }
 
-    /// The heads have arrived that complete a snapshot.
+    /// Starts the merge, because the heads that complete a snapshot have arrived.
     mutating func snapshotArrived(on link: LinkID, _ heads: Heads, _ reaction: inout Reaction) {
         guard transfers.incoming?.link == link,
             let (isFirst, parts) = transfers.incoming.take().map({ ($0.isFirst, $0.parts) })
@@ -190,12 +190,12 @@ extension Engine {
         transfers.isMergingIntoState = !isFirst && recovering == nil
     }
 
-    /// A repair made no progress for too long. Only a new link stops a snapshot that may still be on its way.
+    /// Handles a repair that timed out. Only closing the link stops a snapshot that may still be in transit.
     mutating func gaveUp(_ link: LinkID, _ reaction: inout Reaction) {
         if transfers.incoming?.link == link { close(link, &reaction) }
     }
 
-    /// A link is closed. The parts that came over it have changed nothing.
+    /// Discards the transfers of a closed link. The parts received so far have changed nothing.
     mutating func lost(_ link: LinkID, _ reaction: inout Reaction) {
         transfers.outgoing[link] = nil
         guard transfers.incoming?.link == link else { return }

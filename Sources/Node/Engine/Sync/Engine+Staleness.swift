@@ -3,8 +3,8 @@ import Gossip
 
 /// Keeps a node that has just started or resumed from acting on its old state.
 ///
-/// Its timers are overdue: deadlines have passed and schedules are due, but its peers may know that the task was done or
-/// the schedule deleted. So it decides nothing by itself until it has caught up with its first peers. If it finds no
+/// Its timers are overdue: deadlines have passed and schedules are due, but its peers may know that the task was done
+/// or the schedule deleted. So it decides nothing by itself until it has caught up with its first peers. If it finds no
 /// peer in a few seconds, it is in a partition and continues alone.
 struct Staleness: Sendable {
     /// After an absence of this length, in milliseconds, a node also refuses reads while it looks for its peers. It may
@@ -28,7 +28,8 @@ extension Engine {
     /// Whether this node returns from a long absence, and is still reading a peer's writes. Those may revoke any token.
     var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }
 
-    /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its work.
+    /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its
+    /// work.
     ///
     /// They have then closed their links. Requests that waited in a socket may be handled before the node sees that.
     package mutating func noteStall(now: Instant) {

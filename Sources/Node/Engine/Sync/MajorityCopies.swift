@@ -4,8 +4,8 @@ import JSON
 
 /// Tracks which writes a majority of the roster has stored, for the proposals of strict work (`FencedDecision`).
 ///
-/// A field names its write by a stamp, while peers report sequence numbers. Both rise within a log, so a write is stored
-/// once a majority has reported the number at which its log ended when the wait began.
+/// A field names its write by a stamp, while peers report sequence numbers. Both rise within a log, so a write is
+/// stored once a majority has reported the number at which its log ended when the wait began.
 struct MajorityCopies: Sendable {
     struct Wait: Sendable {
         let kind: DocumentKind
@@ -22,8 +22,8 @@ struct MajorityCopies: Sendable {
 }
 
 extension Engine {
-    /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once, and
-    /// `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
+    /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
+    /// and `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
     mutating func isStoredByMajority(
         _ field: String, of kind: DocumentKind, _ key: Name, _ reaction: inout Reaction
     ) -> Bool {

@@ -11,7 +11,7 @@ package struct Majority: Equatable, Sendable {
 
     package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }
 
-    /// Refuses on the smaller side.
+    /// Throws 503 on the minority side.
     package func check(_ what: String) throws(NodeError) {
         guard reachable >= needed else {
             throw NodeError(
@@ -27,10 +27,10 @@ package struct Majority: Equatable, Sendable {
 
 /// Confirms by round trips that a node with strict work still reaches a majority (Gray and Cheriton, "Leases", 1989).
 ///
-/// The failure detector is not enough: a minority may need much longer to suspect its peers than they need to declare it
-/// dead, and one late datagram revives a member. So a node asks the members for a lease. A member grants it only while it
-/// regards the node as alive, and then needs at least four probe intervals to declare it dead. A grant lasts three
-/// intervals from the request, by the clock of the requester, so a delay can only shorten it. It counts once the
+/// The failure detector is not enough: a minority may need much longer to suspect its peers than they need to declare
+/// it dead, and one late datagram revives a member. So a node asks the members for a lease. A member grants it only
+/// while it regards the node as alive, and then needs at least four probe intervals to declare it dead. A grant lasts
+/// three intervals from the request, by the clock of the requester, so a delay can only shorten it. It counts once the
 /// requester has read everything that the member has reported, so a new coordinator knows each decision that a majority
 /// has stored.
 ///
@@ -42,10 +42,10 @@ struct MajorityLease: Sendable {
     /// The probe intervals without strict work after which the lease is no longer renewed.
     static let idleIntervals: UInt64 = 60
 
-    /// For each member: when the last request was sent that it has granted, and its report at the time of the grant.
+    /// For each member: the send time of the last request that it granted, and its report at the time of the grant.
     var grants: [ReplicaID: (requestedAt: Instant, reported: VersionVector)] = [:]
     var copies = MajorityCopies()
-    /// The last strict work; nil while the lease is not renewed.
+    /// The time of the last strict work; nil while the lease is not renewed.
     var lastUse: Instant?
     /// Since when strict work has been waiting for the lease; nil if none is.
     var awaitedSince: Instant?

@@ -1,4 +1,3 @@
-/// What partitions left behind.
 extension PartitionTracker {
     func writeMetrics(into out: inout MetricsWriter) {
         out.gauge("rifts", "Members that were found dead and have not come back, or not been read.", separations.count)

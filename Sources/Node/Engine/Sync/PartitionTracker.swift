@@ -1,32 +1,32 @@
 import CRDT
 import Gossip
 
-/// Partitions as one node sees them: which members it lost, what they wrote meanwhile that could not know of what was
-/// written here, and what of that cannot both stay.
+/// This node's view of partitions: the members that it has lost, and their writes that conflict with concurrent writes
+/// on this side.
 ///
-/// Two writes are concurrent if neither writer had read the other's (Lamport, 1978). What a lost member wrote after it was
-/// lost says itself what it had read: each entry names what its writer had read of other logs.
+/// Two writes are concurrent if neither writer had read the other's (Lamport, 1978). Each entry names how far its
+/// writer had read other logs, so the entries of a lost member carry their own causal context.
 struct PartitionTracker: Sendable {
-    /// The most conflicts that are kept for one report; the others are counted.
+    /// The most conflicts that are kept for one report. Further ones are only counted.
     static let maximumConflicts = 1_000
 
-    /// A member that was found dead, until it is back and everything it wrote was read.
+    /// A member that was declared dead, until it has returned and all its writes have been read.
     struct Separation: Sendable {
         let name: String
         /// Nil for a member that this node remembers from before its own start, and has not lost since.
         let epoch: UInt64?
         let sinceMs: UInt64
-        /// What this node had read when the member was lost.
+        /// This node's version vector when the member was lost.
         let known: VersionVector
-        /// What it has read: what it said last, and what its later entries say.
+        /// How far the member has read, by its last report and by the dependencies of its later entries.
         var read: VersionVector
-        /// Since when it is a member that is present again.
+        /// When the member became present again.
         var returned: Instant?
-        /// It or this node has started again meanwhile: perhaps one was only down.
+        /// The member or this node has restarted meanwhile, so this may have been an outage and not a partition.
         var wasRestarted = false
     }
 
-    /// What a conflict is told by once, however often both sides wrote.
+    /// Identifies a conflict, so that it is reported once however often both sides wrote.
     private struct Key: Hashable {
         let kind: Conflict.Kind
         let subject: [UInt8]
@@ -34,39 +34,39 @@ struct PartitionTracker: Sendable {
     }
 
     private(set) var separations: [ReplicaID: Separation] = [:]
-    /// What was found since members came back, in the order in which it was found.
+    /// The conflicts since members returned, in the order of discovery.
     private(set) var conflicts: [Conflict] = []
     private var places: [Key: Int] = [:]
-    /// How many more there were than are kept.
+    /// The number of conflicts beyond `maximumConflicts`.
     private(set) var excess = 0
-    /// When what was found is told, if nobody else does so first.
+    /// When this node publishes the report, unless another node does so first.
     private(set) var due: Instant?
-    /// What the membership had changed to when it was followed last.
+    /// `Cluster.memberChanges` at the last call of `follow`.
     var seenMembers = -1
     private var hasFollowed = false
-    /// Some conflicts were not looked at.
+    /// Some conflicts may have gone undetected.
     var isPartial = false
     var counters = Counters()
 
-    /// What was done since the start.
+    /// Metrics since the process started.
     struct Counters: Sendable {
-        /// Members lost and back again; reports of this node's.
+        /// Lost members that have returned.
         var heals = 0
         var reports = 0
         /// Conflicts found, by kind.
         var conflicts = Array(repeating: 0, count: Conflict.Kind.allCases.count)
     }
 
-    /// Whether what peers write is to be compared with what is here.
+    /// Whether the writes of peers must be checked for conflicts.
     var isWatching: Bool { !separations.isEmpty }
-    /// Since when the first of them was lost, in milliseconds since the Unix epoch; nil if nobody was.
+    /// When the first member was lost, in milliseconds since the Unix epoch; nil if none is lost.
     var sinceMs: UInt64? { separations.values.map(\.sinceMs).min() }
-    /// Members that are back.
+    /// The lost members that have returned.
     var returned: [ReplicaID] { separations.filter { $0.value.returned != nil }.keys.sorted() }
 
     // MARK: - Members
 
-    /// Follows the membership. `read` says what a member has read, by its last word; `vector` is this node's.
+    /// Applies membership changes. `read` returns a member's last reported version vector, and `vector` is this node's.
     mutating func follow(
         _ members: [Member], me: ReplicaID, nowMs: UInt64, now: Instant, known vector: VersionVector,
         read: (ReplicaID) -> VersionVector
@@ -85,7 +85,7 @@ struct PartitionTracker: Sendable {
                 separations[id]?.returned = now
                 separations[id]?.wasRestarted = member.incarnation.epoch != separation.epoch
                 counters.heals += 1
-            // Whoever said goodbye is on no other side.
+            // A member that has left or was removed is not partitioned.
             case (.left, .some), (.removed, .some): separations[id] = nil
             case (.left, nil), (.removed, nil), (.alive, _), (.suspect, _): break
             }
@@ -95,7 +95,7 @@ struct PartitionTracker: Sendable {
         hasFollowed = true
     }
 
-    /// Notes the causes of an entry that a member wrote after it was lost. Returns all that it had read by then.
+    /// Records the dependencies of an entry that a member wrote after it was lost. Returns how far it had read by then.
     mutating func note(_ node: ReplicaID, hasRead causes: [VersionVector.Entry]) -> VersionVector {
         for entry in causes { separations[node]?.read.advance(entry.replica, to: entry.sequence) }
         return separations[node]?.read ?? VersionVector()
@@ -103,7 +103,7 @@ struct PartitionTracker: Sendable {
 
     // MARK: - Conflicts
 
-    /// Notes a conflict; of one thing the last one found counts.
+    /// Records a conflict. It replaces an earlier one with the same kind, subject and detail.
     mutating func note(_ conflict: Conflict) {
         let key = Key(kind: conflict.kind, subject: Array(conflict.subject.utf8), detail: Array(conflict.detail.utf8))
         if let place = places[key] {
@@ -116,27 +116,27 @@ struct PartitionTracker: Sendable {
         conflicts.append(conflict)
     }
 
-    // MARK: - Telling
+    // MARK: - Reporting
 
-    /// Sets when to tell: once everything of those that are back was read, after a pause, and later the more nodes there
-    /// are that might tell first.
+    /// Schedules the report once all writes of the returned members have been read. The delay grows with `rank`, so
+    /// that normally only one node reports.
     mutating func schedule(now: Instant, pauseMs: UInt64, rank: Int, isRead: (ReplicaID) -> Bool) {
         let back = returned
         guard !back.isEmpty, back.allSatisfy(isRead) else { return due = nil }
         if due == nil { due = now.advanced(milliseconds: pauseMs * UInt64(rank + 1)) }
     }
 
-    /// Something was read that belongs to it: the pause begins again.
+    /// Restarts the delay, because more conflicts may still be found.
     mutating func postpone() { due = nil }
 
-    /// Somebody has told of a heal between all of these.
+    /// Drops this node's report if a published one, which lists `members`, covers all returned members.
     mutating func reported(_ members: Set<ReplicaID>) {
         let told = returned
         guard !told.isEmpty, told.allSatisfy(members.contains) else { return }
         finish(told)
     }
 
-    /// What is to be told now; from now on it is.
+    /// Ends the heal and returns its report; nil if there is nothing to report.
     mutating func takeReport() -> Report? {
         let told = returned
         guard !told.isEmpty else { return nil }
@@ -144,7 +144,7 @@ struct PartitionTracker: Sendable {
         let report = Report(
             returned: separations.map { Report.Returned(replica: $0.0, name: $0.1.name, sinceMs: $0.1.sinceMs) },
             conflicts: conflicts, excess: excess, isPartial: isPartial)
-        // Nodes that were only down have not been on another side.
+        // A restart without conflicts is not reported as a partition.
         let isNews = !conflicts.isEmpty || separations.contains { !$0.1.wasRestarted }
         finish(told)
         guard isNews else { return nil }
@@ -157,7 +157,7 @@ struct PartitionTracker: Sendable {
         (conflicts, places, excess, due, isPartial) = ([], [:], 0, nil, false)
     }
 
-    /// What one node has seen of a heal.
+    /// One node's findings about a heal.
     struct Report: Sendable {
         struct Returned: Sendable {
             let replica: ReplicaID

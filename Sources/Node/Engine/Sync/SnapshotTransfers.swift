@@ -12,7 +12,7 @@ struct SnapshotTransfers: Sendable {
     var isMergingIntoState = false
     /// The last turn in which the merge was continued.
     var mergeTurn: Instant?
-    /// When a peer's state last differed, and the number of merges before the present series of such differences.
+    /// When a peer's state last differed, and the number of merges before the current series of mismatches.
     var mismatches = (last: Instant(microseconds: 0), mergesBefore: 0)
 
     func checkInvariants() {

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 
 extension DocumentKind {
-    /// An agent, by agent id: its manifest, its registration, and what other protocols know of it.
+    /// An agent, by agent id: its manifest, its registration, and its data for other protocols.
     package static let agent = DocumentKind(rawValue: "agent")
     /// A capability that others include, by name: the field `within/<other>` for each of those.
     package static let capability = DocumentKind(rawValue: "capability")
@@ -14,7 +14,7 @@ package enum CapabilityField {
     package static func within(_ other: Name) -> String { prefix + other.text }
 }
 
-/// What the names of the fields begin with that hold an agent's skills.
+/// The name prefixes of the fields that hold an agent's skills.
 package enum SkillField {
     package static let capability: StaticString = "capability/"
     package static let resource: StaticString = "resource/"
@@ -37,11 +37,11 @@ final class SkillCache: @unchecked Sendable {
     }
 }
 
-/// The agents that are known in the cluster, and their engine.skills. The service `Agents` writes their engine.documents.
+/// The agents that are known in the cluster, and their skills. The service `Agents` writes their documents.
 package struct AgentDirectory: ~Copyable, EngineView {
     let scope: Transaction.Scope
 
-    /// Whether an agent was introduced, through whichever protocol, and has not retired.
+    /// Whether an agent was introduced through any protocol, and has not retired.
     package func exists(_ id: Name) -> Bool { engine.documents.exists(DocumentKind.agent.name(id)) }
 
     /// The capability that announces a model gateway. Nodes send a gateway other agents' prompts and private memory, so
@@ -76,7 +76,7 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return engine.documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
     }
 
-    /// The capabilities that an agent's own skills include, also through others.
+    /// The capabilities that an agent's own skills include, directly or transitively.
     private func includedSkills(of agent: Name) -> Set<Name> {
         if let known = engine.skills.byAgent[agent] { return known }
         let graph = capabilityGraph
@@ -107,21 +107,21 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return graph
     }
 
-    /// For how many credits an agent does a task, as its manifest says in `price`; 0 if it does not say.
+    /// The credits that an agent charges for a task, from `price` in its manifest; 0 by default.
     package func price(of agent: Name) -> Double {
         engine.documents.value(of: "extra/price", in: DocumentKind.agent.name(agent)).flatMap { try? JSONValue($0) }?
             .double
             ?? 0
     }
 
-    /// The capabilities of which it was said that they include this one.
+    /// The capabilities that are declared to include this one.
     package func capabilities(directlyIncluding name: Name) -> [Name] {
         let fields = engine.documents.fields(of: DocumentKind.capability.name(name), prefix: CapabilityField.prefix)
         engine.meter.charge(steps: 4 * fields.count)
         return fields.map { Name($0.name.dropping(bytes: CapabilityField.prefix.utf8.count)) }
     }
 
-    /// A capability, and all that include it, also through others.
+    /// A capability, and those that include it directly or transitively.
     package func capabilities(including name: Name) -> [Name] {
         var (found, seen, at) = ([name], Set([name]), 0)
         while at < found.count, found.count < Self.maximumIncluding {
@@ -141,7 +141,7 @@ package struct AgentDirectory: ~Copyable, EngineView {
 }
 
 extension NodeError {
-    /// An agent was never introduced, or this node has not read of it.
+    /// The agent was never introduced, or its introduction has not reached this node.
     package static func unknownAgent(_ id: Name) -> NodeError {
         .notFound(
             "unknown agent \(id.shown): introduce it with PUT /api/manifests/{agent_id}; if that was done at another node, "

@@ -2,14 +2,14 @@ import CRDT
 import Gossip
 import JSON
 
-/// The circumstances of the request that a handler runs for.
+/// The context of the request that a handler runs for.
 package struct Call: Sendable {
     /// Where the response goes.
     package enum Client: Hashable, Sendable {
-        /// The node works on its own account.
+        /// The node acts on its own, without a request.
         case none
         case request(RequestID)
-        /// A command on `/ws`. `ref` is the client's own mark of it, as JSON.
+        /// A command on `/ws`. `ref` is the client's correlation value, as JSON.
         case command(SessionID, ref: [UInt8]?)
         /// Another node has forwarded the request to this one, under a number of its own.
         case peer(ReplicaID, number: UInt64)
@@ -18,7 +18,7 @@ package struct Call: Sendable {
     package let client: Client
     /// When the handler first ran. The time limit of a wait counts from here.
     package let startedAt: Instant
-    /// The client has closed its side and may be gone, so it must not be given anything that others could have.
+    /// The client has closed its side and may be gone, so it must not be assigned work that another client could take.
     package var isClosing = false
     /// False if the limit of waiting requests is reached. A handler that writes before it waits checks this first.
     package var hasRoomToWait = true
@@ -38,7 +38,7 @@ package struct Call: Sendable {
     package var ref: [UInt8]? { if case .command(_, let ref) = client { ref } else { nil } }
 }
 
-/// Something that a parked request waits for.
+/// A condition that a parked request waits for.
 package enum WaitKey: Hashable, Sendable {
     /// Any write to a document.
     case document(DocumentKind, Name)

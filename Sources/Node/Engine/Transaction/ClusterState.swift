@@ -35,7 +35,8 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether this node is up to date, is not leaving, and has room in its journal.
     package var canServe: Bool { engine.canServe }
 
-    /// Whether this node may decide anything now. It must not while it catches up, cannot write, leaves or is in safe mode.
+    /// Whether this node may make decisions now. It must not while it is catching up, stale, unable to write, leaving
+    /// or in safe mode.
     package var canDecide: Bool { engine.canDecide }
 
     /// Refuses writes while the node leaves, merges a snapshot, or has a full disk. The core checks this for routes.
@@ -88,7 +89,7 @@ package struct ClusterState: ~Copyable, EngineView {
     }
 
     package var availability: Availability {
-        // A new link to a member that was found dead comes before the news that it is alive.
+        // A link to a member that was declared dead can open before the gossip that it is alive arrives.
         let (linked, members) = (Set(engine.cluster.mesh.linkedPeers), engine.cluster.membership.members)
         let reachable = Set(
             members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }.map(\.replica) + [me])
@@ -103,8 +104,8 @@ package struct ClusterState: ~Copyable, EngineView {
         node != me && !isPresent(node) && engine.cluster.log.allLogs(of: node).allSatisfy(engine.cluster.log.isFreed)
     }
 
-    /// Those of the holders of shares in a document that have left the roster, and the one member that inherits their
-    /// shares; nil if there are none. The share of a node that is only absent waits for it.
+    /// The holders of shares in a document that have left the roster, and the one member that inherits their shares;
+    /// nil if there are none. A node that is only absent keeps its share.
     ///
     /// - Parameter needsRemoval: Only an operator's removal counts, not the replacement of a node.
     package func succession(
@@ -118,15 +119,18 @@ package struct ClusterState: ~Copyable, EngineView {
         guard !gone.isEmpty, !engine.isStranger else { return nil }
         let (roster, needsRemoval) = (engine.cluster.roster, needsRemoval())
         gone.removeAll { roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAll(of: $0, roster) }
-        // Not the coordinator: that changes with the health of members, which two nodes may see differently for a moment.
+        // Not the coordinator: that changes with the health of members, which two nodes may see differently for a
+        // moment.
         let hash = XXH64.hash(Array(document.utf8).span.bytes)
         let heirs = roster.members.map { (XXH64.avalanche(hash ^ $0.replica.rawValue), $0.replica) }
         return heirs.max(by: <).map { (gone, $0.1) }
     }
 
-    /// Whether no member can hold an unread write of a node that has left the roster: all are present, and have read no more.
+    /// Whether no member can hold an unread write of a node that has left the roster: all are present, and have read no
+    /// more.
     ///
-    /// Vectors omit retired logs. An unread retirement was written before the link opened, so the handshakes cover those.
+    /// Vectors omit retired logs. An unread retirement was written before the link opened, so the handshakes cover
+    /// those.
     private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
         guard engine.cluster.replication.hasReadHandshakes != false else { return false }
         let isSettled = engine.cluster.replication.isRelaying && engine.cluster.replication.isReadByEverybody(node)
@@ -154,7 +158,7 @@ package struct ClusterState: ~Copyable, EngineView {
             }
     }
 
-    /// When the partition began whose conflicts are being collected, in milliseconds since the Unix epoch.
+    /// The start of the partition whose conflicts are being collected, in milliseconds since the Unix epoch.
     package var partitionedSinceMs: UInt64? { engine.partitions.sinceMs }
 
     /// Adds a conflict to the report of the current heal.
@@ -182,8 +186,8 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The majority for a strict decision, which counts only members that have granted this node the lease.
     package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
 
-    /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once, and
-    /// `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
+    /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
+    /// and `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
     package mutating func isStoredByMajority(_ field: String, of kind: DocumentKind, _ key: Name) -> Bool {
         engine.isStoredByMajority(field, of: kind, key, &reaction)
     }
@@ -248,13 +252,13 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.settings.signers.updateValue(signers, forKey: source) ?? []
     }
 
-    /// Tells the server for which tenants it has to run a core.
+    /// Notifies the server of the tenants for which it must run a core.
     package mutating func serve(_ tenants: [TenantIdentity]) { reaction.effects.append(.tenants(tenants)) }
 
     // MARK: - Frames
 
     /// Sends a frame to the same service at a peer, which receives it as `Occurrence.frame`. Frames are neither stored
-    /// nor repeated. Returns false if there is no way to the peer.
+    /// nor retransmitted. Returns false if the peer is unreachable.
     @discardableResult
     package mutating func send(_ type: Frame.FrameType, to peer: ReplicaID, _ body: (inout [UInt8]) -> Void) -> Bool {
         engine.send(type, to: peer, &reaction, body)

@@ -53,7 +53,7 @@ package struct Connections: ~Copyable, EngineView {
         }
     }
 
-    /// Answers the request with an event stream, and returns its session. The caller subscribes it.
+    /// Responds to the request with an event stream, and returns its session. The caller subscribes it.
     ///
     /// - Throws: 503 while the node leaves.
     package mutating func openStream(
@@ -123,7 +123,7 @@ package struct Connections: ~Copyable, EngineView {
     // MARK: - Sending
 
     /// Sends `{"type": type, "ref": ref, …}`. `fields` appends further fields, each with a leading comma. On an event
-    /// stream, the event is called `name`, or else like the type.
+    /// stream, the event name is `name`, or `type` by default.
     package mutating func send(
         _ type: StaticString, to session: SessionID, ref: [UInt8]? = nil, name: StaticString? = nil,
         _ fields: (inout [UInt8]) -> Void = { _ in }
@@ -167,7 +167,7 @@ package struct Connections: ~Copyable, EngineView {
         reaction.effects.append(.broadcast(channel, frame.range, mark: UInt64(position) + 1))
     }
 
-    /// Requests `Occurrence.emptied` for when all that was sent to a session has left this process.
+    /// Requests `Occurrence.emptied` for when all output for a session has left this process.
     package mutating func notifyWhenEmptied(_ session: SessionID) { reaction.effects.append(.notify(session)) }
 
     // MARK: - Private events, live (`Service.deliver`) and on `Occurrence.resuming`

@@ -57,8 +57,8 @@ package struct LogReader: ~Copyable, EngineView {
         engine.cluster.log.knownSlot(of: log).flatMap { engine.cluster.log.position(slot: $0, sequence: sequence) }
     }
 
-    /// The newest of the candidates that match and that the caller may see. Candidates from the index can fail to match,
-    /// because they may only share a hash with the wanted text.
+    /// The newest of the candidates that match and that the caller may see. Candidates from the index can fail to
+    /// match, because they may only share a hash with the wanted text.
     package func page(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
     ) -> EventPage { engine.page(candidates, before: before, most: most, where: matches) }

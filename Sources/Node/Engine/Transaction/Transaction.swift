@@ -141,8 +141,8 @@ package struct Transaction: ~Copyable {
     // MARK: - Events
 
     /// Publishes a bus event in the node's name. `source` is the agent that caused it. The event's `data` holds
-    /// `eventType`, the fields of `data` and `timestamp`. `replies` is the topic on which this node expects a reply, and
-    /// `subject` is described at `Report.Subject.field`.
+    /// `eventType`, the fields of `data` and `timestamp`. `replies` is the topic on which this node expects a reply,
+    /// and `subject` is described at `Report.Subject.field`.
     package mutating func publish(
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
         id: UUID? = nil, subject: Name? = nil, _ data: some JSONRepresentable
@@ -164,7 +164,7 @@ package struct Transaction: ~Copyable {
         do { return try work(&scope.services[type].service, &self) } catch { throw NodeError(error) }
     }
 
-    /// Makes the core run the requests again that wait for this key. Changes of documents and new events do so anyway.
+    /// Makes the core rerun the requests that wait for this key. Document changes and new events do so automatically.
     package func wake(_ key: WaitKey) { engine.news.wakeups.append(key) }
 
     // MARK: - Views

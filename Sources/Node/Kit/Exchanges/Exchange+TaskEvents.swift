@@ -1,11 +1,11 @@
 import JSON
 
 extension ExchangeStep {
-    /// The most values and bytes, in steps of the `Meter`, that are collected from several pages.
+    /// The limit on the values and bytes collected from all pages, in `Meter` steps.
     private static let maximumCollected = Meter.stepsPerUnit / 2
 
-    /// Reads `GET /api/tasks/{id}/events` to its last page, and continues with one response that has all wanted events.
-    /// If these are too many, the response is a refusal with status 413.
+    /// Reads every page of `GET /api/tasks/{id}/events` and continues with one response that holds all matching events.
+    /// If there are too many, the response has status 413.
     package static func events(
         ofTask id: String, after cursor: String? = nil, waitMs: Int = 0,
         where isWanted: @escaping @Sendable (JSONValue) -> Bool = { _ in true },

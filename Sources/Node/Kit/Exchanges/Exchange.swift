@@ -3,8 +3,8 @@ import JSON
 
 /// A request to the node's own API, as any client could send it.
 ///
-/// Adapters for other protocols do all their work with such requests. So they can do no more than their clients may, and a cluster
-/// that another node has joined looks the same through each of them.
+/// Protocol adapters do all their work through these requests. An adapter therefore has no more rights than its client,
+/// and every adapter shows the same view of the cluster.
 package struct APIRequest: Sendable {
     package let method: Method
     package let url: URLText
@@ -23,12 +23,12 @@ package struct APIRequest: Sendable {
     package static func patch(_ url: URLText, _ body: JSONValue) -> APIRequest { APIRequest(.patch, url, body) }
 }
 
-/// What the node has answered.
+/// The node's response to an `APIRequest`.
 package struct APIResponse: Sendable {
     package let status: Int
-    /// Null if there is none.
+    /// Null if the response has no body.
     package let body: JSONValue
-    /// When it came, in milliseconds of a clock that never runs backwards.
+    /// The arrival time, in milliseconds of a monotonic clock.
     package let atMs: UInt64
     /// `ETag`, with its quotes, and `Hypha-Stamp`.
     package var tag: String?
@@ -39,36 +39,36 @@ package struct APIResponse: Sendable {
     }
 
     package var isGood: Bool { status < 300 }
-    /// Why it was refused.
+    /// The error message of a failed request.
     package var message: String { body["message"]?.string ?? "the node answered with status \(status)" }
 }
 
-/// What an adapter does next with the request of a client. An adapter is a value without a clock, sockets or threads: whoever carries out
-/// its steps has those.
+/// An adapter's next step in handling a client's request. Adapters are values without clocks, sockets or threads; the
+/// code that executes the steps provides those.
 package indirect enum ExchangeStep: Sendable {
-    /// Ask the node, for all of these at once, and go on with the answers in the same order.
+    /// Send these requests to the node concurrently, and continue with the responses in the same order.
     case ask([APIRequest], then: @Sendable ([APIResponse]) -> ExchangeStep)
-    /// Send the client a message. The first one makes its answer an event stream.
+    /// Send the client a message. The first message turns the response into an event stream.
     case send(JSONValue, then: @Sendable () -> ExchangeStep)
     /// Send a publish-subscribe client a message on one of its subscriptions. No other client gets it.
     case publish(Publication, then: @Sendable () -> ExchangeStep)
-    /// Wait for a message or an event on a subject, at most so long; nil if none came. From the first such step on, all are kept
-    /// until the exchange takes them.
+    /// Wait for a message or an event on a subject; nil on timeout. After the first such step, all messages are
+    /// buffered until the exchange takes them.
     case listen(String, milliseconds: Int, then: @Sendable ([UInt8]?) -> ExchangeStep)
-    /// Find out whether the client is subscribed to a subject of its own.
+    /// Check whether the client is subscribed to one of its own subjects.
     case isHeard(String, then: @Sendable (Bool) -> ExchangeStep)
-    /// Let something else begin for the same client, and go on.
+    /// Start a concurrent exchange for the same client, and continue.
     case beside(ExchangeStep, then: @Sendable () -> ExchangeStep)
-    /// Go on after so many milliseconds.
+    /// Continue after a delay.
     case pause(milliseconds: Int, then: @Sendable () -> ExchangeStep)
-    /// Send the last message, which is the whole answer if there was none before.
+    /// Send the last message. It is the whole response if none was sent before.
     case end(Ending)
 
     package struct Publication: Sendable {
         package let subject: String
-        /// Where answers are wanted.
+        /// The reply subject.
         package var reply = ""
-        /// The subject that receivers see, if it is not the same.
+        /// The subject that receivers see, if it differs.
         package var shown = ""
         /// The header block of the protocol; empty for none.
         package var headers = ""
@@ -85,11 +85,11 @@ package indirect enum ExchangeStep: Sendable {
 
     package struct Ending: Sendable {
         package var status = 200
-        /// Nil for an answer without a body.
+        /// Nil for a response without a body.
         package var body: JSONValue?
-        /// What the client has to send with further requests.
+        /// The session id that the client must send with later requests.
         package var session: String?
-        /// For publish-subscribe clients: the header block, and whether nothing more is sent, not even an empty message.
+        /// For publish-subscribe clients: the header block, and whether to omit the final message, even an empty one.
         package var headers = ""
         package var isSilent = false
 
@@ -102,7 +102,7 @@ package indirect enum ExchangeStep: Sendable {
         }
     }
 
-    /// The same, but nobody is told anything whom the node does not know.
+    /// The same step, but an immediate response is sent only after the node has authenticated the client.
     package var guarded: ExchangeStep {
         guard case .end = self else { return self }
         return .ask(.get("/api/access/me")) { _ in self }
@@ -116,7 +116,7 @@ package indirect enum ExchangeStep: Sendable {
     package static func end(_ body: JSONValue?, status: Int = 200) -> ExchangeStep {
         .end(Ending(status: status, body: body))
     }
-    /// Ends without a message to a publish-subscribe client.
+    /// Ends the exchange without sending a message to the publish-subscribe client.
     package static var silence: ExchangeStep { .end(Ending(isSilent: true)) }
 }
 
@@ -125,22 +125,22 @@ package struct AdapterCall: Sendable {
     package var body: [UInt8] = []
     /// The agent that the request names (`Hypha-Agent` or `?agent=`).
     package var agent: String?
-    /// It brings a proof of who sends it.
+    /// Whether the request carries a credential.
     package var isProven = false
     /// How the client reaches this node, such as `http://127.0.0.1:5000`.
     package var base = ""
-    /// The client takes event streams.
+    /// Whether the client accepts event streams.
     package var acceptsStream = false
-    /// The values of the headers that protocols add, by their names in lower case.
+    /// The values of protocol-specific headers, by lower-case name.
     package var headers: [String: String] = [:]
-    /// When it came, by the clock of `APIResponse.atMs`.
+    /// The arrival time, on the clock of `APIResponse.atMs`.
     package var atMs: UInt64 = 0
-    /// The version of this node.
     package var version = ""
 
     package init() {}
 
-    /// Begins in the name of the agent that the request proves, unless it names another one; then, or without a proof, as `name`.
+    /// Begins an exchange as the agent that the credential identifies. If the request names an agent or has no
+    /// credential, the exchange runs as `name`.
     package func begin(
         as name: String, refuse: @escaping @Sendable (_ message: String) -> ExchangeStep,
         _ answer: @escaping @Sendable (_ agent: String) -> ExchangeStep
@@ -155,11 +155,11 @@ package struct AdapterCall: Sendable {
     }
 }
 
-/// What an adapter makes of a request: who asks, and the first step.
+/// An adapter's handling of one request: the acting agent and the first step.
 package struct Exchange: Sendable {
-    /// The agent in whose name the node is asked; nil for whom the client's proof names, else an operator.
+    /// The agent on whose behalf requests are made. Nil means the credential's identity, or else an operator.
     package var agent: String?
-    /// It begins when those of the same client before it that are in order, too, have ended or paused.
+    /// If true, it starts only after the client's earlier in-order exchanges have ended or paused.
     package let isInOrder: Bool
     package let first: ExchangeStep
 
@@ -169,7 +169,7 @@ package struct Exchange: Sendable {
 }
 
 extension String {
-    /// The text whose bytes stand in base64url or base64; nil if that is none.
+    /// Decodes base64url or base64 text; nil if it is invalid.
     package init?(base64: some StringProtocol) {
         guard let bytes = try? Base64URL.decode(any: String(base64)) else { return nil }
         self.init(validating: bytes, as: UTF8.self)
@@ -177,7 +177,7 @@ extension String {
 }
 
 extension JSONValue {
-    /// The name of a capability, as agents describe them.
+    /// The name in an agent's description of a capability.
     package var skillName: String { self["name"]?.string ?? self["taskName"]?.string ?? plain }
 }
 

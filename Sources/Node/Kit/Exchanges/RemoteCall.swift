@@ -2,7 +2,7 @@ import JSON
 
 /// A request or notification of JSON-RPC 2.0.
 package struct RemoteCall: Sendable {
-    /// Nil for a notification, which gets no answer.
+    /// Nil for a notification, which gets no response.
     package let id: JSONValue?
     package let method: String
     package let params: JSONValue
@@ -39,7 +39,7 @@ package struct RemoteCall: Sendable {
         ]
     }
 
-    /// What is told to a client whose request cannot be read.
+    /// The error response for a request that cannot be parsed.
     package static func refusal(_ fault: Fault) -> JSONValue {
         let message =
             fault == .parse
@@ -50,12 +50,12 @@ package struct RemoteCall: Sendable {
 }
 
 extension JSONValue {
-    /// This value without members that are null.
+    /// An object with these fields, omitting those that are null.
     package static func members(_ members: KeyValuePairs<String, JSONValue?>) -> JSONValue {
         .object(members.compactMap { key, value in value.map { (key, $0) } })
     }
 
-    /// A number that counts something; nil for anything else.
+    /// The value as an integer; nil for anything else.
     package var wholeNumber: Int? { double.flatMap { Int(exactly: $0) } }
 }
 

@@ -1,13 +1,13 @@
 import CRDT
 
-/// A pattern of scopes or topics: segments between dots, `*` for any one segment, `>` at the end for one or more.
+/// A pattern of scopes or topics: dot-separated segments, where `*` matches one segment and a final `>` one or more.
 package struct AddressPattern: Hashable, Sendable {
     package enum Segment: Hashable, Sendable { case text([UInt8]), any, tail }
     package let segments: [Segment]
 
     package init(_ segments: [Segment]) { self.segments = segments }
 
-    /// Reads a pattern in canonical JSON text; nil if `>` stands anywhere but at the end or a segment is empty.
+    /// Parses canonical JSON text; nil if a segment is empty or `>` is not the last one.
     package init?(_ pattern: [UInt8]) {
         var segments: [Segment] = []
         for part in pattern.split(separator: UInt8(ascii: "."), omittingEmptySubsequences: false) {
@@ -21,7 +21,7 @@ package struct AddressPattern: Hashable, Sendable {
         self.segments = segments
     }
 
-    /// The one address that it fits; nil if it may fit several.
+    /// The only address that the pattern matches; nil if it has wildcards.
     package var address: [UInt8]? {
         var text: [UInt8] = []
         for segment in segments {
@@ -45,7 +45,7 @@ package struct AddressPattern: Hashable, Sendable {
         return true
     }
 
-    /// As it was written.
+    /// The pattern's source text.
     package var text: [UInt8] {
         var text: [UInt8] = []
         for (i, segment) in segments.enumerated() {
@@ -74,7 +74,7 @@ package struct AddressPattern: Hashable, Sendable {
         return at == address.byteCount + 1
     }
 
-    /// Where the segment ends that starts at `start`.
+    /// The end offset of the segment that starts at `start`.
     package static func segmentEnd(_ address: RawSpan, from start: Int) -> Int {
         var end = start
         while end < address.byteCount, address.unsafeLoad(fromByteOffset: end, as: UInt8.self) != UInt8(ascii: ".") {

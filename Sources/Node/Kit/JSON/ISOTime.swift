@@ -1,8 +1,8 @@
 import CRDT
 
-/// Moments as ISO 8601 text in UTC with milliseconds: `2026-11-21T09:45:00.123Z`.
+/// Timestamps as ISO 8601 text in UTC with milliseconds: `2026-11-21T09:45:00.123Z`.
 package enum ISOTime {
-    /// The 24 characters.
+    /// The text is always 24 characters long.
     package static func text(milliseconds: UInt64) -> String {
         var out: [UInt8] = []
         write(milliseconds: milliseconds, into: &out)
@@ -19,7 +19,7 @@ package enum ISOTime {
                 let digits = UInt16(truncatingIfNeeded: pair / 10 | (pair % 10) << 8) + 0x3030
                 room.storeBytes(of: digits.littleEndian, toByteOffset: offset, as: UInt16.self)
             }
-            // The separators, and zeros where digits come.
+            // A template with the separators, and zeros in place of the digits.
             room.copyMemory(from: ("0000-00-00T00:00:00.000Z" as StaticString).utf8Start, byteCount: 24)
             write(year / 100, at: 0)
             write(year % 100, at: 2)

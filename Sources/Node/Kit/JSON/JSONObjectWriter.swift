@@ -1,6 +1,6 @@
 import CRDT
 
-/// Writes one JSON object, member by member.
+/// Writes one JSON object, field by field.
 package struct JSONObjectWriter {
     private var isEmpty = true
 
@@ -23,7 +23,7 @@ package struct JSONObjectWriter {
         out.append(json: value)
     }
 
-    /// Adds a member whose value is at hand as JSON.
+    /// Adds a field whose value is already encoded as JSON.
     package mutating func add(_ name: String, json value: [UInt8], into out: inout [UInt8]) {
         key(name, into: &out)
         out += value

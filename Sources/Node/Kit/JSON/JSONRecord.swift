@@ -29,7 +29,8 @@ package protocol JSONRecord: JSONView {
     static var requestSchemaName: String? { get }
     /// Checks rules that involve several fields, after all were read. It is not called for stored values.
     mutating func validate() throws(NodeError)
-    /// Rewrites an object before its fields are read, for protocols with several spellings. Not called for stored values.
+    /// Rewrites an object before its fields are read, for protocols with several spellings. Not called for stored
+    /// values.
     static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue
 }
 

@@ -1,10 +1,10 @@
 import CRDT
 
-/// Where and why a text is not JSON.
+/// The position and cause of a JSON syntax error.
 public struct JSONError: Error, Equatable {
     /// Offset of the offending byte in the bytes that were scanned.
     public let offset: Int
-    /// What was expected or is wrong.
+    /// A description of the error.
     public let reason: StaticString
 
     /// An error at an offset.
@@ -12,39 +12,41 @@ public struct JSONError: Error, Equatable {
         (self.offset, self.reason) = (offset, reason)
     }
 
-    /// A key that stood before in the same object: nobody could say which of the two counts.
+    /// A duplicate key. It is an error because parsers disagree on which value wins.
     public static func twice(_ key: JSONScanner.Value) -> JSONError {
         JSONError(offset: key.range.lowerBound, reason: "a field that is given twice")
     }
 
-    /// Compares the place and the text.
+    /// Compares the offset and the reason.
     public static func == (a: Self, b: Self) -> Bool { a.offset == b.offset && "\(a.reason)" == "\(b.reason)" }
 }
 
-/// Validates JSON in place (RFC 8259) and reports where values lie; nothing is copied or built.
+/// Validates JSON in place (RFC 8259) and reports the byte ranges of values; nothing is copied or built.
 ///
-/// The span is passed with every call and the scanner only counts. Strict: no comments, no trailing commas, valid
-/// UTF-8, no lone surrogates, numbers that a double can hold, at most 128 levels of arrays and objects, and short runs
-/// of `CombiningMarks`.
+/// The span is passed with every call and the scanner holds only offsets. Strict: no comments, no trailing commas,
+/// valid UTF-8, no lone surrogates, numbers that a double can hold, at most 128 levels of arrays and objects, and short
+/// runs of `CombiningMarks`.
 public struct JSONScanner {
-    /// The most levels of arrays and objects inside each other in a client's JSON.
+    /// The maximum nesting depth of arrays and objects in a client's JSON.
     public static let maximumDepth = 128
     /// The same for stored JSON. Nodes wrap a client's values in events and documents, which adds levels.
     public static let maximumStoredDepth = 192
 
-    /// What a value is.
+    /// The JSON type of a value.
     public enum Kind: UInt8, Equatable, Sendable { case object, array, string, number, true_, false_, null }
 
-    /// A value in the scanned bytes. Small, because an event's parse holds a dozen of them: no body has 4 GiB.
+    /// A value in the scanned bytes. Its offsets have 32 bits, because parsing one event holds a dozen values and no
+    /// body reaches 4 GiB.
     public struct Value: Equatable, Sendable {
         @usableFromInline let start: UInt32
         @usableFromInline let end: UInt32
-        /// What it is.
+        /// The value's JSON type.
         public let kind: Kind
-        /// For a string: it has escapes, so its bytes are not its text. For others: it has insignificant white space.
+        /// For a string: whether it has escapes, so that its bytes differ from its text. For other values: whether it
+        /// has insignificant white space.
         public let isLoose: Bool
 
-        /// A value at a place.
+        /// A value at a byte range.
         @inlinable public init(kind: Kind, range: Range<Int>, isLoose: Bool) {
             start = UInt32(truncatingIfNeeded: range.lowerBound)
             end = UInt32(truncatingIfNeeded: range.upperBound)
@@ -52,9 +54,9 @@ public struct JSONScanner {
             self.isLoose = isLoose
         }
 
-        /// All of it, quotes and brackets included.
+        /// The whole value, including quotes and brackets.
         @inlinable public var range: Range<Int> { Range(uncheckedBounds: (Int(start), Int(end))) }
-        /// For a string: the text between the quotes. Empty for a number of one digit, so that no value makes it trap.
+        /// For a string: the text between the quotes. It never traps, and is empty for a one-digit number.
         @inlinable public var inner: Range<Int> {
             Range(uncheckedBounds: (Int(start) &+ 1, max(Int(start) &+ 1, Int(end) &- 1)))
         }
@@ -65,7 +67,7 @@ public struct JSONScanner {
     @usableFromInline let end: Int
     /// The number of open arrays and objects. It starts below zero for stored JSON, which may be deeper.
     @usableFromInline var depth = 0
-    /// Bytes of white space passed so far.
+    /// Bytes of white space skipped so far.
     public var skipped = 0
 
     /// A scanner for a part of bytes that were scanned before.
@@ -75,7 +77,7 @@ public struct JSONScanner {
         depth = Self.maximumDepth - Self.maximumStoredDepth
     }
 
-    /// A scanner for all of the bytes. `isStored` says that a node has written them.
+    /// A scanner for all of the bytes. Pass `isStored` if a node wrote them.
     @inlinable public init(_ bytes: RawSpan, isStored: Bool = false) {
         self.init(0..<bytes.byteCount)
         if !isStored { depth = 0 }
@@ -146,7 +148,7 @@ public struct JSONScanner {
         }
     }
 
-    /// Scans the one object that a body must be; `visit` must scan each member's value.
+    /// Scans a body that must be a single object; `visit` must scan each field's value.
     @inlinable @inline(__always)
     public static func oneObject(
         _ bytes: RawSpan, _ subject: StaticString, isStored: Bool = false,
@@ -181,7 +183,7 @@ public struct JSONScanner {
 
     // MARK: - Objects and arrays, step by step
 
-    /// Scans an object that `peek` has seen; `visit` must scan each member's value.
+    /// Scans an object that `peek` has seen; `visit` must scan each field's value.
     @inlinable @inline(__always)
     public mutating func object(
         _ bytes: RawSpan, _ visit: (inout JSONScanner, _ key: Value) throws(JSONError) -> Void
@@ -212,21 +214,21 @@ public struct JSONScanner {
         }
     }
 
-    /// Passes the brace of an object that `peek` has seen.
+    /// Consumes the opening brace of an object that `peek` has seen.
     @inlinable public mutating func enterObject(_ bytes: RawSpan) throws(JSONError) {
         try enter()
         isFirst = true
     }
 
-    /// Passes the bracket of an array that `peek` has seen.
+    /// Consumes the opening bracket of an array that `peek` has seen.
     @inlinable public mutating func enterArray(_ bytes: RawSpan) throws(JSONError) {
         try enter()
         isFirst = true
     }
 
-    /// Passes the next member's key and colon; nil at the object's end.
+    /// Consumes the next field's key and colon; nil at the end of the object.
     @inlinable @inline(__always) public mutating func nextKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
-        // Most keys are plain, and stand right between a comma and a colon.
+        // Fast path: most keys have no escapes and no surrounding white space.
         if at < end, isFirst || byte(bytes) == UInt8(ascii: ","),
             let key = plainString(at: isFirst ? at : at &+ 1, bytes),
             key.range.upperBound < end,
@@ -241,10 +243,10 @@ public struct JSONScanner {
         return nil
     }
 
-    /// Passes the next member's key and colon if the key is this word, and returns where the key starts. Otherwise returns nil
-    /// and does not move. Knows only the plain form: no escapes, and no white space but one blank before the key.
+    /// Consumes the next key and colon if the key is `word`, and returns the key's offset. Otherwise returns nil and
+    /// does not move. Matches only the plain form: no escapes, and no white space except one space before the key.
     ///
-    /// With a constant word, the compiler makes a few comparisons of this.
+    /// With a constant word, this compiles to a few comparisons.
     @inlinable @inline(__always) public mutating func skip(key word: StaticString, _ bytes: RawSpan) -> Int? {
         func has(_ letter: Unicode.Scalar, at offset: Int) -> Bool {
             bytes.unsafeLoad(fromUncheckedByteOffset: offset, as: UInt8.self) == UInt8(ascii: letter)
@@ -282,7 +284,7 @@ public struct JSONScanner {
         try step(UInt8(ascii: "]"), "expected ',' or ']' after an element", bytes)
     }
 
-    /// Whether the bracket just passed is the last thing before the next element.
+    /// Whether the next element is the first after an opening bracket, and so needs no comma.
     @usableFromInline var isFirst = false
 
     /// Whether no further array or object can be entered.
@@ -335,7 +337,7 @@ public struct JSONScanner {
     @inlinable @inline(__always) func plainEnd(from start: Int, _ bytes: RawSpan) -> Int {
         var at = start
         while at &+ 16 <= end {
-            // With a sign, the bytes beyond ASCII are below the space, too.
+            // As signed bytes, non-ASCII bytes also compare below the space.
             let block = bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: at, as: SIMD16<Int8>.self)
             let marks =
                 (block .== Self.block(of: 0x22)) .| (block .== Self.block(of: 0x5c))
@@ -353,7 +355,7 @@ public struct JSONScanner {
         return at
     }
 
-    /// Sixteen equal bytes. With `SIMD16(repeating:)` the compiler chooses comparisons that look at one byte after the other.
+    /// Sixteen copies of a byte. With `SIMD16(repeating:)` the compiler emits byte-by-byte comparisons.
     @inlinable @inline(__always) static func block(of byte: UInt64) -> SIMD16<Int8> {
         let eight = byte &* 0x0101_0101_0101_0101
         return unsafeBitCast((eight, eight), to: SIMD16<Int8>.self)
@@ -391,7 +393,7 @@ public struct JSONScanner {
         }
     }
 
-    /// Passes an escape. Returns the scalar of a `\u`, and 0 for the others.
+    /// Consumes an escape. Returns the scalar of a `\u`, and 0 for the others.
     private mutating func escape(_ bytes: RawSpan) throws(JSONError) -> UInt32 {
         let start = at
         guard at + 1 < end else { throw JSONError(offset: at, reason: "the text ends inside a string") }
@@ -416,7 +418,7 @@ public struct JSONScanner {
         }
     }
 
-    /// The four digits behind `u`.
+    /// Reads the four digits after `\u`.
     private mutating func hexadecimal(_ bytes: RawSpan) throws(JSONError) -> UInt32 {
         at &+= 1
         var unit: UInt32 = 0
@@ -430,7 +432,7 @@ public struct JSONScanner {
         return unit
     }
 
-    /// What a hexadecimal digit stands for; nil for another letter.
+    /// The value of a hexadecimal digit; nil for any other byte.
     public static func digit(_ byte: UInt8) -> UInt32? {
         switch byte {
         case UInt8(ascii: "0")...UInt8(ascii: "9"): UInt32(byte - UInt8(ascii: "0"))
@@ -440,7 +442,7 @@ public struct JSONScanner {
         }
     }
 
-    /// Passes a UTF-8 sequence (Unicode 15, table 3-7) and returns its scalar.
+    /// Consumes a UTF-8 sequence (Unicode 15, table 3-7) and returns its scalar.
     private mutating func sequence(_ bytes: RawSpan) throws(JSONError) -> UInt32 {
         func byte(_ i: Int) -> UInt8 { i < end ? bytes.unsafeLoad(fromUncheckedByteOffset: i, as: UInt8.self) : 0 }
         let lead = byte(at)

@@ -1,13 +1,13 @@
 import CRDT
 
-/// Members of scanned objects: comparing their names, and checking their values.
+/// Compares the names and validates the values of fields in scanned objects.
 extension JSONText {
-    /// The most members of an object besides those that this node knows.
+    /// The maximum number of unknown fields in an object.
     package static let maximumExtras = 256
 
-    /// Whether a scanned string says this word.
+    /// Whether a scanned string equals `word`.
     ///
-    /// With a constant word, the compiler makes one or two comparisons of this.
+    /// With a constant word, this compiles to one or two comparisons.
     @inlinable @inline(__always) public static func matches(
         _ string: JSONScanner.Value, _ word: StaticString, _ bytes: RawSpan
     ) -> Bool {
@@ -15,14 +15,14 @@ extension JSONText {
         return string.inner.count == word.utf8CodeUnitCount && has(word, at: string.inner.lowerBound, bytes)
     }
 
-    /// Whether a word stands at an offset. The bytes must reach to its end.
+    /// Whether `word` appears at an offset. The caller must ensure that the bytes are long enough.
     @inlinable @inline(__always) static func has(_ word: StaticString, at start: Int, _ bytes: RawSpan) -> Bool {
         let count = word.utf8CodeUnitCount
         func isSame<T: BitwiseCopyable & FixedWidthInteger>(_ type: T.Type, at offset: Int) -> Bool {
             bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: start &+ offset, as: type)
                 == UnsafeRawPointer(word.utf8Start).loadUnaligned(fromByteOffset: offset, as: type)
         }
-        // The last comparison may look at some bytes again.
+        // The last comparison may overlap the previous one.
         var at = 0
         while at + 8 < count {
             guard isSame(UInt64.self, at: at) else { return false }
@@ -66,7 +66,7 @@ extension JSONText {
 
     // MARK: - Values
 
-    /// A member that has to be a non-empty string of at most 1,024 bytes.
+    /// Requires a field to be a non-empty string of at most 1,024 bytes.
     @inlinable @inline(__always) public static func nonEmpty(_ value: JSONScanner.Value?, _ field: StaticString)
         throws(NodeError) -> JSONScanner.Value
     {
@@ -76,7 +76,7 @@ extension JSONText {
         return value
     }
 
-    /// The most bytes of a name in a request.
+    /// The maximum length of a name in a request, in bytes.
     @inlinable public static var maximumNameBytes: Int { 1_024 }
 
     @usableFromInline static func refusal(ofName value: JSONScanner.Value?, _ field: StaticString) -> NodeError {
@@ -88,7 +88,7 @@ extension JSONText {
         return .invalid(field: field, "longer than \(maximumNameBytes) bytes; put long texts into the payload")
     }
 
-    /// A member that is an id if it is there.
+    /// Reads an optional field that must be a UUID.
     package static func id(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> UUID? {
         guard let value else { return nil }
         guard value.kind == .string, let id = UUID(bytes.extracting(value.inner)) else {

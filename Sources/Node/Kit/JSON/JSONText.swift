@@ -2,8 +2,8 @@ import CRDT
 
 /// Reading scanned values and writing JSON, all on bytes.
 public enum JSONText {
-    /// The text of a scanned string as the bytes that this node would write between the quotes: a string without
-    /// escapes as it is, others unescaped and escaped again with the fewest escapes. Equal texts give equal bytes.
+    /// Appends the canonical form of a scanned string, without quotes. A string without escapes is copied; any other is
+    /// unescaped and then escaped minimally. Equal texts give equal bytes.
     package static func canonical(_ string: JSONScanner.Value, _ bytes: RawSpan, into out: inout [UInt8]) {
         guard string.isLoose else { return out.append(copying: bytes.extracting(string.inner)) }
         var text: [UInt8] = []
@@ -11,14 +11,14 @@ public enum JSONText {
         escape(text.span.bytes, into: &out)
     }
 
-    /// The canonical bytes of a scanned string, on their own.
+    /// The canonical bytes of a scanned string, as a new array.
     @usableFromInline package static func canonical(_ string: JSONScanner.Value, _ bytes: RawSpan) -> [UInt8] {
         var out: [UInt8] = []
         canonical(string, bytes, into: &out)
         return out
     }
 
-    /// Lends the canonical bytes of a scanned string: without escapes, they are those that were scanned.
+    /// Lends the canonical bytes of a scanned string. A string without escapes is not copied.
     @inlinable public static func withCanonical<R>(
         _ string: JSONScanner.Value, _ bytes: RawSpan, _ body: (RawSpan) -> R
     ) -> R {
@@ -43,7 +43,7 @@ public enum JSONText {
         return String(decoding: out, as: UTF8.self)
     }
 
-    /// The text whose canonical bytes these are; nil if they are none.
+    /// Decodes canonical bytes; nil if they are malformed.
     package static func text(canonical bytes: RawSpan) -> String? {
         var quoted: [UInt8] = [UInt8(ascii: "\"")]
         quoted.append(copying: bytes)
@@ -93,7 +93,7 @@ public enum JSONText {
 
     /// Appends a text with the fewest escapes that JSON needs, without quotes.
     package static func escape(_ text: RawSpan, into out: inout [UInt8]) {
-        // The node joins texts, and must be able to read the result.
+        // The node concatenates texts, and the result must still pass its own scanner.
         if text.byteCount > 2 * CombiningMarks.maximum, text.withUnsafeBytes({ $0.contains { $0 >= 0xcc } }),
             let safe = CombiningMarks.streamSafe(text.withUnsafeBytes { String(decoding: $0, as: UTF8.self) })
         {
@@ -176,7 +176,7 @@ public enum JSONText {
         1e20, 1e21, 1e22,
     ]
 
-    /// The eight digits of a number, the first one in the lowest byte: all at once instead of one by one.
+    /// Converts a number to eight hexadecimal digits in parallel, with the first digit in the lowest byte.
     @inlinable public static func hexText(_ value: UInt32) -> UInt64 {
         var x = UInt64(value)
         x = (x & 0xffff_0000) << 16 | x & 0xffff
@@ -186,7 +186,7 @@ public enum JSONText {
         return (x &+ 0x3030_3030_3030_3030 &+ isLetter &* 39).byteSwapped
     }
 
-    /// Reads what `hexText` writes, in either case; nil if a byte is no digit.
+    /// The inverse of `hexText`, for upper or lower case; nil if a byte is not a digit.
     static func number(hexText text: UInt64) -> UInt32? {
         let isLetter = text >> 6 & 0x0101_0101_0101_0101
         var x = ((text &+ isLetter &* 9) & 0x0f0f_0f0f_0f0f_0f0f).byteSwapped
@@ -196,7 +196,7 @@ public enum JSONText {
         return hexText(number) == text | isLetter << 5 ? number : nil
     }
 
-    /// Writes the lower-case hexadecimal digits of the lowest `digits` halves of bytes: 4, 8, 12 or 16.
+    /// Writes the lowest `digits` nibbles (4, 8, 12 or 16) as lower-case hexadecimal.
     @inlinable @inline(__always) public static func write(
         hex value: UInt64, digits: Int, to room: UnsafeMutableRawPointer
     ) {
@@ -236,7 +236,7 @@ extension [UInt8] {
     /// Appends a finite number in the fewest digits that read back to the same bits.
     package mutating func append(json number: Double) { append(contentsOf: number.description.utf8) }
 
-    /// Appends the lower-case hexadecimal digits of the lowest `digits` halves of bytes: 4, 8, 12 or 16.
+    /// Appends the lowest `digits` nibbles (4, 8, 12 or 16) as lower-case hexadecimal.
     package mutating func append(hex value: UInt64, digits: Int) {
         append(exactly: digits) { JSONText.write(hex: value, digits: digits, to: $0) }
     }
@@ -257,7 +257,7 @@ extension ByteRoom {
         }
     }
 
-    /// Appends the canonical text of a scanned string, which is never longer than the string. Returns where it lies.
+    /// Appends the canonical text of a scanned string, which is never longer than the string. Returns its range.
     @discardableResult @inlinable @inline(__always)
     public mutating func append(canonical text: JSONScanner.Value, _ bytes: RawSpan) -> Range<Int> {
         let start = count

@@ -1,5 +1,6 @@
 extension JSONType {
-    /// JSON text that already has this shape, such as the value of a document's field. It is written without being parsed.
+    /// JSON text that already has this shape, such as the value of a document's field. It is written without being
+    /// parsed.
     package var copied: JSONType<[UInt8]> {
         JSONType<[UInt8]>(
             schema: schema, expected: expected,

@@ -14,7 +14,7 @@ package enum Strictness: Sendable {
 /// The reader, validator, writer and schema for values of one Swift type.
 ///
 /// Types are built from the static members below and adapted with `converting`. There is no initializer that takes a
-/// schema, so a schema cannot say something else than the reader checks.
+/// schema, so the schema always matches the reader's checks.
 package struct JSONType<Value: Sendable>: Sendable {
     package internal(set) var schema: @Sendable (Schema.Direction) -> Schema
     /// Completes "expected …" in an error message.
@@ -135,7 +135,7 @@ extension JSONType<Name> {
     /// The name of a new thing, or of one that a request refers to: 1 to 1,024 bytes.
     package static let name = name(bytes: 1...Name.maximumBytes)
 
-    /// A name that is only looked up or shown. If it is too long, there is no such thing.
+    /// A name that is only looked up or displayed. An overlong name is simply not found.
     package static let anyName = name(bytes: 0...Int.max)
 
     package static func name(bytes: ClosedRange<Int>, pattern: String? = nil) -> Self {

@@ -1,30 +1,25 @@
 import CRDT
 
-/// A JSON text as a tree (RFC 8259): for showing what a node answered, and for comparing two bodies that differ as bytes.
+/// A JSON text as a tree (RFC 8259), used to display responses and to compare bodies whose bytes differ.
 ///
-/// The node itself reads events in place and does not build this on its hot path. Numbers keep their text and objects
-/// their order, so that what is written again is what came.
+/// The node reads events in place and does not build this tree on its hot path. Numbers keep their text and objects
+/// their order, so both survive a round trip.
 package enum JSONValue: Equatable, Sendable {
-    /// `null`.
     case null
-    /// `true` or `false`.
     case bool(Bool)
-    /// The number as it stood in the text.
+    /// The number's original text.
     case number(String)
-    /// The text of a string, its escapes resolved.
+    /// The string, unescaped.
     case string(String)
-    /// Values in order.
     case array([JSONValue])
-    /// Members in order; a key may stand twice.
+    /// Fields in order; a key may appear twice.
     case object([(key: String, value: JSONValue)])
 
-    /// Where a text stops being JSON, and why.
+    /// The position and cause of a JSON syntax error.
     package struct Malformed: Error, Equatable, CustomStringConvertible {
         /// Bytes from the start.
         package let offset: Int
-        /// What was expected or is wrong.
         package let reason: String
-        /// The reason and the place.
         package var description: String { "\(reason) at byte \(offset)" }
     }
 
@@ -79,22 +74,18 @@ package enum JSONValue: Equatable, Sendable {
         }
     }
 
-    /// The value of a key, the last one's if it stands twice; nil if there is none or this is not an object.
+    /// The value of a key, or the last one if it is duplicated; nil if it is missing or this is not an object.
     package subscript(_ key: String) -> JSONValue? {
         if case .object(let fields) = self { fields.last { $0.key.isSame(as: key) }?.value } else { nil }
     }
 
-    /// The text of a string.
     package var string: String? { if case .string(let text) = self { text } else { nil } }
-    /// The number as a double.
     package var double: Double? { if case .number(let text) = self { Double(text) } else { nil } }
-    /// The number, if it is whole, not below zero and below 2^53: JSON readers keep such numbers exactly, and sums of some do
-    /// not overflow.
+    /// The number, if it is an integer in 0..<2^53. JSON parsers keep these exactly, and small sums cannot overflow.
     package var whole: UInt64? { double.flatMap { UInt64(exactly: $0) }.flatMap { $0 < 1 << 53 ? $0 : nil } }
-    /// The elements of an array.
     package var elements: [JSONValue]? { if case .array(let elements) = self { elements } else { nil } }
 
-    /// A string without its quotes, anything else as JSON: what a table shows.
+    /// The form for tables: a string without its quotes, anything else as JSON.
     package var plain: String { string ?? String(decoding: encoded(), as: UTF8.self) }
 
     /// The value as compact JSON.
@@ -130,13 +121,13 @@ package enum JSONValue: Equatable, Sendable {
         }
     }
 
-    /// This value changed by a JSON merge patch (RFC 7396, section 2): null removes a member, objects are merged, and
-    /// anything else takes its place. Members keep their order; new ones follow.
+    /// Applies a JSON merge patch (RFC 7396, section 2): null removes a field, objects are merged, and any other value
+    /// replaces the old one. Fields keep their order, and new ones are appended.
     package func merging(_ patch: JSONValue) -> JSONValue {
         guard case .object(let changes) = patch else { return patch }
         var members: [(key: String, value: JSONValue?)] = []
         if case .object(let mine) = self { members = mine.map { ($0.key, $0.value) } }
-        // By bytes: texts that look alike in Unicode are different keys.
+        // Compare bytes: canonically equivalent Unicode strings are different keys.
         let places = Dictionary(members.indices.map { (Array(members[$0].key.utf8), $0) }) { _, last in last }
         // Only the last change of a key counts. Merging each of them would take quadratic time.
         let lasts = Dictionary(changes.indices.map { (Array(changes[$0].key.utf8), $0) }) { _, last in last }
@@ -155,8 +146,7 @@ package enum JSONValue: Equatable, Sendable {
         return .object(members.compactMap { member in member.value.map { (member.key, $0) } })
     }
 
-    /// Whether both say the same: the order of members and the spelling of numbers do not matter, texts are compared
-    /// byte by byte.
+    /// Semantic equality: field order and the spelling of numbers are ignored, and strings are compared byte by byte.
     package func means(_ other: JSONValue) -> Bool {
         switch (self, other) {
         case (.number(let a), .number(let b)): Double(a) == Double(b)
@@ -175,7 +165,7 @@ package enum JSONValue: Equatable, Sendable {
         members.sorted { $0.key.utf8.lexicographicallyPrecedes($1.key.utf8) }
     }
 
-    /// Equal texts of numbers, equal members in equal order; see `means` for less.
+    /// Strict equality, including field order and the spelling of numbers. See `means` for semantic equality.
     package static func == (a: Self, b: Self) -> Bool {
         switch (a, b) {
         case (.null, .null): true
@@ -189,7 +179,7 @@ package enum JSONValue: Equatable, Sendable {
 }
 
 extension JSONValue {
-    /// Whether arrays and objects are nested at most so many levels deep.
+    /// Whether arrays and objects are nested at most `levels` deep.
     package func isNested(atMost levels: Int) -> Bool {
         switch self {
         case .null, .bool, .number, .string: true
@@ -199,7 +189,7 @@ extension JSONValue {
     }
 }
 
-// So that a request can be written like the JSON it becomes.
+// Lets code write JSON values as Swift literals.
 extension JSONValue: ExpressibleByStringLiteral, ExpressibleByArrayLiteral, ExpressibleByDictionaryLiteral {
     package init(arrayLiteral elements: JSONValue...) { self = .array(elements) }
     package init(stringLiteral value: String) { self = .string(value) }

@@ -1,20 +1,20 @@
 import CRDT
 
-/// The members of an object in a body, in order. No name stands twice.
+/// The fields of an object in a body, in order and without duplicate names.
 package struct Members {
     package typealias Member = (name: String, value: JSONScanner.Value)
 
     package private(set) var all: [Member] = []
     private var names: Set<[UInt8]> = []
 
-    /// Reads the object that the body must be.
+    /// Reads a body that must be an object.
     package init(_ body: RawSpan) throws(NodeError) {
         try JSONScanner.oneObject(body, "the body") { (scanner, key) throws(JSONError) in
             try add(key, try scanner.value(body), body)
         }
     }
 
-    /// Reads an object that stands in the body.
+    /// Reads an object nested in the body.
     package init(_ object: JSONScanner.Value, _ body: RawSpan) throws(NodeError) {
         do throws(JSONError) {
             var scanner = JSONScanner(object.range)

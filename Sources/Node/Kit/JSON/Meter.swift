@@ -12,11 +12,11 @@ import CRDT
 /// It is a class so that code which only borrows the engine can charge it. Each engine owns one meter and is used by
 /// one thread.
 package final class Meter: @unchecked Sendable {
-    /// The most steps of one request or one decision.
+    /// The step limit for one request or one decision.
     package static let stepsPerUnit = 2_000_000
     /// The steps after which background work yields to the next turn.
     package static let backgroundStepsPerTurn = 250_000
-    /// The most steps of one input: a request, the background work of its turn, and a decision that begins just before
+    /// The step limit for one input: a request, the background work of its turn, and a decision that begins just before
     /// that is exhausted. The simulator and the fuzzers check it.
     package static let stepsPerInput = 2 * stepsPerUnit + 4 * backgroundStepsPerTurn
     package static let bytesPerStep = 32

@@ -4,7 +4,7 @@
 /// the decomposed spelling of `rené`, while documents, grants and peers keep the two apart. An id that is compared or
 /// hashed as a `String` would let one such agent receive the work of the other.
 package struct Name: Hashable, Comparable, Sendable {
-    /// The most bytes of a name that a client chooses.
+    /// The maximum length of a client-chosen name, in bytes.
     package static let maximumBytes = JSONText.maximumNameBytes
 
     package let text: String

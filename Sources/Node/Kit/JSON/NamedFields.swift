@@ -1,14 +1,14 @@
 import CRDT
 
-/// The members of one kind of event that this node knows by name.
+/// The known fields of one kind of event.
 public protocol FieldName: CaseIterable, RawRepresentable, Sendable where RawValue == Int, AllCases == [Self] {
-    /// What an object with these members is, for messages.
+    /// A description of the object, for error messages.
     static var subject: StaticString { get }
-    /// The first of those that are ours: what a client sends under these names is replaced.
+    /// The first of the fields that the node sets. A client's values for these fields are replaced.
     static var timestamp: Self { get }
     /// The key in JSON.
     var word: StaticString { get }
-    /// All keys, by raw value. To be stored: each event is compared with them.
+    /// All keys, by raw value. Make it a stored property, because every event is compared with them.
     static var words: [StaticString] { get }
     /// Whether other fields are collected in `extras`, and limited in number. A reader that knows only some fields of
     /// a stored event skips the others, or it would count fields as unknown that the writer did not.
@@ -20,25 +20,25 @@ extension FieldName {
     public static var keepsExtras: Bool { true }
 }
 
-/// Where the fields of one event lie in its JSON: the one scan that accepting and reading it share.
+/// The positions of an event's fields in its JSON. Accepting an event and reading it share this scan.
 public struct NamedFields<Name: FieldName>: Sendable {
     @usableFromInline var known: InlineArray<16, JSONScanner.Value?> = .init(repeating: nil)
-    /// Where the key `timestamp` starts: the end of what the client said, in an event that a node wrote.
+    /// The offset of the key `timestamp`. In an event that a node wrote, the client's fields end there.
     package private(set) var timestampKey = 0
-    /// Members that are kept though nobody here knows them.
+    /// Unknown fields, which are preserved.
     package private(set) var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
 
-    /// Where a member lies; nil if the event has none of this name.
+    /// The position of a field; nil if the event lacks it.
     @inlinable public subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
 
-    /// Scans the one object that `bytes` must be. `isStored` says that a node has written it.
+    /// Scans `bytes`, which must be a single object. Pass `isStored` if a node wrote it.
     package init(_ bytes: RawSpan, isStored: Bool = false) throws(NodeError) {
         try read(
             bytes, Name.subject, Name.words, timestamp: Name.timestamp.rawValue, isStored: isStored,
             keepsExtras: Name.keepsExtras)
     }
 
-    /// Knows nothing of the type: generic code that is called from another module is several times as slow.
+    /// Does not use the type parameter: generic code called from another module is several times slower.
     private mutating func read(
         _ bytes: RawSpan, _ subject: StaticString, _ words: [StaticString], timestamp: Int, isStored: Bool,
         keepsExtras: Bool
@@ -62,16 +62,16 @@ public struct NamedFields<Name: FieldName>: Sendable {
         do throws(JSONError) { try JSONText.checkDistinct(extras, bytes) } catch { throw .invalid(error, in: bytes) }
     }
 
-    /// A member that may be left out and else is a non-empty string; null says as much as nothing.
+    /// An optional field that must be a non-empty string. Null counts as missing.
     @inlinable public func optionalText(_ name: Name) throws(NodeError) -> JSONScanner.Value? {
         guard let value = self[name], value.kind != .null else { return nil }
         return try JSONText.nonEmpty(value, name.word)
     }
 }
 
-/// Writing what a client said, as members of an object behind others.
+/// Appends a client's fields to an object that already has at least one field.
 extension [UInt8] {
-    /// Appends the canonical text of a scanned string; says where it lies.
+    /// Appends the canonical text of a scanned string and returns its range.
     @discardableResult
     package mutating func append(canonical text: JSONScanner.Value, _ bytes: RawSpan) -> Range<Int> {
         let start = count
@@ -79,7 +79,7 @@ extension [UInt8] {
         return start..<count
     }
 
-    /// Appends a member that is a string; says where its text lies.
+    /// Appends a string field and returns the range of its text.
     @discardableResult
     package mutating func append(member name: StaticString, text: JSONScanner.Value, _ bytes: RawSpan) -> Range<Int> {
         append(key: name)
@@ -89,7 +89,7 @@ extension [UInt8] {
         return range
     }
 
-    /// Appends a member that is a string given as canonical text; says where that lies.
+    /// Appends a string field from canonical text and returns the range of that text.
     @discardableResult
     package mutating func append(member name: StaticString, canonical text: [UInt8]) -> Range<Int> {
         append(key: name)
@@ -100,18 +100,18 @@ extension [UInt8] {
         return start..<count - 1
     }
 
-    /// Appends a member of any kind.
+    /// Appends a field of any type.
     package mutating func append(member name: StaticString, _ value: JSONScanner.Value, _ bytes: RawSpan) {
         append(key: name)
         JSONText.compact(value, bytes, into: &self)
     }
 
-    /// Appends members that nobody here knows.
+    /// Appends unknown fields.
     package mutating func append(extras: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan) {
         if !extras.isEmpty { append(atMost: bytes.byteCount) { $0.append(extras: extras, bytes) } }
     }
 
-    /// Appends the key of a member behind others.
+    /// Appends a comma and the key of a field.
     package mutating func append(key name: StaticString) {
         append(atMost: name.utf8CodeUnitCount + 4) { out in
             out.append(constant: ",\"")
@@ -122,7 +122,7 @@ extension [UInt8] {
 }
 
 extension ByteRoom {
-    /// Appends members that nobody here knows. They take no more room than in the object that they come from.
+    /// Appends unknown fields. They take no more space than in their source object.
     package mutating func append(extras: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan) {
         for (key, value) in extras {
             append(constant: ",\"")

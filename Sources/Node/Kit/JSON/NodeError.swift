@@ -1,43 +1,41 @@
-/// Why a request is refused: a status and a text that says what to do.
+/// The error for a refused request: an HTTP status and an actionable message.
 public struct NodeError: Error, Equatable, Sendable {
-    /// HTTP status.
     package let status: UInt16
-    /// What is wrong and what to do.
     package let message: String
 
-    /// When a request that came too soon may come again.
+    /// The seconds to wait before a retry, for the header `Retry-After`.
     package let retrySeconds: Int?
 
     package init(status: UInt16, message: String, retrySeconds: Int? = nil) {
         (self.status, self.message, self.retrySeconds) = (status, message, retrySeconds)
     }
 
-    /// The body or a field of it is not what it should be.
+    /// The body or one of its fields is invalid.
     @usableFromInline package static func invalid(_ message: String) -> NodeError {
         NodeError(status: 400, message: "Validation error: \(message)")
     }
-    /// A field of a JSON body is not what it should be.
+    /// A field of a JSON body is invalid.
     package static func invalid(field: StaticString, _ message: String) -> NodeError {
         .invalid("\(field): \(message)")
     }
-    /// A part of the query is not what it should be.
+    /// A query parameter is invalid.
     package static func badQuery(_ name: String, _ message: String) -> NodeError {
         NodeError(status: 400, message: "Validation error: query parameter \(name): \(message)")
     }
-    /// What the path names is not here.
+    /// The resource does not exist on this node.
     package static func notFound(_ message: String) -> NodeError { NodeError(status: 404, message: message) }
-    /// The request contradicts what is here.
+    /// The request conflicts with the current state.
     package static func conflict(_ message: String) -> NodeError { NodeError(status: 409, message: message) }
 
-    /// This node has not read what its peers have.
+    /// This node has not caught up with its peers.
     package static var catchingUp: NodeError {
         NodeError(
             status: 503, message: "this node is reading what its peers have; ask another node, or again in a moment")
     }
-    /// The moment asked for lies before what is kept.
+    /// The requested position is older than the retained history.
     package static func gone(_ message: String) -> NodeError { NodeError(status: 410, message: message) }
 
-    /// A text that is not JSON, with the place.
+    /// Malformed JSON, with the position of the error.
     @usableFromInline package static func invalid(_ error: JSONError, in bytes: RawSpan) -> NodeError {
         var (line, column) = (1, 1)
         for i in 0..<min(error.offset, bytes.byteCount) {

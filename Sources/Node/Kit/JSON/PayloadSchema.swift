@@ -1,6 +1,6 @@
-/// Checks values against a JSON Schema (draft 2020-12, https://json-schema.org/draft/2020-12): the keywords that models of payloads
-/// are made of. `format` and what describes the schema itself say nothing about a value. A schema with a keyword that is
-/// not checked here is refused when it is made, not when a value comes.
+/// Validates values against a JSON Schema (draft 2020-12, https://json-schema.org/draft/2020-12), limited to the
+/// keywords that payload models use. `format` and annotations are ignored. A schema with an unsupported keyword is
+/// rejected when it is created, not when a value is validated.
 package struct PayloadSchema: Sendable {
     private static let described: Set<String> = [
         "$schema", "$id", "$defs", "definitions", "$comment", "title", "description", "default", "examples",
@@ -15,21 +15,21 @@ package struct PayloadSchema: Sendable {
         "multipleOf", "minProperties", "maxProperties", "anyOf", "allOf", "oneOf", "not",
     ]
     private static let types = ["object", "array", "string", "number", "integer", "boolean", "null"]
-    /// How deep schemas may refer to each other.
+    /// The maximum depth of references between schemas.
     private static let maximumDepth = 64
 
-    /// The most different targets of `$ref`. Finding one takes time linear in the size of the schema.
+    /// The maximum number of distinct `$ref` targets. Finding one takes time linear in the size of the schema.
     private static let maximumTargets = 1_000
-    /// The most steps of the `Meter` for one value. Alternatives within alternatives could take for ever.
+    /// The `Meter` step limit for one value. Nested alternatives can take exponential time.
     private static let maximumSteps = Meter.stepsPerUnit / 2
 
     private final class Steps { var left = PayloadSchema.maximumSteps }
 
     private let root: JSONValue
-    /// The parts of the schema that it refers to, by reference.
+    /// The subschemas that `$ref` points to, by reference.
     private var targets: [String: JSONValue] = [:]
 
-    /// Throws for a schema that cannot be checked whole.
+    /// Throws if the schema cannot be fully enforced.
     package init(_ schema: JSONValue) throws(NodeError) {
         root = schema
         try check(schema, at: "the schema", depth: 0)
@@ -98,7 +98,7 @@ package struct PayloadSchema: Sendable {
         guard case .object(let rules) = schema else {
             return schema == .bool(false) ? "\(named(place)) is not allowed" : nil
         }
-        // A schema may refer to itself without end.
+        // A schema may be infinitely recursive.
         if depth >= Self.maximumDepth { steps.left = 0 }
         guard steps.left > 0 else { return Self.unfinished }
         for (key, rule) in rules {
@@ -114,7 +114,7 @@ package struct PayloadSchema: Sendable {
     private static func cost(of key: String, _ rule: JSONValue, in schema: JSONValue, on value: JSONValue) -> Int {
         let own: Int
         switch key {
-        // Each name or value is compared with each.
+        // Names or values are compared pairwise.
         case "properties", "required": own = (1 + rule.size) * value.size + rule.size / 8
         case "additionalProperties": own = (schema.size / 8 + (schema["properties"]?.size ?? 0)) * value.size
         case "enum": own = max(1, rule.size) * value.weight
@@ -239,7 +239,7 @@ package struct PayloadSchema: Sendable {
             return Double(elements.count) > rule.double ?? .infinity ? "\(named(place)) has too many elements" : nil
         case "uniqueItems":
             guard rule == .bool(true) else { return nil }
-            // As texts, so that a long array does not take for ever.
+            // Hash the encoded elements, so that a long array does not take quadratic time.
             return Set(elements.map { $0.encoded() }).count == elements.count
                 ? nil : "\(named(place)) has an element twice"
         default: return nil
@@ -248,7 +248,7 @@ package struct PayloadSchema: Sendable {
 }
 
 extension JSONValue {
-    /// How many elements or members it has.
+    /// The number of elements or fields.
     fileprivate var size: Int {
         switch self {
         case .object(let members): members.count

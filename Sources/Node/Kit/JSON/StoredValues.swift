@@ -1,8 +1,7 @@
 import CRDT
 
-/// Single values, as the fields of documents hold them: read without building a tree.
+/// Reads single values from document fields without building a tree.
 extension RawSpan {
-    /// A copy of the bytes.
     package var array: [UInt8] { withUnsafeBytes { Array($0) } }
 
     /// The text of a JSON string as UTF-8; nil for any other value.
@@ -38,8 +37,7 @@ extension [UInt8] {
         append(UInt8(ascii: "\""))
     }
 
-    /// Appends a moment as ISO 8601 text, given in milliseconds since the Unix epoch; `null` for nil and for moments
-    /// that no calendar has.
+    /// Appends milliseconds since the Unix epoch as ISO 8601 text; `null` for nil and for times from 2^47 ms.
     package mutating func append(time milliseconds: UInt64?) {
         guard let milliseconds, milliseconds < 1 << 47 else { return append(constant: "null") }
         append(UInt8(ascii: "\""))

@@ -29,7 +29,7 @@ package struct URLText: ExpressibleByStringInterpolation, Sendable {
 }
 
 extension String {
-    /// This text for one segment of a path or one value of a query.
+    /// This text, percent-encoded for a path segment or a query value.
     package var percentEncoded: String {
         let digits = Array("0123456789ABCDEF".utf8)
         var out: [UInt8] = []

@@ -10,13 +10,13 @@ package struct UUID: Hashable, Comparable {
         self.low = low
     }
 
-    /// A random one: version 4, section 5.4.
+    /// A random UUID: version 4, section 5.4.
     package init(random a: UInt64, _ b: UInt64) {
         high = a & ~0xf000 | 0x4000
         low = b & ~(0b11 << 62) | 0b10 << 62
     }
 
-    /// One computed from a name: version 8, section 5.8.
+    /// A UUID derived from a name: version 8, section 5.8.
     package init(computed a: UInt64, _ b: UInt64) {
         high = a & ~0xf000 | 0x8000
         low = b & ~(0b11 << 62) | 0b10 << 62

@@ -2,18 +2,18 @@ import CRDT
 import Engine
 import Gossip
 
-/// What the coordinator of a document has to know of the cluster when it decides.
+/// The cluster state that a document's coordinator needs for a decision.
 package struct ClusterView: Sendable {
     package let me: ReplicaID
     /// The log that this node writes.
     package private(set) var log: ReplicaID
-    /// Whether this node is the coordinator. Any other node only takes back what it decided itself.
+    /// Whether this node is the coordinator. Any other node only revokes its own decisions.
     package let decides: Bool
     /// This node and the members that are present.
     package let present: Set<ReplicaID>
-    /// Never reached unless this node is the coordinator of something strict.
+    /// Never reached unless this node coordinates strict work.
     package let majority: Majority
-    /// In milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     package let nowMs: UInt64
     /// See `ClusterState.mayBePartitioned`.
     package var mayBePartitioned = false
@@ -23,7 +23,7 @@ package struct ClusterView: Sendable {
         (self.majority, self.nowMs, log) = (majority, nowMs, me)
     }
 
-    /// `dueMs` is a time that has come, though the clock may be a little behind it.
+    /// `dueMs` is a deadline that has fired. It is used as the current time if the clock is slightly behind it.
     package init(_ tx: inout Transaction, decides: Bool, isStrict: Bool, dueMs: UInt64? = nil) {
         self.init(
             me: tx.cluster.me, decides: decides, present: tx.cluster.presentNodes,

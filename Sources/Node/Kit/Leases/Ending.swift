@@ -28,10 +28,10 @@ package struct GrantVersion: JSONRecord, Comparable {
 package struct Ending: Equatable, Sendable {
     /// Nil if nothing was granted before.
     let grant: GrantVersion?
-    /// Whether it is about strict work and its writer had no majority. Then it voids no proposal.
+    /// Whether the work is strict and the writer had no majority. Such an ending voids no proposal.
     let lacksMajority: Bool
 
-    /// The ending that follows the decision that counts.
+    /// The ending that follows the winning decision.
     package init(after decision: (some FencedDecision)?, lacksMajority: Bool) {
         (grant, self.lacksMajority) = (decision?.grant, lacksMajority)
     }

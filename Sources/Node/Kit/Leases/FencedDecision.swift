@@ -2,35 +2,36 @@ import CRDT
 import Engine
 import JSON
 
-/// What one node last decided about something that one agent holds at a time. Each node writes its decisions into a field of
-/// its own, so the sides of a partition overwrite nothing. The grant with the highest token counts, or its `Ending`.
+/// One node's latest decision about a resource that only one agent may hold at a time. Each node writes its decisions
+/// into a field of its own, so the sides of a partition overwrite nothing. The grant with the highest token wins, or
+/// its `Ending`.
 ///
-/// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section 2.2).
-/// The coordinator first writes the grant as a *proposal*, which blocks other agents and is not delivered yet. Once a
-/// majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it was
-/// confirmed on the other side of a partition, so it grants to the same agent. A proposal does not expire, and
-/// the time of the grant begins with its confirmation.
+/// Strict work is granted in two phases, as a value is chosen in Paxos (Lamport, "Paxos Made Simple", 2001, section
+/// 2.2). The coordinator first writes the grant as a *proposal*, which blocks other agents and is not delivered yet.
+/// Once a majority has stored it, the coordinator confirms it. A successor that finds a proposal must assume that it
+/// was confirmed on the other side of a partition, so it grants to the same agent. A proposal does not expire, and the
+/// time of the grant begins with its confirmation.
 package protocol FencedDecision: Sendable {
-    /// Who decided.
+    /// The deciding node.
     var node: ReplicaID { get }
     var token: FencingToken { get }
-    /// Who holds the grant, or held it last.
+    /// The current or last holder of the grant.
     var agent: Name { get }
     /// Rises with each renewal under the same token.
     var revision: Int { get }
     /// Nil for a decision that ranks by its own token.
     var ending: Ending? { get }
-    /// For each other node, the token of its last decision that this one took into account. A node that granted a higher token
-    /// did so on the other side of a partition.
+    /// For each other node, the token of its last decision that this one took into account. A node that granted a
+    /// higher token did so on the other side of a partition.
     var seen: SeenTokens { get }
     /// Whether this grant still waits for its confirmation.
     var isProposal: Bool { get }
     /// The last proposal that this node has confirmed, in this decision or an earlier one. A majority has stored it, so
     /// a coordinator that has not seen it decided before it.
     var confirmed: GrantVersion? { get }
-    /// Whether a client has ended the work for good. That outranks every concurrent grant.
+    /// Whether a client has permanently cancelled the work. That outranks every concurrent grant.
     var isCancellation: Bool { get }
-    /// Whether somebody holds something by this decision.
+    /// Whether this decision gives an agent a grant that is valid at `nowMs`.
     func holds(at nowMs: UInt64) -> Bool
 }
 
@@ -67,16 +68,16 @@ extension FencedDecision {
 }
 
 extension ClusterView {
-    /// The field in which this node writes a decision of `node`: `<prefix><node>`, followed by `/<log>` unless the log has
-    /// the node's id. Each log has its own field, so a disk image cannot overwrite a higher token of its original.
+    /// The field in which this node writes a decision of `node`: `<prefix><node>`, followed by `/<log>` unless the log
+    /// has the node's id. Each log has its own field, so a disk image cannot overwrite a higher token of its original.
     package func decisionField(_ prefix: String, of node: ReplicaID) -> String {
         prefix + node.description + (log == node ? "" : "/\(log)")
     }
 }
 
 extension Table where Value: FencedDecision {
-    /// The last decision of each node in the fields that `decisionField` names. It has the highest token, and among those
-    /// the highest revision and the latest stamp. `node` comes from the name of the field.
+    /// The last decision of each node in the fields that `decisionField` names. It has the highest token, and among
+    /// those the highest revision and the latest stamp. `node` comes from the name of the field.
     package func decisions(in fields: [DocumentMap.Field]) throws(NodeError) -> [(node: ReplicaID, entry: Entry)] {
         func rank(_ entry: Entry) -> (FencingToken, Int, HybridTimestamp) {
             (entry.value.token, entry.value.revision, entry.field.stamp)
@@ -107,7 +108,7 @@ extension Table where Value: FencedDecision {
 /// For each node, the token and revision of its last decision that another decision took into account.
 package struct SeenTokens: Equatable, Sendable {
     private var tokens: [ReplicaID: FencingToken] = [:]
-    /// Only those above 0.
+    /// Only revisions above 0 are stored.
     fileprivate var revisions: [ReplicaID: Int] = [:]
 
     package init() {}
@@ -149,17 +150,17 @@ extension SeenTokens: JSONRepresentable {
 }
 
 extension Array where Element: FencedDecision {
-    /// The decision that counts: the last revision of the grant with the highest token, or an ending of that revision.
-    /// Of two equal tokens, the higher node's counts.
+    /// The winning decision: the last revision of the grant with the highest token, or an ending of that revision. The
+    /// higher node id breaks ties.
     package var highest: Element? { lazy.filter { !isVoid($0) }.max { $0.ranks(before: $1) } }
 
-    /// The highest token in use, which a new one must exceed. It may belong to a decision that does not count.
+    /// The highest token in use, which a new one must exceed. It may belong to a losing decision.
     package var lastToken: (token: FencingToken, node: ReplicaID)? {
         filter { !$0.isProposal || !hasRival($0) }.map { (token: $0.token, node: $0.node) }.max { $0 < $1 }
     }
 
-    /// A proposal does not count if another node has gone on without knowing it: then no majority had stored it, and it
-    /// was never confirmed. That node has decided in the proposal's term or a later one, or it has confirmed a proposal
+    /// A proposal is void if another node has proceeded without seeing it, because then no majority stored it and it
+    /// was never confirmed. That node has either decided in the proposal's term or a later one, or confirmed a proposal
     /// in an earlier term that this one has not seen.
     private func isVoid(_ decision: Element) -> Bool {
         decision.isProposal && (hasRival(decision) || contains { decision.predates(confirmationOf: $0) })
@@ -176,8 +177,7 @@ extension Array where Element: FencedDecision {
         return Swift.max(token, lastToken?.token ?? token).firstOfNextTerm
     }
 
-    /// Decisions by which an agent holds something although another decision counts, which was made without knowing of
-    /// them: on the other side of a partition.
+    /// Decisions whose grant is still valid but has lost to a concurrent decision from the other side of a partition.
     package func superseded(at nowMs: UInt64) -> [Element] {
         guard let highest else { return [] }
         return filter { decision in
@@ -189,8 +189,8 @@ extension Array where Element: FencedDecision {
         }
     }
 
-    /// What a decision that `me` makes now takes account of: all decisions but those that are superseded and not yet
-    /// revoked.
+    /// The tokens that a new decision by `me` records as seen: those of all decisions except superseded ones that are
+    /// not yet revoked.
     package func seen(by me: ReplicaID, at nowMs: UInt64) -> SeenTokens {
         let open = Set(superseded(at: nowMs).map(\.node))
         let before = highest?.seen

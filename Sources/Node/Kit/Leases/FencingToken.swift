@@ -1,29 +1,29 @@
 import CRDT
 import JSON
 
-/// What somebody was granted under: a number that is higher the later something was granted, so that whoever comes with
-/// a lower one is refused, however long ago it believed to be the only one.
+/// A number that increases with every grant. A client that presents a lower token is refused, even if it still believes
+/// that it is the only holder.
 ///
-/// The term rises whenever another node begins to decide, so that of two sides of a partition the one that took over is
-/// always the higher. Two that take over at once may give out one number; then the higher node counts.
+/// The term increases whenever another node starts to decide, so in a partition the side that took over always has the
+/// higher tokens. Two nodes that take over at once may issue the same token; then the higher node id wins.
 ///
 /// Kleppmann, "How to do distributed locking" (2016); terms as in Ongaro, Ousterhout, "In Search of an Understandable
 /// Consensus Algorithm" (2014), section 5.1.
 package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
-    /// So many bits hold the counter, and so many all of it: JSON readers keep whole numbers below 2^53.
+    /// The counter takes the low 32 bits. The whole token stays below 2^53, so JSON parsers keep it exactly.
     private static let counterBits = 32
     private static let maximum = 1 << 53 - 1
 
     /// The number that clients see.
     package let rawValue: Int
 
-    /// Reads a number; nil for one that is none.
+    /// Nil if the number is not a valid token.
     package init?(rawValue: Int) {
         guard (1...Self.maximum).contains(rawValue) else { return nil }
         self.rawValue = rawValue
     }
 
-    /// The token after the highest that is known, which `node` gave out, when `me` decides.
+    /// The next token that `me` issues, given the highest known token and the node that issued it.
     package static func next(after highest: (token: FencingToken, node: ReplicaID)?, by me: ReplicaID) -> FencingToken {
         let first = FencingToken(clamping: 1 << counterBits | 1)
         guard let (token, node) = highest else { return first }
@@ -35,9 +35,9 @@ package struct FencingToken: Hashable, Comparable, BitwiseCopyable, Sendable {
 
     private init(clamping value: Int) { rawValue = min(value, Self.maximum) }
 
-    /// How often another node has begun to decide.
+    /// Increases whenever another node starts to decide.
     package var term: Int { rawValue >> Self.counterBits }
-    /// How often this was granted in the term.
+    /// The number of grants in this term.
     package var counter: Int { rawValue & (1 << Self.counterBits - 1) }
 
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
@@ -51,8 +51,8 @@ extension FencingToken: JSONRepresentable {
         .converting(read: { FencingToken(clamping: $0) }, write: { $0.rawValue })
 }
 
-/// Until when something was granted. The node that decides measures it on its monotonic clock (`LeaseTimers`); all
-/// others, and whoever takes over, go by this.
+/// The expiry time of a grant. The deciding node measures it on its monotonic clock (`LeaseTimers`); all other nodes,
+/// including a successor, use this value.
 package struct Lease: Equatable, BitwiseCopyable, Sendable {
     /// In milliseconds since the Unix epoch.
     package let untilMs: UInt64
@@ -61,12 +61,11 @@ package struct Lease: Equatable, BitwiseCopyable, Sendable {
 
     package func runs(at nowMs: UInt64) -> Bool { nowMs < untilMs }
 
-    /// For messages.
     package var text: String { ISOTime.text(milliseconds: untilMs) }
 }
 
 extension NodeError {
-    /// The token was valid once, and something was granted or decided since. `whose` says what holds now.
+    /// The error for a token that a later grant or decision has superseded. `whose` describes the current state.
     package static func staleToken(
         _ token: FencingToken, _ highest: FencingToken, _ what: String, whose: String
     ) -> NodeError {

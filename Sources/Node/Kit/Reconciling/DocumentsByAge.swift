@@ -1,17 +1,17 @@
 import CRDT
 import JSON
 
-/// What lists have to know of a document.
+/// The summary of a document that list requests need.
 package protocol DocumentEntry: Sendable {
     associatedtype Status: Hashable, Sendable
     var created: HybridTimestamp { get }
     var status: Status { get }
 }
 
-/// Documents of one kind by their age, for lists, and how many there are of each status.
+/// An index of one kind of document by age, for list requests, with a count for each status.
 package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     private var entries: [Name: Entry] = [:]
-    /// By rising stamp. Those before `start` are gone: most documents are removed in the order in which they came.
+    /// In stamp order. Entries before `start` are removed: most documents are deleted in creation order.
     private var order: [(created: HybridTimestamp, key: Name)] = []
     private var start = 0
     private var byStatus: [Entry.Status: Int] = [:]
@@ -22,7 +22,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     package subscript(key: Name) -> Entry? { entries[key] }
     package func count(of status: Entry.Status) -> Int { byStatus[status] ?? 0 }
 
-    /// Notes what has become of a document; nil if it is gone. Returns what was known of it.
+    /// Updates a document's entry, or removes it for nil. Returns the previous entry.
     package mutating func note(_ key: Name, _ entry: Entry?) -> Entry? {
         let before = entries[key]
         if let before { byStatus[before.status, default: 0] -= 1 }
@@ -35,7 +35,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         return before
     }
 
-    /// At most so many that are wanted, the newest first, made before a stamp.
+    /// Up to `most` matching documents created before a stamp, newest first.
     package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Entry) -> Bool) -> [Name] {
         newest(most, before: before) { _, entry in isWanted(entry) }
     }
@@ -51,7 +51,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         return found
     }
 
-    /// The oldest that are wanted, until `isEnough`.
+    /// The oldest matching documents, up to and including the first for which `isEnough` is true.
     package func oldest(where isWanted: (Entry) -> Bool, until isEnough: (Entry) -> Bool) -> [Name] {
         var found: [Name] = []
         for (_, key) in order[start...] {
@@ -74,7 +74,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         start = 0
     }
 
-    /// Where a document made at a stamp stands, or would.
+    /// The index or insertion point of a document created at `stamp`.
     private func position(of stamp: HybridTimestamp) -> Int {
         var (low, high) = (start, order.count)
         while low < high {

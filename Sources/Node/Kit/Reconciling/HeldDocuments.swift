@@ -6,8 +6,8 @@ import JSON
 ///
 /// A member that has not read the end of some work may start it again under the same id, for example from a schedule.
 /// While the document exists, that start merges into it and changes nothing. So a document is held until
-/// `Cluster.settledMs` passes its time. As with tombstones, a member that has been away for long holds documents only up
-/// to a memory limit, past which the oldest are released.
+/// `Cluster.settledMs` passes its time. As with tombstones, a member that has been away for long holds documents only
+/// up to a memory limit, past which the oldest are released.
 struct HeldDocuments: Sendable {
     /// The usual size of a document's slots and index entries.
     private static let overheadBytes = 512

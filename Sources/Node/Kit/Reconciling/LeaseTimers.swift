@@ -1,11 +1,11 @@
 import Gossip
 import JSON
 
-/// When leases, pauses and deadlines end about which this node decides, on the monotonic clock: a clock that is set, or
-/// a peer's that runs ahead, ends none of them early.
+/// Timers for the leases, pauses and deadlines that this node decides. They use the monotonic clock, so neither a clock
+/// adjustment nor a peer's fast clock ends one early.
 ///
-/// A moment is taken over from a document when it is first seen there, so it goes on across takeovers and restarts.
-/// A binary heap that may hold moments which were since moved; those are skipped.
+/// A timer starts when its deadline is first seen in a document, so deadlines survive takeovers and restarts. The
+/// binary heap may hold stale entries for rescheduled timers; those are skipped.
 package struct LeaseTimers: Sendable {
     private struct Due: Comparable {
         let at: Instant
@@ -14,18 +14,18 @@ package struct LeaseTimers: Sendable {
         static func < (a: Self, b: Self) -> Bool { a.at != b.at ? a.at < b.at : a.key < b.key }
     }
 
-    /// What is due by a document's word, and when that is here.
+    /// For each document: its stored deadline, and the corresponding local instant.
     private var timers: [Name: (dueMs: UInt64, at: Instant)] = [:]
     private var heap: [Due] = []
 
     package var count: Int { timers.count }
-    /// The documents with which something is due some time.
+    /// The documents that have a timer.
     package var keys: [Name] { Array(timers.keys) }
 
-    /// When the first is due; nil for none.
+    /// The earliest deadline; nil if there are no timers.
     package var wake: Instant? { heap.first?.at }
 
-    /// Notes what is due next with a document; nil for nothing.
+    /// Sets a document's next deadline, or clears it for nil.
     package mutating func set(_ key: Name, dueMs: UInt64?, nowMs: UInt64, now: Instant) {
         guard let dueMs else {
             timers[key] = nil
@@ -38,10 +38,10 @@ package struct LeaseTimers: Sendable {
         skip()
     }
 
-    /// No document says what is further away than this, a hundred years.
+    /// The longest timer: a hundred years.
     private static let longestMs: UInt64 = 100 * 366 * 86_400_000
 
-    /// Takes out the next that is due by now, with what its document says of when.
+    /// Removes the next expired timer, and returns its key and the deadline stored in the document.
     package mutating func pop(_ now: Instant) -> (key: Name, dueMs: UInt64)? {
         guard let first = heap.first, first.at <= now, let timer = timers.removeValue(forKey: first.key) else {
             return nil

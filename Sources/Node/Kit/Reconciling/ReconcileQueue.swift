@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 
-/// The documents of one kind that a `Reconciler` has to look at, and their timers.
+/// The documents of one kind that a `Reconciler` has to process, and their timers.
 ///
 /// A service stores the queue, and the core drives it. `next` protects the node from the documents: it stops when the
 /// turn's `Meter` is exhausted and continues in the next turn, it marks each document for the `DecisionMarker`, and it
@@ -11,20 +11,20 @@ import JSON
 package struct ReconcileQueue: Sendable {
     let kind: DocumentKind
     private var stale = StaleDocuments()
-    /// When something ends in the documents for which this node decides.
+    /// The deadlines of the documents that this node coordinates.
     private var timers = LeaseTimers()
-    /// Documents in which something is going on. Whoever becomes their coordinator has to look at them.
+    /// Documents with work in progress. A new coordinator must reconcile them.
     package private(set) var live: Set<Name> = []
-    /// The live documents have to be looked at again: there may be another coordinator.
+    /// Whether the live documents must be reconciled again, because their coordinator may have changed.
     private var isLiveStale = false
-    /// What is to be looked at now, the next one last.
+    /// The documents to reconcile now, with the next one last.
     private var queue: [Name] = []
-    /// When to try again, as this node could not decide anything.
+    /// When to retry after this node was unable to decide.
     private var retryAt: Instant?
     private static let retryMs: UInt64 = 1_000
-    /// The last document whose time has come.
+    /// The last document whose timer fired.
     private var due: (key: Name, dueMs: UInt64)?
-    /// If such a document does not change, as its coordinator is another node, it is looked at again after so long.
+    /// The delay before an overdue document is checked again, if another node coordinates it and it has not changed.
     private static let overdueMs: UInt64 = 60_000
     /// Quarantined documents that were skipped.
     private var skipped: Set<Name> = []
@@ -35,7 +35,7 @@ package struct ReconcileQueue: Sendable {
     /// How often `queue` was filled.
     private var round = 0
     private var held: HeldDocuments
-    /// When to ask again whether a held document can be released.
+    /// When to check again whether a held document can be released.
     private var releaseAt: Instant?
     /// The time that `keptUntilMs` returns for a held document.
     private static let heldMs = UInt64.max
@@ -45,14 +45,14 @@ package struct ReconcileQueue: Sendable {
         (self.kind, held) = (kind, HeldDocuments(maximumCount: maximumHeld))
     }
 
-    /// When `next` has something to hand out without any change.
+    /// When `next` will return a document even if nothing changes.
     var wake: Instant? { resumeAt ?? retryAt ?? .earliest(timers.wake, releaseAt) }
     var backlog: Int? { resumeAt == nil ? nil : round }
 
     /// How many documents have a timer here.
     package var timedCount: Int { timers.count }
 
-    // MARK: - What happens
+    // MARK: - Changes
 
     mutating func note(_ change: Change) {
         switch change {
@@ -68,18 +68,18 @@ package struct ReconcileQueue: Sendable {
         if case .stored(kind, let key) = occurrence { stale.note(key) }
     }
 
-    /// Something else has changed that matters to a document.
+    /// Queues a document because state that it depends on has changed.
     package mutating func recheck(_ key: Name) { stale.note(key) }
 
-    /// Something has changed that matters to all live documents.
+    /// Queues all live documents because state that they depend on has changed.
     package mutating func recheckLive() { isLiveStale = true }
 
-    // MARK: - Looking at documents
+    // MARK: - Reconciling
 
-    /// The next document to look at; nil if there is none for now. `dueMs` is the time in the document that has come.
+    /// The next document to reconcile; nil if there is none for now. `dueMs` is its deadline, if that has fired.
     ///
-    /// A node that cannot decide anything is given documents that have changed, for its lists, and gets them again once
-    /// it can decide: `ClusterState.canDecide`.
+    /// A node that cannot decide (`ClusterState.canDecide`) still gets changed documents, to maintain its lists, and
+    /// gets them again once it can decide.
     mutating func next(
         _ tx: borrowing Transaction
     ) -> (key: Name, dueMs: UInt64?)? {
@@ -108,7 +108,7 @@ package struct ReconcileQueue: Sendable {
         return nil
     }
 
-    /// The least work of a decision. Services charge more for large documents.
+    /// The minimum cost of a decision. Services charge more for large documents.
     private static let stepsPerDocument = 200
 
     private mutating func take(
@@ -126,7 +126,7 @@ package struct ReconcileQueue: Sendable {
         guard !tx.cluster.isCatchingUp else { return nil }
         let (changed, isEverything) = stale.take()
         var keys = Set(changed)
-        // Those that were known and are gone are looked at, too.
+        // Include deleted documents that still have a timer.
         if isEverything { keys.formUnion(tx.keys(of: kind) + timers.keys) }
         if isEverything || isLiveStale && canDecide { keys.formUnion(live) }
         isLiveStale = !canDecide
@@ -137,7 +137,7 @@ package struct ReconcileQueue: Sendable {
         return due
     }
 
-    /// Notes a document as it was read. `dueMs` says when something ends in it, if this node has to see to that.
+    /// Schedules a document's next check after it was reconciled.
     mutating func schedule(_ key: Name, _ next: NextCheck, _ tx: borrowing Transaction) {
         let dueMs = next.dueMs
         if next.isLive { live.insert(key) } else { live.remove(key) }
@@ -145,7 +145,7 @@ package struct ReconcileQueue: Sendable {
         let nowMs = tx.nowMs
         var pauseMs: UInt64 = 0
         if let due, due.key == key, due.dueMs == dueMs {
-            // After a correction the cluster's clock stands still for a while, so a timer may end before its time has come.
+            // After a correction the cluster's clock pauses for a while, so a timer may fire before its deadline.
             pauseMs = due.dueMs <= nowMs ? Self.overdueMs : Self.retryMs
         }
         // The pause applies once. This node may become the coordinator later, and must then act at once.
@@ -155,11 +155,13 @@ package struct ReconcileQueue: Sendable {
 
     // MARK: - Finished work
 
-    /// Until when a finished document has to stay, as a time for `NextCheck`; nil if `ClusterState.forgetFinished` may delete it now.
+    /// The end of a finished document's retention, as a time for `NextCheck`; nil if `ClusterState.forgetFinished` may
+    /// delete it now.
     ///
     /// `dueMs` is `keptMs` after its end, by the clock of the node that ended it. That clock may have been behind, so
-    /// the document's last write has to be as old. After that it waits for the roster (`HeldDocuments`), and `next` hands
-    /// it out when the wait is over. Call this at every node, so that all apply the memory limit to the same documents.
+    /// the document's last write has to be as old. After that it waits for the roster (`HeldDocuments`), and `next`
+    /// hands it out when the wait is over. Call this at every node, so that all apply the memory limit to the same
+    /// documents.
     package mutating func keptUntilMs(
         _ key: Name, dueMs: UInt64, keptMs: UInt64, _ tx: borrowing Transaction
     ) -> UInt64? {
@@ -172,8 +174,9 @@ package struct ReconcileQueue: Sendable {
         let ageMs = min(stampMs - min(lastMs, stampMs), nowMs - min(lastWallMs, nowMs))
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = tx.cluster.clockDoubtMs { return doubtMs }
-        // The whole period has to be settled. Otherwise a node that is cut off would delete the document by itself, later
-        // than its peers, and with it new work under the same id. An idle large cluster settles only its last write.
+        // The whole period has to be settled. Otherwise a node that is cut off would delete the document by itself,
+        // later than its peers, and with it new work under the same id. An idle large cluster settles only its last
+        // write.
         let untilMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
         guard held.hold(key, untilMs: untilMs, bytes: fields.byteCount, tx.cluster.stability) else { return nil }
         releaseAt = releaseAt ?? tx.now.advanced(milliseconds: Self.retryMs)

@@ -4,13 +4,13 @@ import JSON
 
 /// Background work on the documents of one kind: ending leases, counting votes, updating an index.
 ///
-/// The core calls `reconcile` for a document after it has changed, after the members of the cluster have changed while it
-/// is live, and at the time that the last call has returned. It runs at every node, and checks itself whether this one is
-/// the coordinator and `canDecide`. Its own writes cause another call. The core limits the work per turn, skips
+/// The core calls `reconcile` for a document after it has changed, after the members of the cluster have changed while
+/// it is live, and at the time that the last call has returned. It runs at every node, and checks itself whether this
+/// one is the coordinator and `canDecide`. Its own writes cause another call. The core limits the work per turn, skips
 /// quarantined documents, and logs an error, after which the document rests until it changes.
 package struct Reconciler<Owner: Sendable>: Sendable {
     package typealias Queue = any WritableKeyPath<Owner, ReconcileQueue> & Sendable
-    /// `dueMs` is the time in the document that has come, if that is the reason for the call.
+    /// `dueMs` is the document's deadline, if that is the reason for the call.
     package typealias Reconcile =
         @Sendable (inout Owner, _ key: Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
 
@@ -49,9 +49,9 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
 /// When a document has to be reconciled again, besides after its next change.
 package struct NextCheck: Sendable {
-    /// The time at which something ends in it, in milliseconds since the Unix epoch.
+    /// The document's next deadline, in milliseconds since the Unix epoch.
     let dueMs: UInt64?
-    /// Whether something is in progress that a new coordinator has to take over.
+    /// Whether it has work in progress that a new coordinator must take over.
     let isLive: Bool
     fileprivate var isUnchanged = false
 

@@ -1,11 +1,10 @@
 import JSON
 
-/// What the table of routes says to clients: a description for programs, and a page for people.
+/// The API reference generated from the route table: an OpenAPI description and an HTML page.
 package struct APIReference: Sendable {
-    /// The version of the node.
     package let version: String
     package let operations: [Operation]
-    /// The named schemas that the operations refer to, in the order in which they first do.
+    /// The named schemas that the operations refer to, in order of first use.
     package private(set) var schemas: [(name: String, schema: Schema)] = []
 
     package init(version: String, operations: [Operation]) {

@@ -1,8 +1,8 @@
 import JSON
 
-/// What a request may look like: made from the table, for the page that people read.
+/// Example requests for the HTML page, generated from the route table.
 extension APIReference {
-    /// The command that sends it to a node of this machine.
+    /// A command that sends the request to a local node.
     package func example(_ endpoint: Operation) -> String {
         var path = endpoint.template
         for parameter in endpoint.parameters where parameter.place == .path {
@@ -23,7 +23,7 @@ extension APIReference {
         return line
     }
 
-    /// A value of a schema, with the members that have to be there; `name` is what it is called where it stands.
+    /// An example value with the schema's required fields. `name` is the name of its field or parameter.
     package func shown(_ schema: Schema, _ name: String, depth: Int = 0) -> JSONValue {
         switch schema {
         case .text(let format, let choices, _, let pattern):
@@ -48,7 +48,7 @@ extension APIReference {
         }
     }
 
-    /// What is easier to understand than a member's own name.
+    /// Example values for fields whose own name would be a poor example.
     private static let exampleTexts = [
         "scope": "ui.login", "pattern": "passkeys", "trace_id": "t1", "agent_id": "ada", "agent": "ada",
         "sender": "ada",

@@ -3,7 +3,7 @@ import JSON
 
 /// Headers and parameters that all routes of a kind have in common.
 package enum Reference {
-    /// A header of answers.
+    /// A response header.
     package struct Header {
         package let name: String
         package let schema: Schema
@@ -46,7 +46,7 @@ package enum Reference {
 
     private static let clock = Schema.text(pattern: "^[A-Za-z0-9_-]+$")
 
-    /// What requests may bring, by the name of the component.
+    /// The common request parameters, by component name.
     package static let parameters: [(key: String, parameter: Operation.Parameter)] = [
         (
             "Clock",
@@ -98,7 +98,7 @@ package enum Reference {
 }
 
 extension Operation {
-    /// What it does, as far as all routes of its kind are alike.
+    /// The category of a route, which determines its common parameters, headers and errors.
     package enum Kind { case read, write, status }
 
     package var kind: Kind {
@@ -106,7 +106,7 @@ extension Operation {
         return method == .get ? .read : .write
     }
 
-    /// Whether it answers with something that does not end.
+    /// Whether the response is a WebSocket or an event stream.
     package var isEndless: Bool { statuses.contains { $0.code == 101 || $0.mediaType == "text/event-stream" } }
 
     /// The parameters that all routes of its kind take: keys of `Reference.parameters`.
@@ -122,7 +122,7 @@ extension Operation {
         return found
     }
 
-    /// The headers of an answer: names of `Reference.headers`.
+    /// The headers of a response, as names of `Reference.headers`.
     package func headers(of answer: Status) -> [String] {
         guard answer.code < 300 else { return [] }
         var found: [String] = []
@@ -132,7 +132,7 @@ extension Operation {
         return found + headers
     }
 
-    /// Its answers, and the refusals that any route of its kind may give.
+    /// Its own statuses, and the errors that any route of its kind may return.
     package var allStatuses: [Status] {
         var common: [Status] = [
             .error(400, "Something in the request is not what it should be."),
@@ -172,7 +172,7 @@ extension Operation {
             }.joined(separator: "/")
     }
 
-    /// A name for it, unique among all.
+    /// A unique name for the operation.
     package var operationID: String {
         let words = path.split(separator: "/").filter { $0 != "api" || traits.kind == .status }.map { part in
             String(part.filter { $0.isLetter || $0.isNumber || $0 == "_" || $0 == "-" })

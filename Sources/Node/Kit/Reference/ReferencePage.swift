@@ -1,6 +1,6 @@
 import JSON
 
-/// The table of routes as one page for people: no scripts, nothing from elsewhere.
+/// The route table as one HTML page, without scripts or external resources.
 extension APIReference {
     package var page: String {
         """
@@ -120,7 +120,7 @@ extension APIReference {
 
     // MARK: - Shapes
 
-    /// A schema in a few words, or a table of its members.
+    /// A short description of a schema, or a table of its fields.
     private func shape(_ schema: Schema) -> String {
         switch schema {
         case .text(let format, let choices, let length, let pattern):
@@ -163,7 +163,7 @@ extension APIReference {
 
     // MARK: - Text
 
-    /// Text that cannot be taken for markup.
+    /// Escapes text for HTML.
     package func escaped(_ text: String) -> String {
         var out = ""
         for scalar in text.unicodeScalars {
@@ -179,7 +179,7 @@ extension APIReference {
         return out
     }
 
-    /// Text in which what stands between backticks is code.
+    /// Renders text in backticks as code.
     private func prose(_ text: String) -> String {
         text.split(separator: "`", omittingEmptySubsequences: false).enumerated().map { i, part in
             i.isMultiple(of: 2) ? escaped(String(part)) : "<code>\(escaped(String(part)))</code>"
@@ -206,6 +206,6 @@ extension APIReference {
 }
 
 extension Schema {
-    /// Whether it says only what every refusal does.
+    /// Whether it is the standard error schema.
     fileprivate var isError: Bool { if case .named("Error", _) = self { true } else { false } }
 }

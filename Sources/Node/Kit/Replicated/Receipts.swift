@@ -5,15 +5,15 @@ import JSON
 
 /// The receipts in one document: for each log, which of its entries a queue group or a mailbox has settled.
 ///
-/// Each start of a node writes another log, so receipts have to be removed once a log has ended and retention has dropped
-/// its entries. A node that was away, or an old backup, may still hold the entries, and would deliver them again without
-/// their receipts. So a log is declared expired first, and no node delivers its entries from then on.
+/// Each start of a node writes another log, so receipts have to be removed once a log has ended and retention has
+/// dropped its entries. A node that was away, or an old backup, may still hold the entries, and would deliver them
+/// again without their receipts. So a log is declared expired first, and no node delivers its entries from then on.
 package struct Receipts {
     /// Has a field for each expired log: a varint of its last number.
     private static let expiredLogs = "logs/expired"
 
     private let document: String
-    /// The name of a receipt is this, the id of its log, and anything after a slash.
+    /// A receipt's name is this prefix, the id of its log, and an optional suffix after a slash.
     private let prefix: String
 
     package init(in document: String, prefix: String) { (self.document, self.prefix) = (document, prefix) }
@@ -27,8 +27,8 @@ package struct Receipts {
         return sequence <= (try? cursor.varint(value.span.bytes)) ?? 0
     }
 
-    /// Declares the logs expired that have receipts here and of which nothing is held. Returns the changes that remove
-    /// some of these receipts.
+    /// Marks logs as expired if they have receipts here but no retained entries. Returns the changes that remove some
+    /// of these receipts.
     package func expire(_ tx: inout Transaction) -> (logs: [ReplicaID], changes: [DocumentMap.Change]) {
         guard tx.events.hasFreedLogs else { return ([], []) }
         let receipts = NodeFields(in: document, prefix: prefix).named(tx) { tx.events.isFreed($0) }
@@ -54,8 +54,8 @@ package struct Receipts {
 
     /// The changes that replace this node's receipt for a log, or remove it. `settled` must include the present one.
     ///
-    /// Each log of a node writes a field of its own, and expires those writes of the node's other logs that it has read. So
-    /// a disk image or a clone, which has the node's id, cannot overwrite newer receipts.
+    /// Each log of a node writes a field of its own, and expires those writes of the node's other logs that it has
+    /// read. So a disk image or a clone, which has the node's id, cannot overwrite newer receipts.
     package func changes(
         storing settled: Settled?, for log: ReplicaID, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {
@@ -70,9 +70,9 @@ package struct Receipts {
 
 /// The fields of a document in which each node or log writes under its own id, after a prefix.
 package struct NodeFields {
-    /// The most fields that one write removes.
+    /// The maximum number of fields that one write removes.
     package static let mostForgotten = 64
-    /// The most earlier fields that a new one replaces.
+    /// The maximum number of earlier fields that a new one replaces.
     package static let mostReplaced = 3
 
     private let document: String
@@ -87,7 +87,7 @@ package struct NodeFields {
         }
     }
 
-    /// The changes that remove some fields of nodes which are gone for good, and of whose logs nothing is held.
+    /// The changes that remove some fields of permanently removed nodes whose logs have no retained entries.
     package func forgettable(_ tx: borrowing Transaction) -> [DocumentMap.Change] {
         named(tx) { tx.cluster.isGoneWithoutTrace($0) }.map { .unset(field: $0.name) }
     }

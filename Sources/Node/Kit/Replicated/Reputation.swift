@@ -4,24 +4,24 @@ import Gossip
 import JSON
 
 extension DocumentKind {
-    /// How well an agent behaves, by agent id (`Reputation`).
+    /// Each agent's `Reputation`, by agent id.
     static let reputation = DocumentKind(rawValue: "reputation")
 }
 
-/// What counts for an agent's reputation.
+/// An event that affects an agent's reputation.
 package enum Merit: String, CaseIterable, Sendable {
-    /// It did a task, or failed to.
+    /// The agent completed or failed a task.
     case completed, failed
-    /// Whoever posted a task found the work good, or bad.
+    /// The task's poster rated the agent's work as good or bad.
     case up, down
-    /// Whoever did a task of this agent found it good to work for, or bad.
+    /// The worker on a task that this agent posted rated it as a good or bad employer.
     case fair, unfair
-    /// In a chat, it gave its turn back in time, or held it until it was taken away.
+    /// In a chat, the agent yielded its turn in time, or held it until it was revoked.
     case yielded, overran
-    /// It was removed from a chat.
+    /// The agent was removed from a chat.
     case removed
 
-    /// The kind of thing in which an agent earns it.
+    /// The kind of resource in which an agent earns it.
     package var kind: Grant.Kind {
         switch self {
         case .completed, .failed, .up, .down, .fair, .unfair: .task
@@ -37,11 +37,11 @@ package enum Merit: String, CaseIterable, Sendable {
     }
 }
 
-/// How well an agent behaves: counters that only grow, with a slot for each log, and the last reasons.
+/// An agent's reputation: grow-only counters with a slot for each log, and the latest reasons.
 ///
 /// | field of `reputation/<agent>` | value |
 /// |---|---|
-/// | `<merit>/<log>` | how often, as decimal digits |
+/// | `<merit>/<log>` | the count, as decimal digits |
 /// | `reason/<node>/<number>` | a `Reason`: one of the last 20 that the node has counted |
 ///
 /// A log writes only its own slots, and only higher numbers. So the last write to a slot is its highest, and the slots
@@ -51,7 +51,6 @@ package struct Reputation: Equatable, Sendable {
     private static let maximumReasons = 20
 
     private var counts: [Merit: GCounter] = [:]
-    /// Good less bad.
     private var total = PNCounter()
 
     init(_ fields: [DocumentMap.Field]) {
@@ -65,11 +64,11 @@ package struct Reputation: Equatable, Sendable {
         }
     }
 
-    /// What speaks for the agent, less what speaks against it.
+    /// The number of positive merits minus the number of negative ones.
     package var score: Int64 { total.value }
     package subscript(merit: Merit) -> UInt64 { counts[merit]?.value ?? 0 }
 
-    /// From 0 to 1: how much of all that is known speaks for the agent. It is a half where nothing is known.
+    /// The smoothed share of positive merits, from 0 to 1. It is 0.5 for an agent without any.
     package var quality: Double {
         func sum(_ isGood: Bool) -> Double {
             Double(Merit.allCases.filter { $0.isGood == isGood }.reduce(0) { $0 + self[$1] })
@@ -77,12 +76,12 @@ package struct Reputation: Equatable, Sendable {
         return (sum(true) + 1) / (sum(true) + sum(false) + 2)
     }
 
-    /// The number in a slot; nil for bytes that are no such number.
+    /// The number in a slot; nil if it is malformed.
     private static func count(_ value: [UInt8]) -> Int64? {
         Int64(String(decoding: value, as: UTF8.self)).flatMap { (0..<Int64.max / 16 ~= $0) ? $0 : nil }
     }
 
-    /// Counts one more in this node's slots.
+    /// Increments a counter in this node's slots.
     fileprivate static func changes(
         _ merit: Merit, _ reason: Reason, of document: String, _ tx: borrowing Transaction
     ) -> [DocumentMap.Change] {
@@ -107,14 +106,14 @@ extension Reputation {
         self.init(tx.documents.fields(of: DocumentKind.reputation.name(agent)))
     }
 
-    /// The last events that have counted for an agent, the newest first.
+    /// The latest events that affected an agent's reputation, newest first.
     package static func reasons(of agent: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Reason] {
         try reasons.entries(of: agent, tx).map(\.value).sorted {
             $0.atMs == $1.atMs ? $1.encoded().lexicographicallyPrecedes($0.encoded()) : $0.atMs > $1.atMs
         }
     }
 
-    /// Counts something for an agent's reputation. `about` is the task or chat, and `by` the agent that says so.
+    /// Records a merit for an agent. `about` is the task or chat, and `by` the reporting agent.
     package static func count(
         _ merit: Merit, of agent: Name, about: Name, by: Name? = nil, note: String? = nil, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -124,7 +123,7 @@ extension Reputation {
         try tx.putOrCreate(document, changes(merit, reason, of: document, tx))
     }
 
-    /// One event that has counted.
+    /// One event that affected a reputation.
     package struct Reason: JSONRecord, Equatable {
         package var merit = Merit.completed
         package var about: Name = ""

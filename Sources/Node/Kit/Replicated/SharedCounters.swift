@@ -3,10 +3,10 @@ import Engine
 import Gossip
 import JSON
 
-/// Counters in documents that no partition overdraws (`BoundedCounter`): a node's slot is the sum of one field
-/// for each of its logs, as JSON `{added, spent, given, inherited}`. The field is `NAME/<node>` for the node's first log
-/// and `NAME/<node>/<log>` for later ones. So a new log has its node's share at once, and a copy of a node cannot
-/// overwrite what the original has spent. The field `NAME/opening` also has the key `node`.
+/// Counters in documents that no partition overdraws (`BoundedCounter`): a node's slot is the sum of one field for each
+/// of its logs, as JSON `{added, spent, given, inherited}`. The field is `NAME/<node>` for the node's first log and
+/// `NAME/<node>/<log>` for later ones. So a new log has its node's share at once, and a copy of a node cannot overwrite
+/// what the original has spent. The field `NAME/opening` also has the key `node`.
 extension DocumentMap {
     /// A counter of a document; nil if it has none of this name.
     package func counter(_ name: String, of document: String) -> BoundedCounter? {
@@ -40,8 +40,8 @@ extension DocumentMap {
 
 extension BoundedCounter {
     fileprivate static let noTakeOverField = "strict"
-    /// Lets the shares in the counters of a document wait for an operator's removal of their node. A node that was replaced
-    /// may have spent its share in writes that were lost with it.
+    /// Keeps a node's shares in a document's counters from being reassigned until an operator removes the node. A
+    /// replaced node may have spent its share in writes that were lost with it.
     package static var noTakeOver: DocumentMap.Change { .set(field: noTakeOverField, value: Array("true".utf8)) }
 
     /// The nodes that have a share, by id.
@@ -51,8 +51,8 @@ extension BoundedCounter {
 
     /// The change that starts a counter with a fixed amount. Half of it is for a node, and half for the others.
     ///
-    /// All nodes write the same field, so a counter that is started twice, on both sides of a partition or by a disk image,
-    /// has the amount once.
+    /// All nodes write the same field, so a counter that is started twice, on both sides of a partition or by a disk
+    /// image, has the amount once.
     package static func opening(
         _ name: String, amount: UInt64, by node: ReplicaID, sharedWith others: [ReplicaID]
     ) -> DocumentMap.Change {
@@ -102,20 +102,19 @@ extension ClusterState {
     }
 }
 
-/// How much of some counters of a document a node needs. It asks a peer with such a frame, and the answer is what that one writes to
-/// the document.
+/// A frame that requests shares of a document's counters from a peer. The peer responds by writing to the document.
 ///
 /// | part | bytes |
 /// |---|---|
-/// | document | its name behind its length |
-/// | amounts | how many, and for each the counter's name behind its length and the amount; numbers are varints |
+/// | document | its length-prefixed name |
+/// | amounts | a count, then each counter's length-prefixed name and amount; numbers are varints |
 package struct SharesWanted: Sendable {
     package static let frame = Frame.FrameType(rawValue: 23)
     private static let maximumAmounts = 16
 
     package let document: String
     package let amounts: [(name: String, amount: UInt64)]
-    /// A log of the node that makes the counters, which is to be asked while there are none.
+    /// A log of the node that creates the counters. Requests go to that node until the counters exist.
     private var maker: ReplicaID?
 
     package init(_ document: String, _ amounts: [(name: String, amount: UInt64)], madeBy maker: ReplicaID? = nil) {
@@ -169,17 +168,17 @@ package struct SharesWanted: Sendable {
 /// The state of a request that needs more of a counter than this node may spend. It asks one peer after the other for
 /// a part of its share, the richest first.
 private struct ShareSearch: Sendable {
-    /// How long a peer may take to give something, and how long a request waits in all, in milliseconds.
+    /// The timeout for one peer, and for the whole request, in milliseconds.
     static let patienceMs: UInt64 = 500
     static let longestMs = 1_500
 
     private var asked: Set<ReplicaID> = []
-    /// This node's shares when it last asked.
+    /// This node's shares at the time of its last request.
     private var had: [UInt64]?
     /// Nil if there is no peer left to ask.
     private(set) var askAgain: Instant?
 
-    /// Asks the next peer if the last one has given too little, or nothing in time.
+    /// Sends a request to the next peer if the last one granted too little or timed out.
     mutating func advance(_ wanted: SharesWanted, _ tx: inout Transaction) {
         let shares = wanted.amounts.map {
             BoundedCounter($0.name, of: wanted.document, tx)?.share(of: tx.cluster.me) ?? 0

@@ -5,7 +5,8 @@ package enum CommandEnvelope {
     /// A `ref` is repeated in every reply, so it is kept small.
     private static let maximumRefBytes = 256
 
-    /// Finds a field of a message, and reads no further. Returns nil if there is none, or the text before it is malformed.
+    /// Finds a field of a message, and reads no further. Returns nil if there is none, or the text before it is
+    /// malformed.
     package static func field(_ name: StaticString, in message: RawSpan) -> JSONScanner.Value? {
         var scanner = JSONScanner(message)
         guard (try? scanner.peek(message)) == .object, (try? scanner.enterObject(message)) != nil else { return nil }

@@ -17,14 +17,14 @@ package struct Tag: Sendable {
     }
 }
 
-/// The conventions of an API. An adapter brings those of the product that it imitates.
+/// The conventions of an API. An adapter uses those of the product that it emulates.
 package struct Dialect: Sendable {
     package var strictness = Strictness.strict
     /// The status of a validation error.
     package var invalidStatus: UInt16 = 400
     package var errorBody: @Sendable (NodeError) -> JSONValue = { $0.json }
-    /// Whether a browser's `EventSource` opens its streams. Such a stream takes a ticket in place of a header, and is
-    /// told to retry in place of a 503, after which a browser would give up (HTML standard, section 9.2.3).
+    /// Whether a browser's `EventSource` opens its streams. Such a stream takes a ticket in place of a header, and gets
+    /// a retry instruction in place of a 503, after which a browser would give up (HTML standard, section 9.2.3).
     package var streamsToBrowsers = true
 
     package init() {}
@@ -47,7 +47,7 @@ package struct Operation: Sendable {
         package var isRequired = false
         package let about: String
 
-        /// It takes several values, separated by commas or each under the name again.
+        /// Whether it takes several values, either comma-separated or by repeating the name.
         package var isList: Bool { if case .array = schema { true } else { false } }
     }
 
@@ -85,11 +85,11 @@ package struct Operation: Sendable {
     package var statuses: [Status]
     /// The names of `Reference.headers` that its responses have besides those of all routes of its kind.
     package var headers: [String] = []
-    /// The most bytes of the body, if that is more than other requests may have.
+    /// The body size limit, if it is higher than the default.
     package var maximumBodyBytes: Int?
     /// The type of the value that the server attaches to each request, such as measurements or random bytes.
     package var attachment: (any Sendable.Type)?
-    /// The caller's credential is for someone else, and is neither read nor checked.
+    /// The caller's credential is meant for another system, and is neither read nor checked.
     package var skipsAuthentication = false
     /// The service whose index a list is made from, if that is not the owner of the route.
     package var listSource: (any Service.Type)?

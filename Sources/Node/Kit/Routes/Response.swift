@@ -30,7 +30,8 @@ package enum Outcome {
     }
 }
 
-/// The result of a handler whose successful responses have the shape of `Body`. To refuse a request, throw a `NodeError`.
+/// The result of a handler whose successful responses have the shape of `Body`. To refuse a request, throw a
+/// `NodeError`.
 package struct Response<Body: JSONRepresentable> {
     package let outcome: Outcome
 
@@ -76,17 +77,17 @@ package struct Response<Body: JSONRepresentable> {
 
     // MARK: - Waiting
 
-    /// A long poll. The core runs the handler again whenever one of the keys changes, and once more when `ms` have passed
-    /// since its first run. If the handler still wants to wait then, `timeout` is the response.
+    /// A long poll. The core runs the handler again whenever one of the keys changes, and once more when `ms` have
+    /// passed since its first run. If the handler still wants to wait then, `timeout` is the response.
     ///
     /// The core ends the wait when the client leaves, the node stops or the caller's rights change.
     package static func wait(
         for keys: WaitKey..., ms: Int, else timeout: @escaping @autoclosure () throws -> Self
     ) -> Self { Self(outcome: .wait(Outcome.Wait(keys: keys, ms: ms) { try timeout().outcome })) }
 
-    /// The same for a handler that must not run twice, because it has written something or keeps state between runs. The
-    /// core runs `next` in its place, and also at `retryAt`. Unless `isLongPoll`, the wait continues if the client closes
-    /// its sending side.
+    /// The same for a handler that must not run twice, because it has written something or keeps state between runs.
+    /// The core runs `next` in its place, and also at `retryAt`. Unless `isLongPoll`, the wait continues if the client
+    /// closes its sending side.
     package static func wait<Owner: Service>(
         for keys: WaitKey..., ms: Int, retryAt: Instant? = nil, isLongPoll: Bool = false,
         else timeout: @escaping @autoclosure () throws -> Self,
@@ -107,7 +108,7 @@ package struct Response<Body: JSONRepresentable> {
     // MARK: - Coordinated routes
 
     /// The coordinator's decision is not final. The node that received the request passes `proposal` to the route's
-    /// `confirm`, once it has read what the coordinator has written.
+    /// `confirm`, once it has applied the coordinator's writes.
     package static func proposed(_ proposal: JSONValue = .null, stamp: HybridTimestamp? = nil) -> Self {
         Self(outcome: .proposed(proposal, stamp: stamp))
     }
@@ -117,8 +118,8 @@ package struct Response<Body: JSONRepresentable> {
 }
 
 extension Response {
-    /// A JSON array of the items for which `element` returns a value. It is cut at `limitBytes`, or once it has taken the
-    /// work of one page. Then `more` gets the last item that was looked at, and returns the value of `Hypha-More`.
+    /// A JSON array of the items for which `element` returns a value. It is cut at `limitBytes`, or once it has taken
+    /// the work of one page. Then `more` gets the last item that was looked at, and returns the value of `Hypha-More`.
     package static func list<Item, Element>(
         _ items: some Sequence<Item>, _ meter: Meter, head: Reply = Reply(status: 200),
         atMost limitBytes: Int = Paging.maximumBytes, more: (Item) -> HybridTimestamp? = { _ in nil },

@@ -91,7 +91,7 @@ package struct Command<Owner: Service>: Sendable {
     package let signature: CommandSignature
     package let handler: Handler
 
-    /// - Parameter selector: A field that tells this command from another one of the same type.
+    /// - Parameter selector: A field that distinguishes this command from another one of the same type.
     package init<Input: JSONRecord, Output>(
         _ type: StaticString, withField selector: StaticString? = nil, reply: CommandSignature.ReplyStyle,
         needs: [Need],
@@ -154,16 +154,16 @@ package struct CommandSignature: Sendable {
 /// The node that decides a request, whichever node receives it.
 package struct Coordinator: Sendable {
     package let node: ReplicaID
-    /// What the request is about, for error messages: `task t1`.
+    /// The subject of the request, for error messages: `task t1`.
     package let subject: String
     /// The coordinator needs the `MajorityLease` before it runs the handler.
     package var isStrict: Bool
-    /// Something that only the receiving node knows. The handler gets it as `Call.attachment`.
+    /// Data that only the receiving node has. The handler gets it as `Call.attachment`.
     package var attachment: JSONValue?
     /// The entries that the coordinator must have read; by default all that the receiving node has.
     package var after: VersionVector?
-    /// What a client can rely on if no decision arrives, for error messages: `nothing was taken`. By default the request
-    /// may have taken effect.
+    /// The guarantee to the client if no decision arrives, for error messages: `nothing was taken`. By default the
+    /// request may have taken effect.
     package var guarantee: String?
 
     package init(
@@ -177,9 +177,9 @@ package struct Coordinator: Sendable {
 
 /// Makes a route's handler run at a coordinator.
 ///
-/// The receiving node forwards the request, and responds once it has itself read what the coordinator has written. It
-/// repeats the request until there is a response, which the coordinator remembers. If the coordinator dies with it, its
-/// successor runs the handler again, so the handler must be idempotent.
+/// The receiving node forwards the request, and responds once it has applied the coordinator's writes. It repeats the
+/// request until there is a response, which the coordinator remembers. If the coordinator dies with it, its successor
+/// runs the handler again, so the handler must be idempotent.
 package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepresentable>: Sendable {
     package typealias Locate = @Sendable (inout Owner, Input, inout Transaction) throws -> Coordinator?
     package typealias Confirm =
@@ -189,7 +189,7 @@ package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepre
     let confirm: Confirm?
 
     /// - Parameters:
-    ///   - locate: Returns the coordinator, or nil to run the handler here. It runs before each attempt, and again at the
+    ///   - locate: Returns the coordinator, or nil to run the handler here. It runs before each attempt, and at the
     ///     coordinator, which must agree. It should refuse a request that no node could carry out.
     ///   - confirm: Runs at the receiving node after `Response.proposed`, following each change, until it returns a
     ///     response. If the request ends without one, the coordinator gets `Occurrence.withdrawn`.

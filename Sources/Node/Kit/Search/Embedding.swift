@@ -1,11 +1,11 @@
 import CRDT
 import JSON
 
-/// A vector that a client has made of a text, as a document holds it: the hash of the text (XXH64, 8 bytes), then the
-/// numbers as 32-bit floats, all little-endian. Two clients may change a text at the same time: the hash shows whether
-/// the vector belongs to the text that has stayed.
+/// A client-supplied vector for a text, as stored in a document: the hash of the text (XXH64, 8 bytes), then the
+/// components as 32-bit floats, all little-endian. Two clients may change a text concurrently, so the hash shows
+/// whether the vector belongs to the winning text.
 package enum Embedding {
-    /// How many numbers a vector may have.
+    /// The allowed number of dimensions.
     static let dimensions = 1...4_096
     /// The name of the field in a document.
     package static let field = "embedding"

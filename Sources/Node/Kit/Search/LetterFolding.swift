@@ -3,10 +3,10 @@
 /// The tables cover the letters that are one scalar together with their mark. They hold the canonical decomposition
 /// (Unicode 15, chapter 3.7) without the marks U+0300 to U+036F, in lower case, and sigma for final sigma. So é becomes
 /// e and й becomes и, whether a text has them as one scalar or as two. Blocks: Latin-1 Supplement, Latin Extended-A and
-/// -B, Greek, Cyrillic, Latin Extended Additional. The tables are fixed, so that nodes of different builds find the
-/// same.
+/// -B, Greek, Cyrillic, Latin Extended Additional. The tables are fixed, so that nodes of different builds return the
+/// same results.
 enum LetterFolding {
-    /// What a letter beyond ASCII becomes; nil if it is in no table.
+    /// The folded form of a non-ASCII letter; nil if it is in no table.
     static func folded(_ scalar: UInt32) -> UInt32? {
         switch scalar {
         case 0xc0...0x24f: latin[Int(scalar - 0xc0)]

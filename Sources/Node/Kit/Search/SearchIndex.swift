@@ -1,8 +1,8 @@
-/// Finds the best of texts and vectors for a query. The caller numbers them.
+/// Ranks texts and vectors for a query. The caller assigns each entry a number.
 ///
-/// `TextIndex` ranks words, and `VectorIndex` vectors. A query with a client's own vector and with words is ranked by the mean of both
-/// scores, and an entry without such a vector by that of its text. Where a gateway has said what the query means, the better of both
-/// counts.
+/// `TextIndex` ranks words, and `VectorIndex` vectors. A query with a client's own vector and with words is ranked by
+/// the mean of both scores, and an entry without such a vector by that of its text. If a gateway supplied the query's
+/// embedding, the higher of the two scores is used.
 package struct SearchIndex: Sendable {
     package struct Hit: Equatable, Sendable {
         package let number: UInt32
@@ -10,19 +10,18 @@ package struct SearchIndex: Sendable {
         package let score: Double
     }
 
-    /// What is searched for.
     package struct Query: Sendable {
         var words: String
         package var vector: [Float]?
-        /// How much texts have in common that have nothing to do with each other, by the model that made the vector; nil for a
-        /// client's own vector.
+        /// The typical cosine of unrelated texts under the model that made the vector; nil for a client's own vector.
         var unrelated: Double?
 
         package init(words: String, vector: [Float]? = nil, unrelated: Double? = nil) {
             (self.words, self.vector, self.unrelated) = (words, vector, unrelated)
         }
 
-        /// Turns a cosine into a score that does not depend on the model: related texts are above 0.7, unrelated ones below 0.5.
+        /// Turns a cosine into a score that does not depend on the model: related texts are above 0.7, unrelated ones
+        /// below 0.5.
         func score(_ cosine: Double) -> Double {
             guard let unrelated else { return cosine }
             return max(0, (cosine - unrelated) / max(0.01, 1 - unrelated)).squareRoot().squareRoot()
@@ -31,12 +30,12 @@ package struct SearchIndex: Sendable {
 
     private(set) var texts = TextIndex()
     package private(set) var vectors = VectorIndex()
-    /// About the memory that it takes, in bytes.
+    /// The approximate memory use, in bytes.
     package var byteCount: Int { texts.byteCount + vectors.byteCount }
 
     package init() {}
 
-    /// Sets the text and the vector of a number.
+    /// Sets the text and the vector of an entry.
     package mutating func set(_ number: UInt32, _ parts: [String], vector: [Float]? = nil) {
         texts.set(number, parts)
         vectors.set(number, vector)
@@ -47,7 +46,7 @@ package struct SearchIndex: Sendable {
         vectors.remove(number)
     }
 
-    /// The best of the wanted entries for a query, at most so many. `isBefore` orders those with equal scores.
+    /// Up to `most` of the best matching entries for a query. `isBefore` breaks ties.
     package mutating func search(
         _ query: Query, most: Int, where isWanted: (UInt32) -> Bool, isBefore: @escaping (UInt32, UInt32) -> Bool
     ) -> [Hit] {
@@ -70,13 +69,13 @@ package struct SearchIndex: Sendable {
             return best.sorted
         }
         var near: [UInt32: Double] = [:]
-        /// One bit tells of most entries that they are not near.
+        /// A filter that rules out most entries without a lookup in `near`.
         var marks = ContiguousArray(repeating: false, count: 1 << 14)
         vectors.forEach(like: vector, where: isWanted) {
             near[$0] = $1
             marks[Int($0) % marks.count] = true
         }
-        // Of those that only their words make a candidate, the best are compared by their vectors, too.
+        // The best candidates that match only by words are also scored by their vectors.
         var worded = BestHits(max(most, VectorIndex.candidates / 4), isBefore: isBefore)
         texts.forEachMatch(query.words) { number, score in
             if marks[Int(number) % marks.count], let cosine = near.removeValue(forKey: number) {

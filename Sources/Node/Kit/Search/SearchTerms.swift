@@ -5,7 +5,7 @@
 /// (ideographs, kana, Hangul) each character is a term. Nothing is stemmed, as a cluster has more than one language;
 /// and there are no stop words, as common words count little anyway.
 package enum SearchTerms {
-    /// The most characters of a term. Longer runs are cut, in texts and in queries alike.
+    /// The maximum length of a term, in characters. Longer runs are truncated in both texts and queries.
     package static let longest = 40
 
     /// Lends each term of a text, in order, as UTF-8.

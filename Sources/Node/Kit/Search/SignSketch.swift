@@ -1,15 +1,15 @@
-/// The signs of vectors, one bit for each of their numbers: how many differ tells the angle between two vectors, about (Charikar,
-/// "Similarity Estimation Techniques from Rounding Algorithms", STOC 2002).
+/// One sign bit for each component of each vector. The number of differing signs approximates the angle between two
+/// vectors (Charikar, "Similarity Estimation Techniques from Rounding Algorithms", STOC 2002).
 ///
-/// The bits of 128 vectors lie side by side, so one operation counts a difference for all of them.
+/// The bits of 128 vectors are stored side by side, so one operation counts a difference for all of them.
 struct SignSketch: Sendable {
     /// One bit for each of 128 vectors.
     typealias Group = SIMD2<UInt64>
     static let groupSize = 128
 
-    /// The numbers of a vector, rounded up to a multiple of eight.
+    /// The number of dimensions, rounded up to a multiple of eight.
     private let width: Int
-    /// `width` of them for each 128 vectors.
+    /// `width` groups for every 128 vectors.
     private var groups: ContiguousArray<Group> = []
     private(set) var count = 0
 
@@ -18,14 +18,14 @@ struct SignSketch: Sendable {
     /// The memory that one vector takes, in bytes.
     static func bytes(width: Int) -> Int { width / 8 }
 
-    /// Adds the signs of a vector behind the others.
+    /// Appends the signs of a vector.
     mutating func append(_ isPositive: (Int) -> Bool) {
         if count % Self.groupSize == 0 { groups.append(contentsOf: repeatElement(Group(), count: width)) }
         count += 1
         for number in 0..<width { set(count - 1, number, isPositive(number)) }
     }
 
-    /// Moves the last vector to a position, where another was.
+    /// Moves the last vector to a position, replacing the vector there.
     mutating func moveLast(to position: Int) {
         let last = count - 1
         if position < last { for number in 0..<width { set(position, number, isPositive(last, number)) } }
@@ -48,7 +48,7 @@ struct SignSketch: Sendable {
         if isPositive { groups[at][word] |= bit } else { groups[at][word] &= ~bit }
     }
 
-    /// In how many signs each vector differs from a query.
+    /// The Hamming distance between each vector's signs and the query's.
     func distances(_ isPositive: (Int) -> Bool) -> SignDistances {
         let query = ContiguousArray((0..<width).map { Group(repeating: isPositive($0) ? .max : 0) })
         let planes = Int.bitWidth - width.leadingZeroBitCount
@@ -68,8 +68,8 @@ struct SignSketch: Sendable {
         return SignDistances(bits: bits, planes: planes, count: count)
     }
 
-    /// Counts the differences of 128 vectors: bit n of all counts stands in `planes[n]`. Eight differences at a time are added with
-    /// carry-save adders (Warren, "Hacker's Delight", section 5-1).
+    /// Counts the differences of 128 vectors: bit n of all counts is in `planes[n]`. Eight differences at a time are
+    /// added with carry-save adders (Warren, "Hacker's Delight", section 5-1).
     private static func count(
         _ signs: UnsafePointer<Group>, _ query: UnsafeBufferPointer<Group>, _ out: UnsafeMutablePointer<Group>,
         _ planes: Int
@@ -93,7 +93,7 @@ struct SignSketch: Sendable {
         for (plane, bits) in [ones, twos, fours].enumerated() where plane < planes { out[plane] = bits }
     }
 
-    /// Adds two bits to a sum, for each vector, and returns what is carried.
+    /// Adds two bits to a sum, for each vector, and returns the carry.
     @inline(__always) private static func add(_ sum: inout Group, _ a: Group, _ b: Group) -> Group {
         let either = a ^ b
         let carry = (a & b) | (either & sum)
@@ -102,13 +102,13 @@ struct SignSketch: Sendable {
     }
 }
 
-/// How far vectors are from a query, and which are nearest.
+/// The distances of vectors from a query, which yield the nearest vectors first.
 struct SignDistances {
     fileprivate typealias Group = SignSketch.Group
     /// `planes` for each 128 vectors, the lowest bit first.
     private let bits: ContiguousArray<Group>
     private let planes: Int
-    /// The vectors that were not given yet.
+    /// The vectors that have not been returned yet.
     private var left: ContiguousArray<Group>
 
     fileprivate init(bits: ContiguousArray<Group>, planes: Int, count: Int) {
@@ -119,10 +119,10 @@ struct SignDistances {
         }
     }
 
-    /// Calls `body` with the positions of the nearest vectors that were not given before: so many, and all that are as near as the last
-    /// of them.
+    /// Calls `body` with the positions of the `most` nearest vectors not returned before, and of any that tie with the
+    /// last.
     mutating func next(_ most: Int, _ body: (Int) -> Void) {
-        // The distance of the last is found bit by bit, from the highest.
+        // Find the cutoff distance bit by bit, from the highest.
         var (nearer, equal) = (ContiguousArray(repeating: Group(), count: left.count), left)
         var count = 0
         for plane in (0..<planes).reversed() {

@@ -3,13 +3,13 @@ import Gossip
 
 /// Finds texts by their words: an inverted index, ranked by BM25. The caller numbers the texts.
 ///
-/// Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and Beyond" (2009), equation 3.15, with
-/// k₁ = 1.2 and b = 0.75. A text D has for a query of the different terms Q
+/// Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and Beyond" (2009), equation 3.15, with k₁ =
+/// 1.2 and b = 0.75. The score of a text D for a query with the distinct terms Q is
 ///
 ///     score(D) = Σ idf(t) · f / (f + k₁ · (1 − b + b · |D| / avg)) / Σ idf(t)       over t in Q
 ///     idf(t)   = log(1 + (n − n(t) + 0.5) / (n(t) + 0.5))
 ///
-/// where f is the number of times that t stands in D, |D| the number of terms in D, avg the mean of |D| over all texts,
+/// where f is the number of times that t occurs in D, |D| the number of terms in D, avg the mean of |D| over all texts,
 /// n the number of texts, and n(t) the number of texts with t. This idf stays above zero however common a term is. The
 /// factor k₁ + 1 of the paper is left out. So a term adds less than its idf, the sum of all idf is an upper bound, and
 /// scores lie in 0 … 1. A term of the query that no text has lowers all scores alike. The base of the logarithm does
@@ -19,7 +19,7 @@ import Gossip
 /// their bytes, and the numbers of texts have no influence. A query takes time proportional to the number of texts that
 /// have its terms; adding and removing a text, to the number of its terms.
 package struct TextIndex: Sendable {
-    /// Terms of a query beyond these are left out.
+    /// Further terms of a query are ignored.
     package static let maximumTerms = 64
     /// The bytes of text that `set` indexes in one step of the work meter.
     package static let bytesPerStep = 1
@@ -28,12 +28,12 @@ package struct TextIndex: Sendable {
 
     private struct Posting: Sendable {
         let text: UInt32
-        /// How often the text has the term.
+        /// The term frequency in the text.
         let count: UInt32
     }
 
     private struct Text: Sendable {
-        /// Each once, rising.
+        /// Distinct, in ascending order.
         var terms: [UInt32] = []
         /// The number of terms, with repetitions.
         var length = 0
@@ -41,27 +41,26 @@ package struct TextIndex: Sendable {
     }
 
     private var terms = ByteMap<()>()
-    /// By term; each list by rising number of text.
+    /// By term; each list is sorted by text number.
     private var postings: [[Posting]] = []
     private var texts: [Text] = []
     private var liveTerms = 0
     private var totalLength = 0
     private var totalPostings = 0
     private var termBytes = 0
-    /// By text, for the query at hand. All are zero between queries.
+    /// By text, for the current query. All are zero between queries.
     private var scores: [Double] = []
 
     package init() {}
 
-    /// How many texts there are.
     package private(set) var count = 0
-    /// How many different terms they have.
+    /// The number of distinct terms in all texts.
     package var termCount: Int { liveTerms }
-    /// About the memory that it takes, in bytes.
+    /// The approximate memory use, in bytes.
     package var byteCount: Int {
-        // A posting, and the number of its term in `texts`. Growing arrays have room for half as many again.
+        // A posting, and the number of its term in `texts`. Growing arrays have 50% spare capacity.
         totalPostings * (MemoryLayout<Posting>.stride + 4) * 3 / 2
-            // The text and the list of a term are allocations of their own, with a head of 32 bytes each.
+            // A term's text and posting list are separate allocations, each with a 32-byte header.
             + termBytes + terms.count * 112 + texts.count * 64
     }
 
@@ -132,7 +131,7 @@ package struct TextIndex: Sendable {
         }
     }
 
-    /// Where a text stands in a list, or would.
+    /// The index or insertion point of a text in a posting list.
     private func position(of text: UInt32, in list: [Posting]) -> Int {
         var (low, high) = (0, list.count)
         while low < high {
@@ -156,14 +155,14 @@ package struct TextIndex: Sendable {
         }
         (terms, postings) = (kept, lists)
         for text in texts.indices {
-            // Rising numbers stay rising.
+            // Renumbering preserves the order.
             for at in texts[text].terms.indices { texts[text].terms[at] = numbers[Int(texts[text].terms[at])] }
         }
     }
 
     // MARK: - Finding
 
-    /// Calls `body` with each text that has a term of the query, and with its score. The order means nothing.
+    /// Calls `body` with each text that has a term of the query, and with its score, in no particular order.
     package mutating func forEachMatch(_ query: String, _ body: (_ text: UInt32, _ score: Double) -> Void) {
         let wanted = Self.terms(of: query)
         guard count > 0, !wanted.isEmpty else { return }
@@ -189,7 +188,7 @@ package struct TextIndex: Sendable {
         }
     }
 
-    /// The different terms of a query, in the order of their bytes.
+    /// The distinct terms of a query, in byte order.
     package static func terms(of query: String) -> [[UInt8]] {
         var seen: Set<[UInt8]> = []
         SearchTerms.forEach(in: query) { term in

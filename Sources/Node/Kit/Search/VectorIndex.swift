@@ -1,7 +1,8 @@
 /// Compares vectors with that of a query by the angle between them. The caller numbers the vectors.
 ///
-/// A few thousand vectors of the query's dimension are all compared. Of more, only those are whose signs differ least from the
-/// query's: `SignSketch` makes 5 MB of 100,000 vectors of 384 numbers, and not 150.
+/// Up to a few thousand vectors of the query's dimension are searched exhaustively. Beyond that, only those whose signs
+/// differ least from the query's are compared. For 100,000 vectors of 384 dimensions, `SignSketch` scans 5 MB instead
+/// of 150 MB.
 ///
 /// Vectors are stored with length 1 in 32-bit floats, so the cosine is a scalar product. It is added up in eight lanes
 /// in a fixed order, so all nodes that have the same vectors compute the same scores, to the last bit.
@@ -15,9 +16,9 @@ package struct VectorIndex: Sendable {
         var signs: SignSketch
     }
 
-    /// Up to so many vectors are all compared.
+    /// Up to this many vectors, the search is exhaustive.
     static let exactCount = 4_096
-    /// So many are compared of more.
+    /// The number of vectors compared in an approximate search.
     static let candidates = 400
 
     /// By dimension.
@@ -29,7 +30,7 @@ package struct VectorIndex: Sendable {
     /// The memory that the vectors take, in bytes.
     package private(set) var byteCount = 0
 
-    /// The memory that a vector of so many dimensions takes, in bytes.
+    /// The memory for one vector of this dimension, in bytes.
     package static func bytes(_ dimension: Int) -> Int {
         width(dimension) * MemoryLayout<Lanes>.stride + SignSketch.bytes(width: width(dimension) * Lanes.scalarCount)
             + 48
@@ -82,8 +83,8 @@ package struct VectorIndex: Sendable {
         byteCount -= Self.bytes(dimension)
     }
 
-    /// Calls `body` with each wanted vector that may be among the best, and with its score: the cosine, or zero if that is
-    /// negative.
+    /// Calls `body` with each wanted vector that may be among the best, and with its score: the cosine, or zero if that
+    /// is negative.
     func forEach(
         like query: [Float], where isWanted: (UInt32) -> Bool, _ body: (_ number: UInt32, _ score: Double) -> Void
     ) {
@@ -96,7 +97,7 @@ package struct VectorIndex: Sendable {
         }
         var distances = block.signs.distances { $0 < query.count && query[$0] > 0 }
         var (most, found, seen) = (Self.candidates, 0, 0)
-        // If few of the nearest are wanted, more are looked at.
+        // If the filter rejects most of the nearest vectors, widen the search.
         while found < Self.candidates / 4, seen < block.numbers.count {
             distances.next(most) { at in
                 seen += 1

@@ -3,9 +3,9 @@ import Commands
 import Glibc
 import JSON
 
-/// `hypha bench merge`: how fast one node applies what others wrote. The time covers everything between a frame's
-/// arrival and the document: checksum, decoding, causal check, running hash, log, merge. It is the processor time of
-/// the one thread that does all of this.
+/// `hypha bench merge`: how fast one node applies its peers' writes. The time covers everything from a frame's arrival
+/// to the document: checksum, decoding, causal check, running hash, log, merge. It is the CPU time of the one thread
+/// that does all of this.
 struct BenchMergeCommand: Command {
     var documents = 10_000
     var entries = 1_000_000
@@ -60,7 +60,7 @@ struct BenchMergeCommand: Command {
         return result.missing == 0 ? 0 : 1
     }
 
-    /// Nanoseconds for which this thread has used a processor.
+    /// This thread's CPU time, in nanoseconds.
     private static func processorTime() -> UInt64 {
         var time = timespec()
         clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time)
@@ -71,7 +71,6 @@ struct BenchMergeCommand: Command {
 /// The result of the merge benchmark.
 struct MergeResult {
     let settings: BenchMergeCommand
-    /// How many frames the entries came in.
     let frames: Int
     /// Nanoseconds to apply the documents, one for each repeat.
     var fills: [UInt64] = []

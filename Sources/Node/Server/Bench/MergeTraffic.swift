@@ -4,20 +4,20 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Recorded frames to one node, which are then given to other nodes in the same way.
+/// The frames sent to one node, recorded for replay to other nodes.
 struct Traffic {
     /// All frames, one after the other.
     var bytes: [UInt8] = []
     /// The link of each frame, and where the frame ends in `bytes`.
     var frames: [(link: LinkID, end: Int)] = []
-    /// How many frames make links and documents. The others are measured.
+    /// The number of setup frames, which create links and documents. The others are measured.
     var filled = 0
 }
 
-/// Time stands still during the benchmark: this is the moment, and the wall clock then.
+/// The monotonic and wall clock times, which are frozen during the benchmark.
 private let moment = Instant(milliseconds: 1_000)
 private let wallMs: UInt64 = 1_740_000_000_000
-/// So much that no entry is dropped from a log.
+/// Large enough that no entry is dropped from a log.
 private let logBytes = 8 << 30
 
 /// The address of each node. Nothing is sent to it.
@@ -89,8 +89,8 @@ struct MergeWriters: ~Copyable {
 
     private static let reader = 3
     private static let fields = ["status", "holder", "deadline", "progress"]
-    /// Writers read each other's entries only after so many new ones, as where writing is faster than the network. So
-    /// some entries depend on others, and some do not.
+    /// Writers read each other's entries only after this many new ones, as if writing outpaced the network. So some
+    /// entries depend on others, and some do not.
     private static let entriesBetweenReads = 16
 
     /// The frames for these settings: live frames with one entry each from all writers, or repairs by the first writer.
@@ -114,7 +114,7 @@ struct MergeWriters: ~Copyable {
         return writers.traffic
     }
 
-    /// 16 bytes.
+    /// A value of 16 bytes.
     private static func value(_ number: UInt64) -> [UInt8] {
         (0..<16).map { UInt8(ascii: "a") + UInt8(number >> ($0 * 4) & 15) }
     }
@@ -183,7 +183,7 @@ struct MergeWriters: ~Copyable {
         carryOut(i)
     }
 
-    /// Takes over the frames of a writer, and tells it that they were sent.
+    /// Collects a writer's frames, and notifies it that they were sent.
     private mutating func carryOut(_ i: Int) {
         var drained: [LinkID] = []
         for effect in effects {

@@ -6,24 +6,25 @@ import NATS
 import NodeCore
 import Transport
 
-/// Carries out the steps of adapters for other protocols: asks the core in the name of their clients, and sends what comes of it.
+/// Executes the steps of protocol adapters: sends their requests to the core on behalf of their clients, and sends the
+/// results back.
 ///
-/// A request of an adapter takes the same way as one that came over a socket, from the router on.
+/// From the router onwards, an adapter's request takes the same path as one from a socket.
 final class AdapterExchanges: LoopPart {
     private final class Running {
-        /// By this it is known: the connection of a request over HTTP, or a number of its own.
+        /// Identifies the exchange: the connection of an HTTP request, or a number of its own.
         let connection: ConnectionID
-        /// The client of NATS that asks, and the subject on which it wants the answer.
+        /// The requesting NATS client and its reply subject.
         var inbox: (client: ConnectionID, subject: String)?
         let client: Client
         let claim: Claim
-        /// How far its writes have to get.
+        /// The acknowledgement level of its writes.
         var ack = AckLevel.local
-        /// The numbers of the requests that the core has not answered yet.
+        /// The requests that the core has not responded to yet.
         var open: Set<RequestID> = []
         var answers: [APIResponse?] = []
         var next: ExchangeStep?
-        /// It is subscribed to a subject under its number, and these messages wait for it.
+        /// Whether it is subscribed to a subject under its number, and the messages buffered for it.
         var isListening = false
         var heard: [[UInt8]] = []
         var isStream = false
@@ -33,11 +34,11 @@ final class AdapterExchanges: LoopPart {
         }
     }
 
-    /// Who asks, with one exchange over HTTP or many over NATS.
+    /// A client, with one exchange over HTTP or many over NATS.
     private final class Client {
-        /// What it has seen, and what was seen for it.
+        /// The causal token that covers the client's own reads and those made on its behalf.
         var clock: CompactVector?
-        /// Its exchanges that are done in order; the first one is under way.
+        /// Its in-order exchanges; the first one is running.
         var line: [Running] = []
         var exchanges = 0
 
@@ -47,29 +48,30 @@ final class AdapterExchanges: LoopPart {
     private let loop: EventLoop
     private let router: Router
     unowned let side: ClientSide
-    /// How many exchanges a client of NATS may have at once. It is told so when it wants more.
+    /// The limit on a NATS client's concurrent exchanges. Further requests get an error.
     private static let mostExchanges = 1_024
-    /// How many exchanges that are done in order may wait for their turn. No more is read from the client until half of them are done.
+    /// The limit on queued in-order exchanges. At the limit, reading from the client pauses until half of them are
+    /// done.
     private static let mostInLine = 1_024
-    /// How many messages may wait for an exchange that listens. With more, it ends.
+    /// The limit on buffered messages for a listening exchange. The exchange ends if it is exceeded.
     private static let mostHeard = 4_096
-    /// How many exchanges listen.
+    /// The number of listening exchanges.
     private var listeners = 0
-    /// How long a client that has closed its side may wait for its answer.
+    /// How long a client that has closed its sending side may wait for its response.
     private static let graceMicroseconds: UInt64 = 1_000_000
     private var closings: [(due: UInt64, connection: ConnectionID)] = []
     private var running: [ConnectionID: Running] = [:]
     private var clients: [ConnectionID: Client] = [:]
-    /// By the number of the request that the core was asked under: for whom, and which of its requests that is.
+    /// For each pending request to the core: its exchange, and its index among that exchange's requests.
     private var asked: [RequestID: (exchange: Running, index: Int)] = [:]
     private var ready: [Running] = []
     private var pauses: [(due: UInt64, exchange: Running)] = []
-    /// How many bytes of answers are read in one turn, and how many were.
+    /// The limit on response bytes parsed in one turn, and the count so far.
     private static let mostBytes = 1 << 20
     private var takenBytes = 0
-    /// The most JSON values of a response that is parsed for an adapter.
+    /// The maximum number of JSON values in a response that is parsed for an adapter.
     private static let mostValues = 500_000
-    /// The core was asked in this turn, and may want another one.
+    /// Whether the core got a request in this turn, and so may need another turn.
     private var hasAsked = false
 
     init(_ loop: EventLoop, _ router: Router, _ side: ClientSide) {
@@ -79,10 +81,10 @@ final class AdapterExchanges: LoopPart {
 
     func has(_ connection: ConnectionID) -> Bool { running[connection] != nil }
 
-    /// Whether a client of NATS has to wait before more is taken from it.
+    /// Whether reading from a NATS client must pause.
     func isFull(_ client: ConnectionID) -> Bool { clients[client]?.line.count ?? 0 >= Self.mostInLine }
 
-    /// The client of a request over HTTP has closed its side. It may still read an answer that comes soon.
+    /// An HTTP client has closed its sending side. It may still read a response that arrives soon.
     func closing(_ connection: ConnectionID) {
         for id in running[connection]?.open.sorted(by: { $0.rawValue < $1.rawValue }) ?? [] {
             side.feed(.requestClosing(id), RawSpan())
@@ -101,11 +103,11 @@ final class AdapterExchanges: LoopPart {
         go(on: new, exchange.first.guarded)
     }
 
-    /// Begins an exchange for a message of a client of NATS.
+    /// Begins an exchange for a NATS client's message.
     func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, answeringTo subject: String) {
         let asking = clients[client] ?? Client()
         clients[client] = asking
-        // What is done in order is done soon, and waits for that.
+        // In-order exchanges finish quickly, so they are queued instead of refused.
         guard asking.exchanges - asking.line.count < Self.mostExchanges || exchange.isInOrder else {
             let text = "\(asking.exchanges) questions of this client are open; ask again when one is answered"
             let refusal: JSONValue = [
@@ -130,7 +132,7 @@ final class AdapterExchanges: LoopPart {
         ready.append(exchange)
     }
 
-    /// The client is gone, or takes no more.
+    /// Ends an exchange whose client is gone or accepts no more data.
     func end(_ connection: ConnectionID) {
         guard let exchange = running[connection] else { return }
         forget(exchange)
@@ -141,7 +143,7 @@ final class AdapterExchanges: LoopPart {
         pauses.removeAll { $0.exchange === exchange }
     }
 
-    /// A client of NATS is gone, and with it what was asked for it.
+    /// Ends all exchanges of a disconnected NATS client.
     func end(for client: ConnectionID) {
         guard let asking = clients.removeValue(forKey: client) else { return }
         for exchange in running.values where exchange.client === asking { end(exchange.connection) }
@@ -169,7 +171,7 @@ final class AdapterExchanges: LoopPart {
         if at == 0, let next = exchange.client.line.first { ready.append(next) }
     }
 
-    /// The node leaves: clients go on at another one.
+    /// Ends all streams when the node leaves, so that clients resume at another node.
     func endStreams() {
         for exchange in running.values where exchange.isStream && exchange.inbox == nil {
             side.server.close(exchange.connection, code: 1_001, reason: "")
@@ -181,7 +183,7 @@ final class AdapterExchanges: LoopPart {
     private func ask(_ requests: [APIRequest], for exchange: Running) {
         exchange.answers = Array(repeating: nil, count: requests.count)
         hasAsked = true
-        // The core may answer at once, and the first answer must not be taken for the last.
+        // Assign all ids first: the core may respond at once, and the first response must not look like the last.
         let ids = requests.map { _ in RequestID(side.server.makeNumber().rawValue) }
         exchange.open = Set(ids)
         for (index, id) in ids.enumerated() { asked[id] = (exchange, index) }
@@ -256,7 +258,7 @@ final class AdapterExchanges: LoopPart {
         exchange.answers[index] = answer
         guard exchange.open.isEmpty, let step = exchange.next else { return }
         guard !exchange.answers.contains(where: { $0?.status == 401 }) else {
-            // What the client brings as a proof is false, whatever it speaks. A stream just ends.
+            // An invalid credential gets a 401 in every protocol. An open stream just ends.
             let message = exchange.answers.first { $0?.status == 401 }??.body ?? .null
             let isOpen = exchange.isStream && exchange.inbox == nil
             return go(on: exchange, .end(ExchangeStep.Ending(status: 401, body: isOpen ? nil : message)))
@@ -267,14 +269,14 @@ final class AdapterExchanges: LoopPart {
 
     // MARK: - Listening
 
-    /// Takes a message of NATS, if it is for an exchange.
+    /// Consumes a NATS message if it is for an exchange.
     func hear(_ connection: ConnectionID, _ message: RawSpan) -> Bool {
         guard listeners > 0, let exchange = running[connection], exchange.isListening else { return false }
         guard exchange.heard.count < Self.mostHeard else {
             go(on: exchange, .end(ExchangeStep.Ending(isSilent: true)))
             return true
         }
-        // The payload stands behind the first line.
+        // The payload follows the first line.
         let text = message.extracting(2..<message.byteCount).withUnsafeBytes { Array($0) }
         exchange.heard.append(Array(text[((text.firstIndex(of: 10) ?? -1) + 1)...].dropLast(2)))
         if case .listen? = exchange.next { ready.append(exchange) }
@@ -317,7 +319,8 @@ final class AdapterExchanges: LoopPart {
             }
         }
         guard !ready.isEmpty else { return }
-        // What becomes ready meanwhile has another turn, and so has what follows long answers: others must not wait for them.
+        // Exchanges that become ready meanwhile, or that follow large responses, run in the next turn so that they do
+        // not delay other clients.
         let exchanges = ready
         ready = []
         takenBytes = 0

@@ -4,7 +4,7 @@ import JSON
 import Kit
 import Transport
 
-/// Requests in the protocols of others.
+/// Requests for protocol adapters.
 extension ClientSide {
     func call(
         of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, body: RawSpan,
@@ -25,12 +25,12 @@ extension ClientSide {
         return call
     }
 
-    /// How a client reaches this node: as it has just done.
+    /// The base URL that the client used to reach this node.
     func base(of connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan) -> String {
         "\(server.isSecured(connection) ? "https" : "http")://\(bytes.text(head.host.range))"
     }
 
-    /// Sends the answer of an adapter that is no stream.
+    /// Sends an adapter's non-streaming response.
     func answer(_ connection: ConnectionID, _ ending: ExchangeStep.Ending, clock: CompactVector?) {
         var lines = HTTPHeaderLines()
         if let clock {

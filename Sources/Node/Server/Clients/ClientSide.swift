@@ -6,11 +6,12 @@ import Kit
 import NodeCore
 import Transport
 
-/// The clients' side of the shell: turns what clients send into inputs of the core, and its effects into what clients get.
+/// The client-facing side of the server: turns client messages into inputs for the core, and the core's effects into
+/// responses.
 ///
 /// It belongs to one event loop: that of the node, or that of an I/O thread (`ClientThreads`).
 final class ClientSide: ClientHandler, Clients, LoopPart {
-    /// What it needs to know of the node.
+    /// The properties of the node that it needs.
     struct Surroundings: Sendable {
         /// Serves `/ws/echo`, too.
         let hasEcho: Bool
@@ -27,24 +28,22 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
     /// The most posts that reach the core as one input.
     var postsPerBurst = 256
-    /// After `drain`, the last client has gone.
+    /// Called after `drain`, when the last client has gone.
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes, whose pages may use this one.
     var members: [String] = []
-    /// Finds out what requests bring to prove who sends them.
+    /// Reads the credentials of requests.
     private(set) var credentials = Credentials()
     private var failures = FailedProofs()
-    /// The keys for JSON Web Tokens as the core knows them, and when to look at their file again, in microseconds.
+    /// The JSON Web Token keys last reported to the core, and when to check their file again, in microseconds.
     private var reportedSigners: Set<String> = []
     private var nextKeySetCheck: UInt64 = 0
-    /// The ports on which clients are told of executions and logs without asking (`--channels`).
+    /// The ports on which clients receive executions and logs without subscribing (`--channels`).
     var channelPorts: Set<UInt16> = []
-    /// The certificates of those who sign for the cluster, as PEM.
+    /// The certificates of the cluster's authorities, as PEM.
     var authorities: [UInt8] = []
-    /// Whom browsers may bring.
     private var gate: BrowserGate
 
-    /// Requests in the protocols of others.
     private(set) var exchanges: AdapterExchanges!
     private(set) var nats: NATSClients!
     private let node: Surroundings
@@ -54,13 +53,13 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     private var companions: [ConnectionID: (exchange: Exchange, credential: Credential)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
-    /// The header lines of the answer that is being written.
+    /// The header lines of the response being written.
     private var lines = HTTPHeaderLines()
     private var http: HTTPMetrics
-    /// When a line may be logged again that clients can cause as often as they like, in microseconds.
+    /// The earliest time for the next client-triggered warning, in microseconds.
     private var nextComplaint: UInt64 = 0
 
-    /// Does not listen yet.
+    /// Does not start listening.
     init(_ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ node: Surroundings) {
         (self.loop, self.gate, self.node) = (loop, gate, node)
         router = node.hasEcho ? .withEcho : .standard
@@ -74,25 +73,26 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         }
     }
 
-    /// Changes whom it believes. What was found out about earlier requests counts no more.
+    /// Changes the accepted credentials, and discards results cached from earlier requests.
     func believe(_ change: (inout Credentials) throws -> Void) rethrows {
         try change(&credentials)
         routeAgain()
     }
 
-    /// Changes whom browsers may bring.
+    /// Changes the hosts and origins that browsers may use.
     func use(_ gate: BrowserGate) {
         self.gate = gate
         routeAgain()
     }
 
-    /// Later posts are routed and checked again, each after the answers to those before it.
+    /// Clears the cached request heads. Later posts are routed and checked again, each after the responses to earlier
+    /// ones.
     private func routeAgain() {
         posts.forgetHeads()
         server.forgetHeads()
     }
 
-    /// Who sends a request, as far as it proves that. A false proof is refused, and so is a host that sent many.
+    /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
     private func proof(
         _ connection: ConnectionID, _ head: HTTPHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
     ) throws(Refusal) -> Credential {
@@ -101,7 +101,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         }
     }
 
-    /// What a client of NATS proves with a token, or with none.
+    /// The credential of a NATS client, with or without a token.
     func proof(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential {
         try check(connection) { () throws(Refusal) in
             guard let token else { return nil }
@@ -151,13 +151,12 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         reportWebTokens()
     }
 
-    /// The turn of the loop is over, and took so many microseconds.
+    /// Records the end of a loop turn that took `took` microseconds.
     func turnEnded(took: UInt64) {
         server.reportAnswers()
         http.turnEnded(now: loop.now &+ took, took: took)
     }
 
-    /// What was counted up to now.
     var metrics: ClientMetrics {
         server.reportAnswers()
         let seen = server.counters
@@ -190,7 +189,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
             posts.add(RequestID(connection.rawValue), head: head.serial, body)
             if posts.count == postsPerBurst { passPosts() }
         } else {
-            // Posts of the same connection may be among them, and their answers come first.
+            // Collected posts may be from the same connection, and their responses must come first.
             passPosts()
             route(connection, head, bytes, body: body)
         }
@@ -370,7 +369,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         feed(.sessionText(SessionID(connection.rawValue)), bytes)
     }
 
-    /// Takes the command `authenticate`, so that its secret ends here. False if the message is another one.
+    /// Handles the command `authenticate`, so that its secret never reaches the core. False for any other message.
     private func authenticate(_ connection: ConnectionID, _ bytes: RawSpan) -> Bool {
         guard let message = try? JSONValue(request: bytes), message["type"]?.string == "authenticate" else {
             return false
@@ -421,7 +420,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
 
     func begin(_ bytes: [UInt8]) {}
 
-    /// What is sent leaves at the end of the turn.
+    /// Output is flushed at the end of the turn.
     func finish(_ bytes: inout [UInt8]) {}
 
     func perform(_ effect: Effect, _ bytes: RawSpan) {
@@ -456,7 +455,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
         }
     }
 
-    /// A client has its answer, which says whether what it brought as a proof is one.
+    /// Records the status of a response, which shows whether the client's credential was valid.
     func noteAnswer(_ connection: ConnectionID, status: UInt16) {
         failures.answered(connection, status: status, from: server.host(connection), at: loop.now)
     }
@@ -464,7 +463,7 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     private func answer(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {
         guard !exchanges.take(request, reply, bytes, body) else { return }
         let connection = ConnectionID(request.rawValue)
-        // No stream came of it.
+        // The request did not open a stream.
         if !companions.isEmpty { companions[connection] = nil }
         noteAnswer(connection, status: reply.status)
         if !lines.isEmpty { lines.removeAll() }

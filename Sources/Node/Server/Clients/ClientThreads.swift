@@ -5,23 +5,24 @@ import NodeCore
 import Synchronization
 import Transport
 
-/// Threads that each have some of the clients: their sockets, HTTP and frames. The core stays on the thread of the node's loop.
+/// I/O threads that each handle the sockets, HTTP and frames of some clients. The core stays on the thread of the
+/// node's loop.
 ///
-/// What goes either way is handed over in batches, so that busy threads wake each other seldom. The batches are small, and the core
-/// takes only some in each turn: if all requests moved together, the core and the threads would take turns instead of working at
-/// the same time. The order of all that concerns one client is kept.
+/// Inputs and effects are passed in batches, so that busy threads rarely wake each other. The batches are small, and
+/// the core takes only some in each turn: if all requests moved together, the core and the threads would alternate
+/// instead of running in parallel. Order is preserved for each client.
 final class ClientThreads: Clients, LoopPart {
     /// While a thread has more bytes to send than this, the core waits for it.
     private static let mostUnsentBytes = 64 << 20
 
-    /// Something to do for a thread.
+    /// A task for an I/O thread.
     enum Task: Sendable {
         /// Carry out these effects, whose ranges point into the bytes.
         case effects([Effect], [UInt8])
         case work(@Sendable (ClientSide) -> Void)
     }
 
-    /// What a thread and the node's loop have in common.
+    /// The state shared by an I/O thread and the node's loop.
     final class Exchange: Sendable {
         struct State {
             var tasks: [Task] = []
@@ -46,7 +47,7 @@ final class ClientThreads: Clients, LoopPart {
     private let onDrained: () -> Void
     private unowned let loop: EventLoop
 
-    /// Starts a thread for each side. Those listen already; `loop` is the node's.
+    /// Starts a thread for each side. The sides are already listening; `loop` is the node's.
     init(_ sides: [ClientSide], _ loop: EventLoop, onDrained: @escaping () -> Void) {
         exchanges = sides.map { _ in Exchange() }
         threads = zip(sides, exchanges).map { ClientThread($0, $1, loop.waker) }
@@ -57,8 +58,8 @@ final class ClientThreads: Clients, LoopPart {
         for thread in threads { thread.start() }
     }
 
-    /// Passes on the older half of what clients have sent, and asks for another turn for the rest. Called after the node's loop
-    /// was woken.
+    /// Passes on the older half of the clients' inputs, and schedules another turn for the rest. Called after the
+    /// node's loop was woken.
     func takeInputs(_ feed: (NodeCore.Input, RawSpan) -> Void) {
         var (isDrained, hasMore) = (true, false)
         for exchange in exchanges {
@@ -105,7 +106,7 @@ final class ClientThreads: Clients, LoopPart {
     }
 
     func finish(_ bytes: inout [UInt8]) {
-        // The threads have them now, and free them.
+        // The threads now own the bytes, and free them.
         if queueCurrent(with: begun.removeLast()) { bytes = Array(likelySize: bytes.count) }
     }
 
@@ -135,7 +136,7 @@ final class ClientThreads: Clients, LoopPart {
 
     var deadline: UInt64 { outgoing.allSatisfy(\.isEmpty) ? .max : 0 }
 
-    /// Hands over what this turn has led to.
+    /// Hands this turn's effects to the threads.
     func endTurn(now: UInt64) {
         for (index, thread) in threads.enumerated() where !outgoing[index].isEmpty {
             let tasks = outgoing[index]
@@ -146,7 +147,7 @@ final class ClientThreads: Clients, LoopPart {
                 return state.taskBytes
             }
             thread.wake()
-            // A thread never waits for the core without doing its tasks, so this ends.
+            // A thread keeps running its tasks while it waits for the core, so this loop terminates.
             while unsent > Self.mostUnsentBytes {
                 usleep(200)
                 unsent = exchanges[index].state.withLock { $0.taskBytes }
@@ -166,23 +167,23 @@ final class ClientThreads: Clients, LoopPart {
 }
 
 extension Array {
-    /// An empty array with room for as many elements, up to a limit.
+    /// An empty array with this capacity, up to a limit.
     fileprivate init(likelySize: Int) {
         self = []
         reserveCapacity(Swift.min(likelySize, 1 << 16))
     }
 }
 
-/// A batch of what clients have sent, in order.
+/// A batch of client inputs, in order.
 struct ClientInputs: Sendable {
     private var list: [(input: NodeCore.Input, body: Range<Int>)] = []
     private(set) var bytes: [UInt8] = []
-    /// The number of inputs that the core has had.
+    /// The number of inputs already passed to the core.
     private var passed = 0
-    /// Whether somebody asks how the node is, metrics included.
+    /// Whether the batch has a status or metrics request.
     private(set) var askForStatus = false
 
-    /// `last` is the batch before: this one is likely to be as large.
+    /// `last` is the previous batch, used to estimate the size of this one.
     init(after last: ClientInputs? = nil) {
         guard let last else { return }
         list = Array(likelySize: last.list.count)
@@ -209,7 +210,7 @@ struct ClientInputs: Sendable {
     }
 }
 
-/// One thread: a loop that serves clients, and hands what they send to the node's loop.
+/// One I/O thread: a loop that serves clients and passes their inputs to the node's loop.
 private final class ClientThread: LoopPart {
     /// While the core has more bytes of inputs to read than this, the thread takes no more from clients.
     private static let mostUnreadBytes = 16 << 20
@@ -223,9 +224,9 @@ private final class ClientThread: LoopPart {
     private var inputs = ClientInputs()
     /// When the metrics were handed over, in microseconds of the loop's clock.
     private var toldAt: UInt64 = 0
-    /// There were turns since then.
+    /// Whether any turn has run since then.
     private var hasMore = false
-    /// What the core had still to read when this thread last looked.
+    /// The core's backlog of input bytes when this thread last checked.
     private var unreadBytes = 0
 
     init(_ side: ClientSide, _ exchange: ClientThreads.Exchange, _ node: EventLoop.Waker) {
@@ -242,7 +243,7 @@ private final class ClientThread: LoopPart {
         }
         side.loop.onWake = { [unowned self] in doTasks() }
         side.loop.onTurnMeasured = { [unowned self] took in self.side.turnEnded(took: took) }
-        // After the server, so that this turn's ends of connections are among the inputs.
+        // Added after the server, so that connections closed in this turn are among the inputs.
         side.loop.add(self)
     }
 
@@ -277,7 +278,7 @@ private final class ClientThread: LoopPart {
 
     var deadline: UInt64 { !inputs.isEmpty ? 0 : hasMore ? toldAt + 1_000_000 : .max }
 
-    /// Hands over the rest of what this turn has brought, and waits while the core is far behind.
+    /// Hands over this turn's remaining inputs, and blocks while the core is far behind.
     func endTurn(now: UInt64) {
         hasMore = now < toldAt + 1_000_000
         if !hasMore { tellMetrics() }

@@ -10,10 +10,10 @@ protocol Clients: AnyObject {
     func perform(_ effect: Effect, _ bytes: RawSpan)
     /// Ends the innermost `begin`. Its bytes may be taken.
     func finish(_ bytes: inout [UInt8])
-    /// The core hears now that a session overran: what it says from now on follows that gap.
+    /// Marks the point at which the core learns of a session's overrun. Later effects come after that gap.
     func heardOverrun(of session: SessionID)
-    /// Does something wherever clients are served, in order with the effects.
+    /// Runs `work` on each `ClientSide`, in order with the effects.
     func run(_ work: @escaping @Sendable (ClientSide) -> Void)
-    /// What was counted, which may be a second old.
+    /// May be up to a second old.
     var metrics: ClientMetrics { get }
 }

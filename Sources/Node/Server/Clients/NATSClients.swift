@@ -6,43 +6,42 @@ import NATS
 import NodeCore
 import Transport
 
-/// The clients of NATS that one loop serves: reads their protocol, and writes it.
+/// Reads and writes the NATS protocol for the clients of one loop.
 ///
-/// Most of what they do goes to the core (`Subjects`). What they ask of the node itself, on subjects such as `$HYPHA.api`, is done by a
-/// adapter (`NATSAdapter`).
+/// Most operations go to the core (`Subjects`). Requests to the node itself, on subjects such as `$HYPHA.api`, are
+/// handled by `NATSAdapter`.
 final class NATSClients {
     private struct Client {
         var name = "nats"
         var credential = Credential.network
-        /// Names of subscriptions that are no plain numbers, and the numbers under which the core knows these.
+        /// Non-numeric subscription ids, and the numbers that the core uses for them.
         var numbers: [[UInt8]: UInt32] = [:]
         var names: [UInt32: [UInt8]] = [:]
         var nextName = NATSClients.firstOfNames
-        /// Subjects on which it has said something once and for all (`NATSAdapter.isForGood`).
+        /// Subjects it has published on that need only one message per connection (`NATSAdapter.isForGood`).
         var known: Set<String> = []
-        /// What it is subscribed to.
+        /// Its subscriptions, by number.
         var subjects: [UInt32: [UInt8]] = [:]
-        /// It has said who it is.
+        /// Whether it has authenticated.
         var isOpen = false
     }
 
-    /// What operators choose.
     struct Settings: Sendable {
         /// Subjects on which nothing is stored.
         var passed: [AddressPattern] = []
         var name = ""
     }
 
-    /// What fits into an event whatever it is, in bytes. Clients send no more.
+    /// The largest payload that clients may send, in bytes. Any payload of this size fits into an event.
     private static let maximumEvent = 700 << 10
-    /// What a link between nodes takes at once is more, in bytes.
+    /// In bytes. It is below the frame limit of links between nodes.
     private static let maximumAnswer = 8 << 20
-    /// The most commands in one input of the core. A turn can end between two inputs.
+    /// The maximum number of commands in one input of the core. A turn can end between two inputs.
     private static let commandsPerInput = 64
-    /// It owns this object. Counting that for each message would take longer than to send one.
+    /// The owner of this object. Reference counting for each message would cost more than sending it.
     private unowned(unsafe) let side: ClientSide
     var settings = Settings()
-    /// Where all nodes take clients of NATS.
+    /// The NATS client addresses of all nodes.
     var addresses: [String] = [] { didSet { if addresses != oldValue { tellAddresses() } } }
     private var clients: [ConnectionID: Client] = [:]
 
@@ -50,7 +49,8 @@ final class NATSClients {
 
     // MARK: - Out
 
-    /// What a client is told first, and again when nodes come or go. `isSecured`: it has to speak TLS, and to prove who it is.
+    /// The `INFO` message, sent first and again when nodes join or leave. If `isSecured`, the client must use TLS and
+    /// authenticate.
     func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] {
         var members: [(key: String, value: JSONValue)] = [
             ("server_id", .string(settings.name)), ("server_name", .string(settings.name)), ("version", "2.10.0"),
@@ -72,11 +72,11 @@ final class NATSClients {
         }
     }
 
-    /// From here on, numbers stand for names.
+    /// Numbers from this one upwards represent non-numeric subscription ids.
     private static let firstOfNames: UInt32 = 1 << 31
     private static let maximumNames = 10_000
 
-    /// The number under which the core knows a subscription: its own, if it is one.
+    /// The core's number for a subscription. A numeric id is used unchanged.
     private func number(of id: RawSpan, _ connection: ConnectionID) -> UInt32? {
         var value: UInt32 = 0
         for at in 0..<id.byteCount where value < .max {
@@ -151,7 +151,7 @@ final class NATSClients {
                     isOpen = true
                     continue
                 }
-                // Clients that need not say who they are may leave that out.
+                // Clients that need no authentication may omit `CONNECT`.
                 if !isOpen {
                     guard open(connection, .null) else { return bytes.byteCount }
                     isOpen = true
@@ -187,7 +187,7 @@ final class NATSClients {
                             refuse(connection, NATSParser.Failure.payloadTooLong.rawValue)
                             return bytes.byteCount
                         }
-                        // Events are shown once they are kept, which must be before what is said after them.
+                        // Events are delivered once they are stored, which must happen before later commands run.
                         if hasStored, !isStored { flush() }
                         hasStored = hasStored || isStored
                     }
@@ -235,7 +235,7 @@ final class NATSClients {
         case .connect, .pong: return nil
         case .ping: return .ping
         case .publish(let subject, let reply, let headers, let payload):
-            // What is told is kept, what is asked is not.
+            // Plain publishes are stored; requests, which have a reply subject, are not.
             let first = bytes.unsafeLoad(fromByteOffset: subject.lowerBound, as: UInt8.self)
             let isStored =
                 reply.isEmpty && first != UInt8(ascii: "_") && first != UInt8(ascii: "$")
@@ -254,7 +254,7 @@ final class NATSClients {
         case .unsubscribe(let id, let after):
             guard let number = number(of: bytes.extracting(id), connection) else { return nil }
             clients[connection]?.subjects[number] = nil
-            // With a number of messages it goes on for a while.
+            // With a message limit, the subscription stays active until it is reached.
             if after == 0 {
                 if let name = clients[connection]?.names.removeValue(forKey: number) {
                     clients[connection]?.numbers[name] = nil
@@ -264,7 +264,7 @@ final class NATSClients {
         }
     }
 
-    // MARK: - Asking the node
+    // MARK: - Requests to the node
 
     private func isForNode(_ subject: Range<Int>, _ bytes: RawSpan) -> Bool {
         let first = bytes.unsafeLoad(fromByteOffset: subject.lowerBound, as: UInt8.self)

@@ -2,20 +2,21 @@ import CRDT
 import Engine
 import NodeCore
 
-/// Posts of events whose head was seen before. They need no routing, and those of one turn of the loop reach the core as one burst.
+/// Posts of events whose head was seen before. They need no routing, and those of one turn of the loop reach the core
+/// as one burst.
 struct PlainPosts {
-    /// Posts beyond so many bytes of bodies begin the next burst.
+    /// A new burst begins once the bodies exceed this size.
     private static let mostBytes = 64 << 10
 
-    /// What routing has found for a head.
+    /// The cached routing result for a request head.
     private struct Known {
         let request: Request
         let claim: Claim
     }
 
-    /// By the lowest two bits of `HTTPHead.serial`; a serial of 0 stands for none.
+    /// Indexed by the lowest two bits of `HTTPHead.serial`; a serial of 0 marks an empty slot.
     private var heads: InlineArray<4, (serial: UInt64, label: UInt8, isLocal: Bool)> = .init(repeating: (0, 0, false))
-    /// Apart from `heads`, which are read for every post and need no reference counting.
+    /// Separate from `heads`, which are read for every post and need no reference counting.
     private var known: InlineArray<4, Known?> = .init(repeating: nil)
     /// The burst that is being collected: its route and caller, its head, and its posts.
     private var route: Known?
@@ -23,8 +24,8 @@ struct PlainPosts {
     private var items: [NodeCore.BurstItem] = []
     private var bodies: [UInt8] = []
 
-    /// Later requests with this head ask for the same, and come from the same caller if they come from the same side of
-    /// `isLocal`. `label` names the route in metrics.
+    /// Caches the routing of a head. Later requests with this head have the same route, and the same caller if
+    /// `isLocal` matches. `label` names the route in metrics.
     mutating func remember(head serial: UInt64, _ request: Request, by claim: Claim, label: UInt8, isLocal: Bool) {
         heads[Int(serial & 3)] = (serial, label, isLocal)
         known[Int(serial & 3)] = Known(request: request, claim: claim)
@@ -44,7 +45,6 @@ struct PlainPosts {
         (items.isEmpty || serial == self.serial) && bodies.count + bodyBytes <= Self.mostBytes
     }
 
-    /// How many posts were collected.
     var count: Int { items.count }
 
     /// Collects a post that fits, or the first one of a burst.

@@ -3,11 +3,13 @@ import Commands
 import Gossip
 import Transport
 
-/// What this node proves to clients of other machines: a certificate from files, or one that the cluster's own authority has signed.
+/// The TLS certificate that this node presents to remote clients: loaded from files, or signed by the cluster's own
+/// authority.
 final class Certificates {
     /// Nodes sign with the oldest key: clients have known its authority for longest.
     var secrets: Cluster.Secrets?
-    /// The names and URLs of the cluster's nodes. The authority permits their single-label names, so that one login is valid for all.
+    /// The names and URLs of the cluster's nodes. The authority permits their single-label names, so that one login is
+    /// valid for all.
     var members: [(name: String, url: String?)] = []
     private var options: ServeCommand
     private let log: Log
@@ -25,10 +27,10 @@ final class Certificates {
         (self.options, self.secrets, self.log) = (options, secrets, log)
     }
 
-    /// Whether the certificate is old.
+    /// Whether the certificate is due for renewal.
     var isDue: Bool { renewAt.map { $0 <= WallClock.milliseconds() } ?? false }
 
-    /// Takes over new names and files.
+    /// Applies new names and files.
     func use(_ options: ServeCommand) { self.options = options }
 
     /// A new certificate; nil if no client needs one.
@@ -55,7 +57,8 @@ final class Certificates {
         return NameConstraints(hosts + others.sorted())
     }
 
-    /// The names and addresses under which clients are expected to reach this node, besides those of its network interfaces.
+    /// The names and addresses under which clients are expected to reach this node, besides those of its network
+    /// interfaces.
     private var hosts: [String] {
         var all = [Surroundings.current.hostName] + options.host
         all += (options.http + options.nats).map { $0.host }
@@ -68,7 +71,7 @@ final class Certificates {
         return (HostPort(String(place)) ?? HostPort("\(place):443"))?.host
     }
 
-    /// What clients see. They may prove with certificates of their own who they are.
+    /// The TLS identity presented to clients. They may authenticate with certificates of their own.
     func identity() throws -> TLSIdentity {
         let identity = try newIdentity()
         var trusted = authorities.joined()

@@ -6,7 +6,8 @@ import Gossip
 import JSON
 import Transport
 
-/// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups leave it out.
+/// The cluster's keys on this machine: the file `keys` in the data directory, which only its owner may read. Backups
+/// leave it out.
 struct KeyStore {
     private static let name = "keys"
     private static let heading = """
@@ -18,13 +19,13 @@ struct KeyStore {
     let directory: String
     private var path: String { "\(directory)/\(Self.name)" }
 
-    /// What a node begins with, and whether it has made the key itself just now.
+    /// The keys that a node starts with, and whether it has just generated the key.
     struct Found {
         var secrets: Cluster.Secrets?
         var isNew = false
     }
 
-    /// The keys that are there; nil if there are none, or they cannot be read.
+    /// The stored keys; nil if there are none, or they cannot be read.
     var secrets: Cluster.Secrets? {
         guard case .success(let text) = Surroundings.current.readFile(path),
             let (ring, sealing) = try? Self.read(text, path), let first = sealing,
@@ -33,8 +34,8 @@ struct KeyStore {
         return Cluster.Secrets(ring, sealing: first, cipher: SystemCipher(library: library))
     }
 
-    /// The keys for a node with these options: those that it has had, and the one that was given. Without any, a node that makes its
-    /// cluster safe for a LAN makes one, or asks for that of the cluster that it is to join.
+    /// The keys for a node with these options: its stored keys and the one that was given. A LAN node without any
+    /// generates a key or, if it joins a cluster, asks for that cluster's key.
     func open(_ options: ServeCommand) throws -> Found {
         var ring = KeyRing()
         var sealing: ClusterKey.ID?
@@ -70,8 +71,8 @@ struct KeyStore {
                 throw ServeCommand.refusal("the key \(key.id) was dropped; `hypha key show` prints the present one")
             }
             if ring[key.id] == nil {
-                // A key is given by hand where the old ones have ended. With one of them, this node would let in who was thrown out. What
-                // they have sealed on its disk stays readable.
+                // A key is given manually when the old ones are retired. Keeping one of them would let this node admit
+                // evicted members. Data that they sealed on its disk stays readable.
                 if let old = ring.live.first {
                     let cipher = SystemCipher(library: try OpenSSL.shared.get())
                     ring = Cluster.Secrets(ring, sealing: old.id, cipher: cipher).ring
@@ -89,7 +90,7 @@ struct KeyStore {
         return Found(secrets: secrets, isNew: isNew)
     }
 
-    /// Keeps the keys for the next start, before it returns.
+    /// Saves the keys for the next start, synchronously.
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
         let text = Self.heading + Self.text(secrets)
         // Unchanged keys need no space, so a node can start on a full disk.
@@ -107,7 +108,7 @@ struct KeyStore {
         close(folder)
     }
 
-    /// One line for each key, the one in use first; then those that were dropped, and members that were thrown out.
+    /// One line for each key, the active one first; then dropped keys and evicted members.
     private static func text(_ secrets: Cluster.Secrets) -> String {
         let live = secrets.ring.live
         let order = live.filter { $0.id == secrets.sealing } + live.filter { $0.id != secrets.sealing }
@@ -129,7 +130,7 @@ struct KeyStore {
                 ring.add(key)
                 first = first ?? key.id
             } else if word == "dropped", words.count >= 3, let id = ClusterKey.ID(words[1]) {
-                // What it has sealed stays readable.
+                // Data sealed with this key stays readable.
                 let content = words.count > 3 ? try? Base64URL.decode(Array(words[3].utf8).span.bytes) : nil
                 ring.addDropped(id, content: content ?? [], createdMs: UInt64(words[2]) ?? 0)
             } else if word == "evicted", let member = UInt64(last, radix: 16) {

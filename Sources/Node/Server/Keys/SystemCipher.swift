@@ -6,7 +6,7 @@ import Transport
 struct SystemCipher: DatagramCipher {
     let library: OpenSSL
 
-    /// Random bytes that nobody can guess.
+    /// Cryptographically secure random bytes.
     static func randomBytes(_ count: Int) -> [UInt8] {
         [UInt8](unsafeUninitializedCapacity: count) { room, used in
             precondition(getentropy(room.baseAddress!, count) == 0, "getentropy failed with error \(errno)")

@@ -3,10 +3,11 @@ import Transport
 
 /// Decides whether a browser may send a request, before any route is looked up: for every method, and for upgrades.
 ///
-/// A web page can make its reader's browser send requests to any address that the browser reaches, and thus to a node that
-/// only this machine or network reaches. Two headers show it, because no page can set them: `Origin` names the page's site
-/// (Fetch standard, section 3.2), and `Host` the name under which the node was called. With DNS rebinding, a page calls the
-/// node under a name of its own, and both are equal; so the name must be one that nobody else can own.
+/// A web page can make its reader's browser send requests to any address that the browser reaches, and thus to a node
+/// that only this machine or network reaches. Two headers reveal such requests, because no page can set them: `Origin`
+/// names the page's site (Fetch standard, section 3.2), and `Host` the name under which the node was called. With DNS
+/// rebinding, a page calls the node under a name of its own, and both are equal; so the name must be one that no third
+/// party can own.
 struct BrowserGate {
     /// Names of this node besides addresses and `localhost`, in lower case.
     var hosts: [String] = []
@@ -17,21 +18,22 @@ struct BrowserGate {
 
     /// Names below these exist in a local network only, as do names without a dot (RFC 6762, RFC 8375).
     private static let localSuffixes = [".local", ".internal", ".home.arpa"]
-    /// Pages without anything from the cluster in them, which any site may link to.
+    /// Pages without cluster data, which any site may link to.
     private static let linkedPages = ["/", "/docs", "/openapi.json"]
 
-    /// Who has caused a request.
+    /// The initiator of a request.
     enum Cause: Equatable {
         /// No page, or one of this node.
         case own
-        /// A page of another site that may read the answer; where its `Origin` lies.
+        /// A page of another site that may read the response, with the range of its `Origin`.
         case page(Range<Int>)
-        /// A person, or a page of any site. Over plain HTTP to another machine a browser names the site in `Referer` alone,
-        /// which a page can leave out, but not make up. Such a request gets no stream, as that may take work from a group.
+        /// A person, or a page of any site. Over plain HTTP to another machine a browser names the site only in
+        /// `Referer`, which a page can omit but not forge. Such a request gets no stream, because a stream may take
+        /// work from a group.
         case unnamed
     }
 
-    /// Refuses a request that a page of a foreign site has caused, as far as one can tell.
+    /// Refuses a request that a page of a foreign site has caused, as far as the headers show.
     mutating func admit(
         _ head: HTTPHead, _ bytes: RawSpan, isOverLoopback: () -> Bool, members: [String]
     ) throws(Refusal) -> Cause {
@@ -61,8 +63,8 @@ struct BrowserGate {
         return .page(origin)
     }
 
-    /// The site of a URL, as browsers name it in `Origin` (RFC 6454, section 6.2): without the path, and without the scheme's own
-    /// port.
+    /// The site of a URL, as browsers name it in `Origin` (RFC 6454, section 6.2): without the path, and without the
+    /// scheme's own port.
     static func site(of url: String) -> String {
         let parts = url.lowercased().split(separator: "/", maxSplits: 3, omittingEmptySubsequences: false)
         guard parts.count >= 3 else { return url.lowercased() }
@@ -70,12 +72,11 @@ struct BrowserGate {
         return "\(parts[0])//\(parts[2].hasSuffix(port) ? parts[2].dropLast(port.count) : parts[2])"
     }
 
-    /// Refuses what a page of another site loads without saying so in `Origin`, such as an image or a frame. A link that
-    /// somebody follows is no such thing.
+    /// Refuses cross-site loads that carry no `Origin`, such as images and frames. Following a link is allowed.
     private func cause(_ head: HTTPHead, _ bytes: RawSpan) throws(Refusal) -> Cause {
         func value(_ name: StaticString) -> String? { head.header(name, in: bytes).map { bytes.text($0) } }
         guard let site = value("sec-fetch-site") else {
-            // Browsers name the site in Origin with everything else.
+            // Browsers send `Origin` with all other methods.
             guard head.method == .get || head.method == .head, value("user-agent")?.hasPrefix("Mozilla/") == true,
                 !Self.isOwn((value("referer") ?? "").lowercased(), bytes.text(head.host.range))
             else { return .own }

@@ -7,26 +7,26 @@ import Gossip
 import Kit
 import Transport
 
-/// Reads what a request brings to prove who sends it. Secrets end here: the core gets a digest.
+/// Reads the credential of a request. Secrets go no further: the core gets only a digest.
 struct Credentials {
-    /// What proves that the operator asks: one for each key of the cluster, none for a cluster without keys.
+    /// The operator's tokens: one for each cluster key, and none for a cluster without keys.
     var operatorTokens: [(key: ClusterKey.ID, token: String)] = [] { didSet { known.removeAll() } }
     /// Seals and checks tickets.
     var tickets = Tickets()
-    /// Checks tokens of others whom the operator trusts.
+    /// Verifies tokens from external issuers that the operator trusts.
     var webTokens = WebTokens() { didSet { known.removeAll() } }
-    /// Why the keys of others were not read again, until somebody takes it for the log.
+    /// The error from reloading the external key set, kept until it is logged.
     var problem: String?
-    /// What headers were found to say. Most clients send the same one with every request.
+    /// A cache of credentials by header value. Most clients send the same header with every request.
     private var known: [[UInt8]: Credential] = [:]
 
     private static let maximumKnown = 1_024
-    /// How the texts of the cluster's tokens begin.
+    /// The prefix of the cluster's own tokens.
     private static let tokenPrefix = "hyt_"
 
-    /// The first proof that a request brings, nil if it brings none. A false one is refused and never ignored.
+    /// The first credential in a request; nil if there is none. An invalid one is refused, never ignored.
     ///
-    /// `isStream`: the request asks for something that does not end, for which a page can send no headers.
+    /// `isStream` means that the request opens a stream, for which a web page cannot send headers.
     mutating func read(
         _ head: HTTPHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool = false
     ) throws(Refusal) -> Credential? {
@@ -57,7 +57,7 @@ struct Credentials {
             }
             return try note(text, String(words[1]))
         }
-        // Soorma's SDK has a header of its own for administrators, and sends something in it even without a key.
+        // Soorma's SDK has its own header for administrators, and sends a value in it even without a key.
         let admin = head.header("x-identity-admin-key", in: bytes).flatMap { range in
             bytes.equals(range, "dev-identity-admin") ? nil : range
         }
@@ -74,7 +74,7 @@ struct Credentials {
         return found
     }
 
-    /// Tokens of others count as long as their keys do.
+    /// External tokens are valid only as long as their keys are trusted.
     func mayChange(_ credential: Credential?) -> Bool {
         switch credential {
         case .statement, .tenant(_, .statement, _): true
@@ -99,7 +99,7 @@ struct Credentials {
         }
     }
 
-    /// What a token proves that stands in a message.
+    /// Returns the credential for a token that was sent in a message.
     mutating func check(_ token: String) throws(Refusal) -> Credential {
         if webTokens.areUsed, !token.hasPrefix("hy"), token.contains(".") {
             refreshWebTokens()
@@ -117,14 +117,14 @@ struct Credentials {
             throw Self.refusal(
                 "the request brings a text that is no token of this cluster; `hypha token create` makes one")
         }
-        // Behind the secret stands what a client knows the cluster by, before the id the tenant.
+        // The tenant precedes the id, and the cluster's fingerprint follows the secret.
         let name = parts[1].split(separator: ".", omittingEmptySubsequences: false)
         let proof = Credential.token(
             String(name.last ?? ""), digest: try Self.digest(String(parts[2].prefix { $0 != "." })))
         return name.count == 2 ? .tenant(String(name[0]), proof, issuedMs: .max) : proof
     }
 
-    /// Takes as long for any text of the right length.
+    /// Compares in constant time for texts of the right length.
     private static func areSame(_ a: String, _ b: String) -> Bool {
         a.utf8.count == b.utf8.count && zip(a.utf8, b.utf8).reduce(0) { $0 | ($1.0 ^ $1.1) } == 0
     }

@@ -2,17 +2,18 @@ import Client
 import Engine
 import Transport
 
-/// Counts false credentials by the host that they come from. Who guesses is soon not looked at any more, and who has once been accepted
-/// goes on: its neighbours cannot lock it out. The node's own machine is not counted: many agents share that address.
+/// Counts invalid credentials by source host. A host with too many failures is refused without a check. Credentials
+/// that were accepted before keep working, so other clients on that host cannot lock their owners out. Loopback is not
+/// counted, because many agents share that address.
 struct FailedProofs {
     private static let mostInAMinute = 10
     private static let mostRemembered = 4_096
     private static let minute: UInt64 = 60_000_000
 
     private var counts: [SocketAddress: (since: UInt64, count: Int)] = [:]
-    /// What the core has accepted.
+    /// The credentials that the core has accepted.
     private var accepted: Set<Credential> = []
-    /// What requests have brought that wait for their answers.
+    /// The credentials of requests that have no response yet.
     private var asked: [ConnectionID: Credential] = [:]
 
     /// Refuses a host that has failed too often. `now` is in microseconds.
@@ -31,7 +32,7 @@ struct FailedProofs {
         asked[connection] = credential
     }
 
-    /// A request was answered.
+    /// Records the request's credential as accepted, or as a failure if the status is 401.
     mutating func answered(
         _ connection: ConnectionID, status: UInt16, from host: @autoclosure () -> SocketAddress?, at now: UInt64
     ) {
@@ -41,7 +42,7 @@ struct FailedProofs {
         accepted.insert(credential)
     }
 
-    /// Somebody brought something false.
+    /// Counts an invalid credential from a host.
     mutating func note(_ host: SocketAddress?, at now: UInt64) {
         guard let host, !host.isLoopback else { return }
         if counts.count >= Self.mostRemembered { counts.removeAll() }

@@ -4,9 +4,9 @@ import JSON
 import Kit
 import Transport
 
-/// What the headers of a request say to a node.
+/// Parses the request headers that a node uses.
 extension HTTPHead {
-    /// How many nodes must have a write before it is answered: the query parameter `ack`, or else the header
+    /// How many nodes must have a write before the response is sent: the query parameter `ack`, or else the header
     /// `Hypha-Ack`. A client may send the header with reads, too, where it has no effect.
     func ackLevel(_ bytes: RawSpan) throws(Refusal) -> AckLevel {
         func level(_ range: Range<Int>, _ name: String) throws(Refusal) -> AckLevel {
@@ -38,7 +38,7 @@ extension HTTPHead {
         return found
     }
 
-    /// What the client has seen: all causal tokens in headers `Hypha-Clock`, merged. Nil if there is none.
+    /// The client's causal token, merged from all `Hypha-Clock` headers; nil if there is none.
     func causalToken(_ bytes: RawSpan) throws(Refusal) -> CompactVector? {
         var token: CompactVector?
         var problem: DecodeError?

@@ -8,7 +8,7 @@ import Transport
 struct Refusal: Error {
     var status: UInt16 = 400
     let message: String
-    /// A header that says what would be accepted, such as `Allow`.
+    /// A header that lists the accepted values, such as `Allow`.
     var header: (name: StaticString, value: String)?
     var dialect = Dialect.standard
 

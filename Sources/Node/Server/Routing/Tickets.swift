@@ -4,15 +4,15 @@ import Gossip
 import JSON
 import Transport
 
-/// Proofs for a short while and one path, for pages that can send no headers. They are sealed with the cluster's key, so every node
-/// accepts them and nobody has to remember them.
+/// Short-lived credentials for one path, for web pages that cannot send headers. They are sealed with the cluster's
+/// key, so every node accepts them without storing them.
 struct Tickets: Sendable {
     private static let lifetimeMs: UInt64 = 30_000
 
     /// The newest key seals.
     private var keys: [[UInt8]] = []
 
-    /// A cluster without a key, which makes none.
+    /// For a cluster without a key, which issues no tickets.
     init() {}
 
     init(_ secrets: Cluster.Secrets?) {
@@ -20,7 +20,7 @@ struct Tickets: Sendable {
         keys = (secrets?.ring.live ?? []).map { library.derive($0.secret, for: "hypha ticket 1") }
     }
 
-    /// A ticket that proves as much as a credential.
+    /// Issues a ticket with the same rights as a credential.
     func make(_ credential: Credential, for path: String) throws(Refusal) -> String {
         guard let key = keys.first, let library = try? OpenSSL.shared.get() else {
             throw Refusal(
@@ -50,7 +50,7 @@ struct Tickets: Sendable {
         return "\(Base64URL.encode(text)).\(Base64URL.encode(library.mac(key, text)))"
     }
 
-    /// What a ticket proves for a path; nil if it is false or late.
+    /// The credential in a ticket for this path; nil if the ticket is invalid or expired.
     func open(_ ticket: String, for path: String) -> Credential? {
         let parts = ticket.split(separator: ".").map { Array($0.utf8) }
         guard parts.count == 2, let text = Self.bytes(parts[0]), let seal = Self.bytes(parts[1]),

@@ -5,10 +5,9 @@ import Glibc
 import JSON
 import Transport
 
-/// Checks JSON Web Tokens (RFC 7519) of those whom the operator trusts, with the care of RFC 8725: the key says which algorithm is
-/// right, and nothing in a token is believed before its signature.
+/// Verifies JSON Web Tokens (RFC 7519) from issuers that the operator trusts. Following RFC 8725, the key determines
+/// the algorithm, and no claim is trusted before the signature is verified.
 struct WebTokens: Sendable {
-    /// What the operator says.
     struct Settings: Equatable, Sendable {
         /// A key set (RFC 7517); empty if no such tokens are accepted.
         var file = ""
@@ -24,36 +23,36 @@ struct WebTokens: Sendable {
     }
 
     private static let maximumBytes = 8 << 10
-    /// How far the clock of who made a token may be ahead, in milliseconds.
+    /// How far the issuer's clock may be ahead, in milliseconds.
     private static let skewMs: UInt64 = 60_000
 
     private let settings: Settings
     private var keys: [Key] = []
     /// The fingerprints of the keys.
     private(set) var signers: Set<String> = []
-    /// The file as it was read, by size and time.
+    /// The size and time of the file when it was read.
     private var version = ""
 
-    /// No such tokens are accepted.
+    /// Accepts no tokens.
     init() { settings = Settings() }
 
-    /// Reads the keys. Throws what is wrong with them.
+    /// Reads the keys, and throws if they are invalid.
     init(_ settings: Settings) throws(Problem) {
         self.settings = settings
         if areUsed { try read() }
     }
 
-    /// Who makes the tokens, as they say.
+    /// The issuer that tokens must name.
     var issuer: String { areUsed ? settings.issuer : "" }
 
     var areUsed: Bool { !settings.file.isEmpty }
 
-    /// Somebody has written the file anew since it was read.
+    /// Whether the file has changed since it was read.
     var hasChanged: Bool { Self.version(of: settings.file) != version }
 
     private static func version(of file: String) -> String {
         var status = stat()
-        // Reading a pipe would wait for somebody who writes.
+        // Reading a pipe would block until it has a writer.
         guard stat(file, &status) == 0, status.st_mode & S_IFMT == S_IFREG else { return "" }
         return "\(status.st_ino) \(status.st_size) \(status.st_mtim.tv_sec) \(status.st_mtim.tv_nsec)"
     }
@@ -89,7 +88,7 @@ struct WebTokens: Sendable {
                 case ("OKP", "Ed25519"): SignatureKey(library, ed25519: bytes("x"))
                 default: nil
                 }
-            // Keys for other purposes may stand beside ours (RFC 7517, section 5).
+            // The set may also hold keys for other purposes (RFC 7517, section 5).
             guard let key, value["alg"]?.string ?? key.algorithm.rawValue == key.algorithm.rawValue else { continue }
             let parts =
                 ["k", "n", "e", "x", "y"].map { value[$0]?.string ?? "" } + [settings.issuer, settings.audience]
@@ -104,7 +103,7 @@ struct WebTokens: Sendable {
         (keys, signers) = (found, Set(found.map(\.fingerprint)))
     }
 
-    /// Who a token says that its bearer is. Throws the reason if it is not right.
+    /// Returns the identity of a token's bearer. Throws the reason if the token is invalid.
     func check(_ token: String) throws(Refusal) -> Credential {
         guard token.utf8.count <= Self.maximumBytes else {
             throw Refusal(message: "it has more than \(Self.maximumBytes) bytes")
@@ -135,7 +134,8 @@ struct WebTokens: Sendable {
 
     private static func bytes(_ part: [UInt8]) -> [UInt8]? { try? Base64URL.decode(part.span.bytes) }
 
-    /// An object of a token. Nil also if a member stands twice: readers may disagree on which one counts.
+    /// Parses a token's header or claims. Nil also for a duplicate field, because parsers may disagree on which one
+    /// wins.
     private static func object(_ part: [UInt8]) -> JSONValue? {
         guard let text = bytes(part), let json = try? JSONValue(request: text.span.bytes),
             let fields = try? JSONType<[(key: Name, value: JSONValue)]>.entries(of: .json).read(json)

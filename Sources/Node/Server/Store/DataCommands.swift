@@ -21,7 +21,7 @@ struct DataCheckCommand: Command {
     }
 }
 
-/// `hypha data show`: whose data a directory holds, and how much.
+/// `hypha data show`: the owner and size of a directory's data.
 struct DataShowCommand: Command {
     var directory = ""
     var json = false

@@ -7,7 +7,8 @@ import Gossip
 import JSON
 
 extension DataReport {
-    /// Reads a data directory and those of its tenants without locking them. Returns the purpose from its lock file, too.
+    /// Reads a data directory and those of its tenants without locking them. Returns the purpose from its lock file,
+    /// too.
     static func read(_ path: String) throws -> (DataReport, LockMark.State?) {
         let secrets = KeyStore(directory: path).secrets
         let (own, purpose) = try readOne(path, secrets)
@@ -60,7 +61,7 @@ extension DataReport {
     }
 }
 
-/// What `hypha data check` prints.
+/// The output of `hypha data check`.
 func checkText(_ report: DataReport, directory: String) -> String {
     var table = Table(["FILE", "BYTES", "RECORDS", "ENTRIES", "STATE"], rightAligned: [1, 2, 3])
     for (path, file) in report.allFiles {
@@ -72,7 +73,7 @@ func checkText(_ report: DataReport, directory: String) -> String {
     return table.text + "\(printable(directory)) is damaged:\n\(damage)"
 }
 
-/// What `hypha data show` prints.
+/// The output of `hypha data show`.
 func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
     let meaning =
         switch purpose {
@@ -101,7 +102,7 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
     return text + tenants.text
 }
 
-/// What `hypha data show --json` prints.
+/// The output of `hypha data show --json`.
 func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
     func number(_ value: some BinaryInteger) -> JSONValue { .number("\(value)") }
     func text(_ value: String?) -> JSONValue { value.map(JSONValue.string) ?? .null }

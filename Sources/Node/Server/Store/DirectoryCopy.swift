@@ -7,8 +7,8 @@ import Gossip
 enum DirectoryCopy {
     private static let chunk = 1 << 20
 
-    /// Copies the data files that `source` and its tenants hold at this moment to `target`, syncs them, and reads them again.
-    /// Nothing is left of a copy that failed, or that is damaged although `acceptsLoss` is false.
+    /// Copies the data files that `source` and its tenants hold at this moment to `target`, syncs them, and reads them
+    /// again. Nothing is left of a copy that failed, or that is damaged although `acceptsLoss` is false.
     static func make(
         of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool
     ) throws(Problem) -> DataReport {
@@ -72,7 +72,7 @@ enum DirectoryCopy {
         guard try DirectoryPath.names(to, target).isEmpty else {
             throw Problem("\(target) is not empty; name a directory that is new or empty")
         }
-        // If this process dies half-way, nobody may take the copy for a whole one.
+        // If this process dies half-way, the copy must not look complete.
         made.append(.file("\(target)/\(DirectoryLock.name)"))
         try DirectoryLock.mark(to, target, .copying)
         for file in files {
@@ -114,7 +114,7 @@ enum DirectoryCopy {
                 try reader.read(file, from: offset, count: chunk)
             }
             if bytes.isEmpty { break }
-            // The space that a node reserves behind its log is zeros. A gap in the copy reads as zeros, too.
+            // The space that a node reserves after its log is zeros. A hole in the copy also reads as zeros.
             if bytes.allSatisfy({ $0 == 0 }) {
                 guard lseek(descriptor, off_t(bytes.count), SEEK_CUR) >= 0 else {
                     throw DirectoryPath.refusal("write", path, errno)

@@ -13,7 +13,7 @@ final class DirectoryLock {
     let directory: Int32
     private let file: Int32
     private var mark: LockMark
-    /// What was wrong and has been repaired, in one sentence each.
+    /// The problems that were repaired, in one sentence each.
     let warnings: [String]
 
     /// The node must take a new id: the directory was restored, or may be a copy.
@@ -85,7 +85,7 @@ final class DirectoryLock {
     }
 
     private static func lock(_ file: Int32, _ directory: Int32, _ path: String) throws(Problem) {
-        // The directory, too: the lock file may have been removed while a node runs.
+        // Lock the directory too: the lock file may have been removed while a node runs.
         for descriptor in [file, directory] {
             while flock(descriptor, LOCK_EX | LOCK_NB) != 0 {
                 if errno == EINTR { continue }
@@ -180,7 +180,7 @@ extension LockMark {
     }
 }
 
-/// Calls on directories, with errors that say what to do.
+/// Directory operations with actionable error messages.
 enum DirectoryPath {
     /// Makes a directory and its missing parents, for this user only. An existing directory stays as it is.
     static func make(_ path: String) throws(Problem) {

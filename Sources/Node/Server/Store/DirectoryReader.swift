@@ -59,7 +59,7 @@ final class DirectoryReader: DataDirectory {
                 if got > 0 {
                     filled += got
                 } else if got == 0 {
-                    // A node cuts off only reserved space, which was zeros.
+                    // A node truncates only reserved space, which was zeros.
                     rest.initializeMemory(as: UInt8.self, repeating: 0, count: wanted - filled)
                     filled = wanted
                 } else if errno != EINTR {
@@ -90,7 +90,7 @@ final class DirectoryReader: DataDirectory {
         throw StoreError(.unreadable, "\(path)/\(folder) is full of copies of \(file.name); move them away")
     }
 
-    /// Frees the space that a killed node had reserved behind its log.
+    /// Frees the space that a killed node had reserved after its log.
     func freeReservedSpace() {
         guard let newest = held.last(where: { $0.file.kind == .segment }) else { return }
         let file = openat(directory, newest.file.name, O_WRONLY | O_CLOEXEC)
@@ -99,8 +99,8 @@ final class DirectoryReader: DataDirectory {
         close(file)
     }
 
-    /// Finds the end of the newest segment. Behind it there is reserved space, which a running node may fill meanwhile.
-    /// All of that is zeros, and every record has other bytes.
+    /// Finds the end of the newest segment. It is followed by reserved space, which a running node may fill meanwhile.
+    /// Reserved space is all zeros, and every record has non-zero bytes.
     private func findEnd() throws(StoreError) {
         guard let newest = held.lastIndex(where: { $0.file.kind == .segment }) else { return }
         var end = held[newest].size

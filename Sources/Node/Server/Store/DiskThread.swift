@@ -20,7 +20,7 @@ final class DiskThread: Sendable {
         var hasEnded = false
     }
 
-    /// What both threads use.
+    /// The state shared by both threads.
     private final class Shared: Sendable {
         let state = Mutex(State())
         let signal = Semaphore()
@@ -83,7 +83,7 @@ final class DiskThread: Sendable {
         }
     }
 
-    /// What the disk has done so far, and how long its current job takes.
+    /// The disk's statistics so far, and the duration of its current job.
     func health() -> DiskHealth {
         let now = clock()
         return shared.state.withLock { state in

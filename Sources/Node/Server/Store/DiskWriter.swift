@@ -2,20 +2,20 @@ import Engine
 import Glibc
 import Transport
 
-/// Carries out the disk jobs of a durable node, one after the other. The core decides what is written, and when.
+/// Carries out the disk jobs of a durable node, one after the other. The core decides the content and timing of writes.
 ///
-/// It reserves space behind the end of the newest segment, so that a full disk is noticed while there is still room for
-/// the last commits. After a failed sync it is unknown what the disk holds (Rebello et al., "Can Applications Recover
+/// It reserves space after the end of the newest segment, so that a full disk is noticed while there is still space for
+/// the last commits. After a failed sync the disk's contents are unknown (Rebello et al., "Can Applications Recover
 /// from fsync Failures?", ATC 2020): then the writer does no more jobs, and the process has to end.
 struct DiskWriter<Calls: FileCalls>: Sendable {
-    /// How much space is reserved.
+    /// The thresholds for reserved space.
     struct Room: Sendable {
-        /// Space is reserved in steps of so many bytes, or of a quarter if the file system has no more.
+        /// Space is reserved in steps of this many bytes, or of a quarter of it if the file system has no more.
         var step = 4 << 20
         /// With less than this, the disk counts as full. It is enough for the commits that are already on their way.
         var least: Int { step / 4 }
-        /// With this much, a full disk has room again. It is more than `least`, so that the state does not change with
-        /// every commit.
+        /// With this much, a full disk counts as writable again. It is more than `least`, so that the state does not
+        /// change with every commit.
         var enough: Int { step / 2 }
     }
 
@@ -44,7 +44,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         let code: SystemCode
     }
 
-    /// A snapshot is synced after so many new bytes each time. A single sync at its end would delay commits for
+    /// A snapshot is synced each time this many bytes are written. A single sync at its end would delay commits for
     /// seconds.
     private static var snapshotStep: Int { 1 << 20 }
 
@@ -56,7 +56,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     private var draft: Draft?
     /// Whether the file system can reserve space. If not, its free bytes are checked instead.
     private var canReserve = true
-    /// There was less than `least` reserved, and never `enough` since.
+    /// Set when the reserve falls below `least`, and cleared when it reaches `enough`.
     private var isNearlyFull = false
     /// The disk failed, so no more jobs are done.
     private(set) var hasFailed = false
@@ -195,9 +195,9 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         calls.close(open.file)
     }
 
-    // MARK: - Room
+    // MARK: - Reserved space
 
-    /// Reserves space for so many bytes, and for more if there is any. False if not even these bytes fit.
+    /// Reserves space for `count` bytes, and more if available. False if not even these bytes fit.
     private mutating func makeRoom(for count: Int, in open: inout Open) throws(Refusal) -> Bool {
         let needed = open.end + count
         if open.reserved - needed >= room.enough { return true }
@@ -219,7 +219,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
             _ = try reserve(upTo: open.end + room.enough, in: &open)
             return hasRoom(ahead: open.reserved - open.end)
         }
-        // There is no segment yet, so a temporary file has to show it.
+        // There is no segment yet, so probe with a temporary file.
         let name = "room.tmp"
         try? calls.remove(name)
         var trial: Open
@@ -363,7 +363,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         while done < span.byteCount {
             do throws(SystemCode) {
                 let count = try calls.write(open.file, span.extracting(droppingFirst: done), at: open.end + done)
-                // A disk that takes nothing and says nothing is one that has no room.
+                // Treat a write of zero bytes without an error as a full disk.
                 if count == 0 { throw SystemCode(number: ENOSPC) }
                 done += count
             } catch {
@@ -386,7 +386,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         health.syncs.observe(clock() &- start)
     }
 
-    /// Cuts off everything behind the end, with the reserved space.
+    /// Truncates the file at the end of its data, which also frees the reserved space.
     private func truncate(_ open: inout Open) throws(Refusal) {
         let (file, end) = (open.file, open.end)
         try retrying("ftruncate", open.name) { () throws(SystemCode) in try calls.truncate(file, to: end) }

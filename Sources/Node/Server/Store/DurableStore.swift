@@ -14,7 +14,7 @@ final class DurableStore {
     private var thread: DiskThread?
     private var mayNeedRenewal = true
 
-    /// Locks the directory, or throws why it cannot be used.
+    /// Locks the directory, or throws if it cannot be used.
     init(_ path: String, log: Log) throws(Problem) {
         lock = try DirectoryLock(path)
         self.log = log

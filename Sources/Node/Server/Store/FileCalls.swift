@@ -2,7 +2,6 @@ import Glibc
 
 /// The error of a system call.
 struct SystemCode: Error, Equatable {
-    /// `errno`.
     let number: Int32
 
     /// The file system or the user's quota is full.
@@ -29,12 +28,10 @@ protocol FileCalls: Sendable {
     func syncDirectory() throws(SystemCode)
     /// Renames a file. A file that has the new name is replaced.
     func rename(_ old: String, to new: String) throws(SystemCode)
-    /// Removes a file.
     func remove(_ name: String) throws(SystemCode)
-    /// Syncs a file and drops it from the system's cache, so that the next reads show what is on the disk. After a
-    /// failed sync, the cache may show bytes that the disk does not have (Rebello et al., ATC 2020, section 3).
+    /// Syncs a file and drops it from the page cache, so that later reads come from the disk. After a failed sync, the
+    /// cache may hold bytes that the disk does not have (Rebello et al., ATC 2020, section 3).
     func resync(_ name: String) throws(SystemCode)
-    /// Closes a descriptor.
     func close(_ file: Int32)
     /// How many bytes this user may still write to the file system.
     func freeBytes() throws(SystemCode) -> Int

@@ -19,7 +19,7 @@ struct LockMark: Equatable {
 
     /// Why a lock file cannot be read.
     enum Unreadable: Error, Equatable {
-        /// The checksum does not fit, or something is missing.
+        /// The checksum does not match, or a part is missing.
         case damaged
         /// A newer version of Hypha wrote it, with this data format.
         case newer(format: Int)
@@ -29,12 +29,11 @@ struct LockMark: Equatable {
     static let format = 1
 
     var state: State
-    /// The inode number of the lock file.
     var inode: UInt64
-    /// When the lock file was made, in nanoseconds since 1970; 0 if the file system does not say.
+    /// The creation time of the lock file, in nanoseconds since 1970; 0 if the file system does not report it.
     var born: UInt64
 
-    /// Whether the mark belongs to this lock file. Inode numbers are reused, so both values have to fit.
+    /// Whether the mark belongs to this lock file. Inode numbers are reused, so both values must match.
     func fits(inode: UInt64, born: UInt64) -> Bool {
         self.inode == inode && (self.born == born || self.born == 0 || born == 0)
     }

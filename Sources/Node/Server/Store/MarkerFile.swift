@@ -66,6 +66,6 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
 
     func end() { memory.storeBytes(of: 0, toByteOffset: 8, as: UInt16.self) }
 
-    /// Deletes the file when the node stops in good order. By then its deaths are in the log.
+    /// Deletes the file on a graceful stop. By then its deaths are in the log.
     func remove() { unlink(path) }
 }

@@ -4,7 +4,8 @@ import Glibc
 import Gossip
 import Transport
 
-/// The data directories of tenants, which are in `tenants` inside a node's directory. Each is named by `TenantIdentity.id`.
+/// The data directories of tenants, which are in `tenants` inside a node's directory. Each is named by
+/// `TenantIdentity.id`.
 enum TenantDirectories {
     static let name = "tenants"
 
@@ -26,7 +27,8 @@ enum TenantDirectories {
         return Instance.secrets(of: realm, from: secrets, library)
     }
 
-    /// The names in a directory; none if the path is missing or is a file. Any other failure throws, so that no tenant is skipped.
+    /// The names in a directory; none if the path is missing or is a file. Any other failure throws, so that no tenant
+    /// is skipped.
     private static func entries(of path: String) throws(Problem) -> [String] {
         let directory = Glibc.open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC)
         guard directory >= 0 else {

@@ -6,13 +6,13 @@ import Kit
 
 extension Access {
     static let maximumRoles = 1_000
-    /// A revocation takes effect even while the disk is full or behind, which the client to be revoked could cause.
+    /// Revocations work even while the disk is full or lagging, because the targeted client could cause that.
     private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
     private static let tag = Tag("Access")
     private static let manage = [Need.manage("access")]
     private static let unknown = "There is none of that name."
 
-    // Removals are `end`, because a leaked token cannot wait until there is room for documents.
+    // Removals use `revoking`, because revoking a leaked token cannot wait for free document space.
     package static let routes: [Route<Self>] = [
         Route(.get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: []) {
             (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))

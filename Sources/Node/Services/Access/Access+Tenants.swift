@@ -6,11 +6,11 @@ import Kit
 
 /// Creates and removes tenants. The server runs a separate core for each one (`Effect.tenants`).
 ///
-/// A name is the document `tenant/NAME`, whose fields only grow. The tenants of that name are numbered from 1: a creation
-/// adds `created.NUMBER.LOG`, and a removal adds `removed.NUMBER`. The number is part of the tenant's id. So two sides of a
-/// partition that create the same name get one tenant, whose data merge, and a removed tenant never comes back.
+/// Each name has a document `tenant/NAME`, whose fields are only ever added. Tenants of that name are numbered from 1:
+/// a creation adds `created.NUMBER.LOG`, and a removal adds `removed.NUMBER`. The number is part of the tenant's id. So
+/// both sides of a partition that create a name get one merged tenant, and a removed tenant never returns.
 extension Access {
-    /// Each has a core at every node.
+    /// Each tenant runs a core on every node.
     static let maximumTenants = 64
     private static let tenantPrefix = "tenant/"
 
@@ -18,7 +18,7 @@ extension Access {
         DocumentKind.access.name(Name(tenantPrefix + name.text))
     }
 
-    /// The number of the first tenant of a name that has not been removed. It may not have been created yet.
+    /// The lowest number under this name that has not been removed. That tenant may not have been created yet.
     private static func generation(_ name: Name, _ documents: DocumentMap) -> Int {
         documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }
@@ -33,7 +33,7 @@ extension Access {
         }
     }
 
-    /// Notifies the server if the tenants have changed, or the number of nodes that they run on.
+    /// Notifies the server if the tenants or the number of voters have changed.
     mutating func tellTenants(_ tx: inout Transaction) {
         guard tx.settings.tenant == nil else { return }
         let current = Self.identities(tx.documents)
@@ -43,7 +43,7 @@ extension Access {
         tx.cluster.serve(current)
     }
 
-    /// Names of tenants are parts of tokens, paths and keys.
+    /// Tenant names are restricted because they appear in tokens, paths and keys.
     package static func isTenantName(_ name: String) -> Bool {
         (1...32).contains(name.utf8.count)
             && name.utf8.allSatisfy {

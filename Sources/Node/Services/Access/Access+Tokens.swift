@@ -7,10 +7,10 @@ import Kit
 /// Issues and revokes tokens.
 extension Access {
     static let maximumTokens = 10_000
-    /// How long a token is listed after its end, in milliseconds.
+    /// How long a token stays listed after it expires or is revoked, in milliseconds.
     private static let memoryMs: UInt64 = 7 * 86_400_000
 
-    /// Stores a token that the server has drawn, and returns its text. It ends with `principal` (`revoke(for:)`).
+    /// Stores a token that the server generated, and returns its text. `revoke(for:)` revokes it by its `principal`.
     package func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
         for principal: Name? = nil, _ tx: inout Transaction
@@ -67,7 +67,7 @@ extension Access {
         }
     }
 
-    /// The token that a caller has presented, if any.
+    /// The token that the caller presented, if any.
     static func token(of caller: Caller, _ tx: borrowing Transaction) -> Token? {
         guard case .token(let id, _)? = caller.credential else { return nil }
         do { return try Token(Name(id), tx.documents) } catch { tx.report(error, while: "token \(id)") }
@@ -79,7 +79,7 @@ extension Access {
         token(of: caller, tx)?.principal
     }
 
-    /// The principals of a subject's valid tokens; nil for a token that an operator made.
+    /// The principal of each valid token of a subject; nil for a token that an operator created.
     package func principals(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Name?] {
         try Self.validTokens(of: subject, tx).map(\.principal)
     }

@@ -4,26 +4,26 @@ import Gossip
 import JSON
 import Kit
 
-/// Who a caller is and what it may do (docs/operations/access.md).
+/// Authenticates callers and determines their rights (docs/operations/access.md).
 ///
-/// Tokens and roles are documents, so they replicate and survive like all else, and act at every node as soon as it has read
-/// them. Streams and requests that wait are looked at again then.
+/// Tokens and roles are documents, so they are replicated and persisted like all other data. A change takes effect on
+/// each node as soon as the node reads it. Open streams and waiting requests are then checked again.
 package struct Access: Service {
     package static let declarations = Declarations(reportedFields: [.access: .all], revocations: revocations)
 
     private static let maximumKnown = 4_096
 
-    /// The rights of verified credentials, until a token, role or key changes.
+    /// Caches the rights of verified credentials until a token, role or key changes.
     private var known: [Credential: Rights] = [:]
-    /// The same for clients without a credential, by role and name.
+    /// The same cache for anonymous clients, by role and name.
     private var anonymous: [AnonymousRole: [Name: Rights]] = [:]
-    /// The subjects of tokens, whose names no client may use without a credential; nil until it is needed.
+    /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
     private var tokenHolders: Set<Name>?
     package var rates = RateLimiter()
     package var refusals = RefusalAudit()
-    /// The tenants that the server was told.
+    /// The tenants last reported to the server.
     var tenants: [TenantIdentity] = []
-    /// The number of voters when the server was last given them.
+    /// The number of voters at the time of that report.
     var tenantClusterSize = 0
     /// Tokens, roles or keys have changed since the connections were last checked.
     private var isStale = false
@@ -50,7 +50,7 @@ package struct Access: Service {
         return caller
     }
 
-    /// The caller of a claim that needs no verification, because local clients without a credential are operators.
+    /// Returns the caller without verification if the client is local and anonymous, and such clients are operators.
     package static func localOperator(_ claim: Claim, anonymous: AnonymousRole) -> Caller? {
         guard case .loopback = claim.credential, anonymous == .operator else { return nil }
         return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
@@ -58,7 +58,7 @@ package struct Access: Service {
 
     /// Verifies a claim.
     ///
-    /// - Throws: 401 if the credential is false or has ended; 403 if it does not allow acting as the claimed agent.
+    /// - Throws: 401 if the credential is invalid, expired or revoked; 403 if it may not act as the claimed agent.
     package mutating func identify(
         _ claim: Claim, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
@@ -91,7 +91,7 @@ package struct Access: Service {
         case .loopback: return try rights(of: claim.agent, role: tx.settings.anonymous, tx.documents)
         case .network: return try rights(of: claim.agent, role: tx.settings.networkAnonymous, tx.documents)
         case .tenant(let name, _, let issuedMs):
-            // The shell starts a tenant's core only after this one has read its state.
+            // The server starts a tenant's core only after this core has loaded its state.
             let exists = Self.identities(tx.documents).contains { $0.name == name && issuedMs >= $0.notBeforeMs }
             if exists || tx.cluster.isCatchingUp {
                 throw NodeError(
@@ -110,7 +110,7 @@ package struct Access: Service {
             guard let token = try Token(Name(id), tx.documents) else {
                 throw refusal("is unknown here; if it is new, this node may be behind its peers: retry in a moment")
             }
-            // Takes as long for any digest.
+            // Constant-time comparison.
             guard token.digest.count == digest.count, zip(token.digest, digest).reduce(0, { $0 | ($1.0 ^ $1.1) }) == 0
             else {
                 throw refusal("is false")
@@ -158,7 +158,7 @@ package struct Access: Service {
         return NodeError(status: 401, message: "the token that the request brings \(problem)")
     }
 
-    /// The rights that roles and further grants give a subject now.
+    /// The current rights of a subject with these roles and additional grants.
     static func rights(
         _ subject: Name, isProven: Bool = true, roles: [Name], more: [String] = [], untilMs: UInt64 = .max,
         _ documents: DocumentMap
@@ -166,7 +166,7 @@ package struct Access: Service {
         var grants: [Grant] = []
         var limits: Rights.Limits?
         for name in roles {
-            // A role that was removed gives nothing.
+            // A removed role grants nothing.
             guard let role = try Role(name, documents) else { continue }
             guard let texts = role.grants else {
                 return Rights(operator: subject.text, isProven: isProven, untilMs: untilMs)
@@ -194,7 +194,7 @@ package struct Access: Service {
         if case .membersChanged = occurrence, !tenants.isEmpty, !tx.cluster.isCatchingUp { tellTenants(&tx) }
     }
 
-    /// Changes the trusted keys of one source.
+    /// Replaces the trusted keys of one source.
     package mutating func trust(
         _ signers: Set<String>, from source: SignerSource, _ tx: inout Transaction
     ) {
@@ -219,8 +219,8 @@ package struct Access: Service {
         signers.write(&tx)
     }
 
-    /// Verifies all sessions and waiting requests again, if a credential may have ended or changed. Returns whether it
-    /// did; then services with connections of their own have to do the same.
+    /// Verifies all sessions and waiting requests again if a credential may have ended or changed. Returns true if it
+    /// did, in which case services that have their own connections must verify those, too.
     package mutating func checkConnections(_ tx: inout Transaction) -> Bool {
         guard isStale || due.map({ $0 <= tx.now }) ?? false else { return false }
         if isStale { tellTenants(&tx) }
@@ -255,7 +255,7 @@ package struct Access: Service {
         return true
     }
 
-    /// A caller that is connected or waits, with the rights that it has now. Throws if it has none.
+    /// Returns a connected or waiting caller with its current rights. Throws if it has none left.
     package mutating func identifyAgain(
         _ caller: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
@@ -268,8 +268,8 @@ package struct Access: Service {
         return now
     }
 
-    /// Schedules a check of the connections for the moment at which a caller's credential expires. Returns whether the
-    /// check is now due earlier.
+    /// Schedules a connection check for the time when the caller's credential expires. Returns true if this moved the
+    /// next check earlier.
     @discardableResult
     package mutating func watchExpiry(
         of caller: Caller, _ tx: borrowing Transaction
@@ -298,7 +298,7 @@ package struct Access: Service {
         documents.names(prefix: DocumentKind.access.name(Name(prefix))).map { Name(bytes: $0) }.sorted()
     }
 
-    /// Publishes on the topic `Audit` who changed what. The source is the caller by default.
+    /// Publishes an event on the topic `Audit`. `source` defaults to the caller.
     package static func audit(
         _ type: String, by source: String? = nil, _ data: some JSONRepresentable, _ tx: inout Transaction
     ) {

@@ -4,11 +4,11 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// Tokens and roles.
+    /// Tokens, roles, tenants and signers.
     package static let access = DocumentKind(rawValue: "access")
 }
 
-/// A token that the server has drawn. Its text is shown once, and is never stored.
+/// A token that the server generated. Its text is shown once and never stored.
 package struct NewToken: Sendable {
     package let id: String
     /// The text that the client sends: `hyt_ID_SECRET`.
@@ -41,7 +41,7 @@ struct Token: JSONView {
     let grants: [String]
     let createdMs, untilMs: UInt64
     let revokedMs: UInt64?
-    /// The identity in another service with which the token ends.
+    /// The token's identity in another service. The token is revoked together with that identity.
     let principal: Name?
 
     static let schemaName: String? = "Token"
@@ -75,7 +75,7 @@ struct Token: JSONView {
     func isOver(atMs now: UInt64) -> Bool { revokedMs != nil || untilMs <= now }
 }
 
-/// The parts of the role `agent`. Adapters build their tokens from them, too.
+/// The grants that make up the role `agent`. Adapters also use them for their tokens.
 package enum AgentGrants {
     /// The agent's own name and namespace.
     package static let own = ["act agent {me}", "read context agent.{me}", "write context agent.{me}"]
@@ -85,13 +85,13 @@ package enum AgentGrants {
         + readAndWrite([
             "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >",
         ])
-    /// SEMP's graph, the user of the agent's name, and the memory of requests without a tenant and user.
+    /// SEMP's graph, the memory of the user named after the agent, and that of requests without a tenant and user.
     static let memory = readAndWrite([
         "memory graph", "memory *.{me}",
         "memory 00000000-0000-0000-0000-000000000000.00000000-0000-0000-0000-000000000001",
     ])
 
-    /// Both grants for each `KIND PATTERN`.
+    /// A read grant and a write grant for each `KIND PATTERN`.
     package static func readAndWrite(_ targets: [String]) -> [String] {
         targets.flatMap { ["read \($0)", "write \($0)"] }
     }
@@ -101,10 +101,10 @@ package enum AgentGrants {
 struct Role: JSONView {
     static let prefix = "role/"
     private static let agent: [String] = AgentGrants.own + AgentGrants.shared + AgentGrants.memory
-    /// The grants of `hypha llm`. It reads and writes tasks because it runs the agents that are only a prompt.
+    /// The grants of `hypha llm`. It reads and writes tasks because it runs prompt-only agents.
     private static let gateway: [String] =
         ["act agent {me}", "read cluster status"] + AgentGrants.readAndWrite(["cluster gateway", "task >"])
-    /// Roles that every cluster has.
+    /// The built-in roles.
     static let standard: [(name: Name, grants: [String])] = [
         ("operator", []), ("agent", agent), ("reader", agent.filter { $0.hasPrefix("read ") }), ("gateway", gateway),
     ]

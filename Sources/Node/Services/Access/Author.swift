@@ -5,9 +5,9 @@ import Kit
 
 /// The identity under which work continues after its request has ended, such as an execution or a schedule.
 ///
-/// An author is stored with the work. It names the credential and its roles instead of copying the resulting rights, so
-/// every later step runs with the grants that the roles have then (`Authors`). Revoking the credential stops the work.
-/// Its expiry does not: work may outlive a short-lived token.
+/// An author is stored with the work. It records the credential and its roles instead of the resulting rights, so every
+/// later step runs with the roles' current grants (`Authors`). Revoking the credential stops the work. Expiry does not:
+/// work may outlive a short-lived token.
 package struct Author: Hashable, JSONRecord {
     /// The caller's name; empty for an operator without a credential.
     package private(set) var subject: Name = "unknown"
@@ -17,10 +17,10 @@ package struct Author: Hashable, JSONRecord {
     fileprivate var grants: [String] = []
     /// The token whose revocation ends the author's access, and its expiry.
     fileprivate var token: Name?, untilMs: UInt64?
-    /// For a JSON Web Token, a certificate or an anonymous agent: access ends with one of these (`SignerRecord`).
+    /// For a JSON Web Token, a certificate or an anonymous agent. Removing any signer ends access (`SignerRecord`).
     fileprivate var signers: [String]?
 
-    /// The stored form. Clients are shown `name` only.
+    /// The stored form. Clients see only `name`.
     package static let fields: [JSONField<Self>] = [
         .field("subject", \.subject, .anyName), .field("roles", \.roles, .list(of: .anyName)),
         .field("agent", \.agent, .optional(.anyName)).omittingNull,
@@ -34,7 +34,7 @@ package struct Author: Hashable, JSONRecord {
     /// An unknown author, who has no rights.
     package init() {}
 
-    /// The author of work that a client's request begins.
+    /// The author of work started by this caller's request.
     package init(_ caller: Caller, _ tx: borrowing Transaction) {
         (subject, agent, isProven) = (Name(caller.rights.subject), caller.agent, caller.isProven)
         switch caller.credential {
@@ -53,24 +53,24 @@ package struct Author: Hashable, JSONRecord {
         }
     }
 
-    /// The name to show.
+    /// The display name.
     package var name: Name { subject.isEmpty ? "operator" : subject }
 
-    /// Whether it is an operator whose access nothing can end.
+    /// Whether the author is an operator whose access cannot be revoked.
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
     /// The name under which its usage is counted, as in `Rights.account`; nil for an operator.
     package var account: Name? { roles.contains("operator") ? nil : isProven ? subject : "" }
 }
 
-/// Finds the current rights of authors, and remembers them until a token, role or key changes.
+/// Looks up the current rights of authors, and caches them until a token, role or key changes.
 package struct Authors: Sendable {
     private static let maximumKnown = 4_096
     private var known: [Author: Result<Caller, NodeError>] = [:]
 
     package init() {}
 
-    /// Follows a change. Returns whether the rights of an author that was looked up may have changed.
+    /// Clears the cache if the change affects access. Returns whether any cached rights were discarded.
     package mutating func note(_ change: Change) -> Bool {
         switch change {
         case .document(.access, _), .everything: !exchange(&known, with: [:]).isEmpty
@@ -78,7 +78,7 @@ package struct Authors: Sendable {
         }
     }
 
-    /// The caller that an author is now.
+    /// Returns the author as a caller with its current rights.
     ///
     /// - Throws: 403 if its access was revoked.
     package mutating func caller(_ author: Author, _ tx: borrowing Transaction, nowMs: UInt64) throws(NodeError)
@@ -105,7 +105,7 @@ package struct Authors: Sendable {
         if let signers = author.signers { return signers.contains { SignerRecord.isRemoved($0, tx) } }
         guard let id = author.token else { return false }
         let untilMs = author.untilMs ?? .max
-        // A token's document is deleted a week after its end. If it is gone before its expiry, it was revoked.
+        // A token's document is deleted a week after the token ends. If it is gone before expiry, it was revoked.
         if try Token(id, tx.documents).map({ $0.revokedMs != nil }) ?? (untilMs > nowMs) { return true }
         guard untilMs <= nowMs else { return false }
         // The work of an expired token stops when the last of the subject's later tokens is revoked.

@@ -5,17 +5,17 @@ import JSON
 /// Limits the requests, bytes and work of each caller at this node, over all protocols. Operators are exempt.
 ///
 /// Requests and bytes are counted in fixed windows, whose length and limits a role can set. Work, in steps of the
-/// `Meter`, is drawn from a token bucket. It is known only after a request, so a caller can go into debt by one request
-/// and is refused until the debt is paid. The bucket also limits how long one caller can occupy a turn of the loop by
-/// pipelining expensive requests.
+/// `Meter`, is drawn from a token bucket. The cost is known only after a request, so a caller can go into debt by one
+/// request and is refused until the debt is paid. The bucket also limits how long one caller can occupy a loop
+/// iteration by pipelining expensive requests.
 package struct RateLimiter: Sendable {
     /// The defaults for each millisecond of a window: 100,000 requests and about 1 GiB in 10 s.
     private static let requestsPerMs = 10
     private static let bytesPerMs = (1 << 30) / 10_000
-    /// About half of a core.
+    /// About half of a CPU core.
     private static let stepsPerMs = 5_000
     private static let bucketSteps = Meter.stepsPerUnit
-    /// The most callers that are counted separately. Further ones share an account until some are idle.
+    /// The maximum number of callers counted separately. Additional callers share one account until others go idle.
     private static let maximumAccounts = 65_536
 
     private struct Account: Sendable {
@@ -68,7 +68,7 @@ package struct RateLimiter: Sendable {
         accounts[key] = account
     }
 
-    /// Draws the work of a request that `charge(requests:bytes:to:now:)` has counted.
+    /// Deducts the work of a request that `charge(requests:bytes:to:now:)` has counted.
     package mutating func charge(steps: Int, to rights: Rights) {
         guard steps > 0 else { return }
         accounts[key(rights)]?.steps -= steps

@@ -4,8 +4,9 @@ import JSON
 
 /// Collects failed authentications and denied requests for the topic `Audit`.
 ///
-/// Anybody can cause these events, so their rate is limited. The first refusal of each origin in a minute is reported at
-/// once, and the others as one summary at the end of that minute. Beyond `maximumOrigins`, origins share one summary.
+/// Any client can cause these events, so they are rate-limited. The first refusal of each origin in a minute is
+/// reported immediately, and the rest as one summary at the end of that minute. Origins beyond `maximumOrigins` share
+/// one summary.
 package struct RefusalAudit: Sendable {
     private static let maximumOrigins = 100
     private static let windowMs: UInt64 = 60_000
@@ -19,7 +20,7 @@ package struct RefusalAudit: Sendable {
         static func < (a: Origin, b: Origin) -> Bool { (a.type, a.field, a.name) < (b.type, b.field, b.name) }
     }
 
-    /// For each origin seen in this window: its unreported refusals, and the reason of the last one.
+    /// For each origin seen in this window: the number of unreported refusals, and the reason for the last one.
     private var origins: [Origin: (count: Int, reason: String)] = [:]
     /// Origins whose first refusal is still to be reported.
     private var new: [Origin] = []
@@ -28,13 +29,13 @@ package struct RefusalAudit: Sendable {
 
     var wake: Instant? { newSince ?? windowEnd }
 
-    /// Notes a request that a verified caller was denied.
+    /// Records that a verified caller was denied a request.
     package mutating func note(denied caller: Caller, _ error: NodeError, _ now: Instant) {
         let name = caller.isProven ? caller.rights.subject : "anonymous"
         note(Origin(type: "access.refused", field: "subject", name: name), error.message, now)
     }
 
-    /// Notes a claim that the core could not verify.
+    /// Records a claim that the core could not verify.
     package mutating func note(failed claim: Claim, _ error: NodeError, _ now: Instant) {
         let (field, name) =
             switch claim.credential {
@@ -50,7 +51,7 @@ package struct RefusalAudit: Sendable {
             error.message, now)
     }
 
-    /// Notes a credential that the server has refused.
+    /// Records a credential that the server rejected.
     package mutating func note(failedFrom host: String, _ reason: String, _ now: Instant) {
         note(Origin(type: "authentication.failed", field: "host", name: host), reason, now)
     }

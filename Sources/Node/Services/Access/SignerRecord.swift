@@ -4,11 +4,11 @@ import Gossip
 import JSON
 import Kit
 
-/// Tells the cluster which signers a node has stopped trusting, so that the work of their authors stops (`Authors`).
+/// Replicates the signers that a node has stopped trusting, so that the work of their authors stops (`Authors`).
 ///
-/// A signer is a key of `--jwks`, a certificate authority, or a flag that gives clients without a credential the role
-/// `agent`. Nodes may trust different signers, so a node cannot tell a removed signer from one that it never knew. Each node
-/// therefore records its own, and compares them after every change and every start.
+/// A signer is a key of `--jwks`, a certificate authority, or a flag that gives anonymous clients the role `agent`.
+/// Nodes may trust different signers, so a node cannot distinguish a removed signer from one that it never knew. Each
+/// node therefore records its own signers, and compares them with the record after every change and every start.
 ///
 /// | field of the document | value |
 /// |---|---|
@@ -19,7 +19,7 @@ struct SignerRecord: Sendable {
     private static let nodes = Table(.access, "node", .list(of: .text))
 
     private var removed: Set<String> = []
-    /// A signer has vouched for a client. Until then there is no work to stop, and nothing is recorded.
+    /// True once a signer has vouched for a client. Until then there is no work to stop, so nothing is recorded.
     private var isNeeded = false
     private var isStale = true
 

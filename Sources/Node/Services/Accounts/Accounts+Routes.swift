@@ -106,7 +106,7 @@ extension Accounts {
             ).omitting(json: "{}"),
         ]
 
-        /// Without `showsShare`, all nodes that see the same members show the same.
+        /// Without `showsShare`, the response is the same at all nodes that see the same cluster members.
         init(of agent: Name, showsShare: Bool = true, _ tx: borrowing Transaction) {
             let (name, credits) = (DocumentKind.account.name(agent), Accounts.credits(of: agent, tx))
             (self.agent, balance) = (agent, Accounts.balance(credits, of: name, tx))

@@ -5,27 +5,27 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// What an agent has, by agent id: the counter `credits` (`SharedCounters`).
+    /// An agent's account, by agent id. It holds the `BoundedCounter` named `credits`.
     static let account = DocumentKind(rawValue: "account")
 }
 
-/// Accounts (docs/guides/accounts.md): agents earn credits and spend them. An account is a `BoundedCounter`, so it never falls below
-/// zero, on however many sides of a partition it is spent.
+/// Accounts (docs/guides/accounts.md): agents earn and spend credits. An account is a `BoundedCounter`, so it never
+/// falls below zero, even if several sides of a partition spend from it.
 ///
-/// What is taken from one account and what is added to another are written together, so credits are neither lost nor made. The only
-/// ones that are made are those that operators grant.
+/// The debit and the credit of a transfer are written together, so credits are conserved. Only grants by operators
+/// create credits.
 package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
     package static let reconcilers = [Reconciler<Self>(\.documents) { $0.checkBalance(of: $1, &$3) }]
-    /// Where nodes publish what agents earn and spend. The events of one agent have its name as their correlation id.
+    /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "AccountEvents"
-    /// The counter of what operators gave: all balances together, and what tasks put aside, are as much.
+    /// The counter of credits granted by operators. Its total equals all balances plus the rewards reserved for tasks.
     static let grantedName = "granted"
-    /// The counters of the rewards that an agent has put aside, and of those that were paid out or returned.
+    /// The counters of the rewards that an agent has reserved, and of those that were paid out or refunded.
     private static let reservedName = "reserved", releasedName = "released"
-    /// The most credits that move at once.
+    /// The valid amounts for one operation.
     package static let amounts = 1...1_000_000_000
-    /// What an account has earned since it began, at the most: JSON readers keep whole numbers below 2^53.
+    /// The limit on an account's lifetime earnings. JSON parsers keep integers exact only below 2^53.
     private static let mostEarned: UInt64 = 1 << 52
 
     private var documents = ReconcileQueue(.account)
@@ -40,14 +40,14 @@ package struct Accounts: Service {
 
     /// The credits of an account, less its rewards that were paid twice.
     ///
-    /// A disk image or a removed node can release a reward again. The debt stays in the account, which outlasts the task.
-    /// Rewards that are still put aside cover it until they are released, too.
+    /// A restored disk image or a removed node can release a reward again. The debt stays in the account, which
+    /// outlasts the task. Rewards that are still reserved cover it until they are released too.
     static func balance(_ credits: BoundedCounter, of account: String, _ tx: borrowing Transaction) -> Int64 {
         func sum(_ name: String) -> Int64 { tx.documents.counter(name, of: account)?.value ?? 0 }
         return credits.value - max(0, sum(releasedName) - sum(reservedName))
     }
 
-    /// The change that adds to a counter that only grows.
+    /// The change that increments a grow-only counter.
     private static func count(_ amount: Int, in name: String, of account: String, _ tx: borrowing Transaction)
         -> DocumentMap.Change
     {
@@ -56,7 +56,7 @@ package struct Accounts: Service {
         return counter.change(name, in: account, tx)
     }
 
-    /// Notes that credits which an agent had put aside are paid out or returned.
+    /// Records that an agent's reserved credits were paid out or refunded.
     package static func release(
         _ amount: Int, of agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -129,8 +129,8 @@ package struct Accounts: Service {
         return .lacking(SharesWanted(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 
-    /// Takes credits off an account, of what this node may spend. Returns false if that is too little: then a request can wait for
-    /// more (`lacking`). Throws if the whole account has too little.
+    /// Debits an account from this node's share. Returns false if the share is too small; the request can then wait for
+    /// more (`lacking`). Throws if the total balance is too low.
     package static func take(
         _ amount: Int, from agent: Name, _ reason: Reason, id: UUID? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
@@ -144,7 +144,7 @@ package struct Accounts: Service {
         return true
     }
 
-    /// Refuses to add to an account that has earned as much as can be counted.
+    /// Throws if the amount would take the account's lifetime earnings above `mostEarned`.
     private static func checkMayEarn(_ amount: Int, _ agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let earned =
             tx.documents.counter("credits", of: DocumentKind.account.name(agent))?[tx.cluster.me].added ?? 0
@@ -215,7 +215,7 @@ package struct Accounts: Service {
         }
     }
 
-    /// Whether a request was carried out before under this id.
+    /// Whether a request with this id was already executed.
     private static func isKnown(
         _ id: UUID?, _ agent: Name, _ amount: Int, other: Name?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
@@ -240,7 +240,7 @@ package struct Accounts: Service {
         }
     }
 
-    /// Gives what this node may spend to a peer, as it leaves.
+    /// Transfers this node's shares to a peer when the node leaves the cluster.
     private func handOver(_ tx: inout Transaction) {
         guard let peer = tx.cluster.presentNodes.filter({ $0 != tx.cluster.me }).min() else { return }
         for key in tx.keys(of: .account) {

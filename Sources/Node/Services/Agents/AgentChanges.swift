@@ -2,20 +2,20 @@ import CRDT
 import Engine
 import JSON
 
-/// What a request writes to an agent's document: the fields that differ from what is there. So when both sides of a
-/// partition change different fields, both changes stay.
+/// The changes that a request makes to an agent's document. Only fields that differ from the stored values are written,
+/// so if both sides of a partition change different fields, both changes survive.
 package struct AgentChanges {
     /// The fields of a JSON object, in order.
     package typealias Fields = [(key: Name, value: JSONValue)]
 
-    /// The most members of one set; of one object; and the most fields that one request may change, as one put holds
-    /// them.
+    /// Limits on the elements of a set, the fields of an object, and the fields that one request changes, which must
+    /// fit into one put.
     package static let maximumSetMembers = 1_000
     private static let maximumMembers = 256
     private static let maximumChanges = 4_000
 
     let agent: Name
-    /// What is there; nil for a new agent.
+    /// The stored state; nil for a new agent.
     package let view: AgentView?
     private var list: [DocumentMap.Change] = []
 
@@ -24,7 +24,7 @@ package struct AgentChanges {
         view = AgentView(agent, tx.documents)
     }
 
-    /// The changes for one put; none if everything is there already.
+    /// The changes for one put; empty if the document is already up to date.
     func finished() throws(NodeError) -> [DocumentMap.Change] {
         guard list.count <= Self.maximumChanges else {
             throw NodeError(
@@ -32,7 +32,7 @@ package struct AgentChanges {
                 message: "\(list.count) fields would change, and one request may change \(Self.maximumChanges); change "
                     + "fewer at once")
         }
-        // A removed field keeps no time, so a field is written that does.
+        // A removed field has no timestamp, so write a field that records the time of the update.
         let onlyRemoves = !list.isEmpty && list.allSatisfy { if case .unset = $0 { true } else { false } }
         return onlyRemoves ? list + [.set(field: AgentField.updated.name(), value: AgentView.isMember)] : list
     }
@@ -54,12 +54,12 @@ package struct AgentChanges {
         if view?.value(field) != value { list.append(.set(field: field.name(), value: value)) }
     }
 
-    /// Gives a set just these members.
+    /// Replaces the elements of a set.
     mutating func replace(_ field: AgentField, with names: [Name]) {
         replace(field, with: names.map { ($0, AgentView.isMember) })
     }
 
-    /// Gives a set or an object just these members.
+    /// Replaces the elements of a set or the fields of an object.
     package mutating func replace(_ field: AgentField, with new: [AgentView.Member]) {
         let (old, kept) = (known(field), Set(new.map(\.name)))
         for (name, _) in view?[field] ?? [] where !kept.contains(name) {
@@ -70,7 +70,7 @@ package struct AgentChanges {
         }
     }
 
-    /// Gives an object just the members that are not null. `name` is what messages call the object.
+    /// Replaces the fields of an object, omitting null values. `name` identifies the object in error messages.
     package mutating func replace(
         _ field: AgentField, with new: Fields, in name: String
     ) throws(NodeError) {
@@ -79,7 +79,7 @@ package struct AgentChanges {
         replace(field, with: members.map { ($0.key, $0.value.encoded()) })
     }
 
-    /// Changes an object by a merge patch (RFC 7396): null removes a member, objects are merged.
+    /// Applies a merge patch (RFC 7396) to an object: null removes a field, and objects are merged.
     package mutating func merge(
         _ field: AgentField, with patch: Fields, in name: String
     ) throws(NodeError) {
@@ -118,9 +118,9 @@ package struct AgentChanges {
     }
 }
 
-/// What an agent can do: a text, or an object that names itself and is kept as it came.
+/// A capability is a string, or an object that contains its name and is stored unchanged.
 package enum AgentCapability {
-    /// Members of a capability that may hold its name; the first one that is there counts.
+    /// The fields that may hold a capability's name. The first one present wins.
     private static let nameKeys = ["name", "capability", "task_name", "taskName", "id"]
 
     /// The name of a capability; nil if it has none.
@@ -133,7 +133,7 @@ package enum AgentCapability {
         value.string == nil ? value.encoded() : AgentView.isMember
     }
 
-    /// The capabilities of a request. Of several with one name, the first is kept.
+    /// The capabilities in a request. If several have the same name, the first is kept.
     package static let list = JSONType<[AgentView.Member]>.list(of: element, count: 0...AgentChanges.maximumSetMembers)
         .converting(
             read: { all -> [AgentView.Member] in

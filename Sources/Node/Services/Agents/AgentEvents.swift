@@ -1,13 +1,14 @@
 import JSON
 
-/// The events that an agent consumes and produces, according to its definition and capabilities. An event may be named several times.
+/// The events that an agent consumes and produces, according to its definition and capabilities. The lists may contain
+/// duplicates.
 package struct AgentEvents {
     package private(set) var consumed: [Name] = []
     package private(set) var produced: [Name] = []
 
     package init() {}
 
-    /// The events that an agent's definition states besides those of its capabilities.
+    /// The events that an agent's definition declares outside its capabilities.
     package init(statedBy definition: JSONValue) {
         consumed = (definition["consumedEvents"]?.elements ?? []).compactMap(\.string).map { Name($0) }
         produced = (definition["producedEvents"]?.elements ?? []).compactMap(\.string).map { Name($0) }
@@ -21,7 +22,7 @@ package struct AgentEvents {
         produced += (events?.elements ?? []).compactMap { Self.name(of: $0) }
     }
 
-    /// The name of an event. An event is given by its name alone, or described by an object.
+    /// The name of an event, which is given as a string or as an object.
     package static func name(of event: JSONValue) -> Name? {
         (event.string ?? (event["eventName"] ?? event["event_name"])?.string).map { Name($0) }
     }

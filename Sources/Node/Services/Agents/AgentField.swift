@@ -6,19 +6,19 @@ import JSON
 ///
 /// | field | value |
 /// |---|---|
-/// | `status` | a text |
+/// | `status` | a string |
 /// | `activity/<x>`, `room/<x>`, `resource/<x>` | `true`: `<x>` is in the set |
 /// | `capability/<x>` | `true`, or the capability as its agent described it |
 /// | `profile/<key>`, `extra/<key>`, `metadata/<key>` | any value |
-/// | `type`, `description` | texts of the registration |
-/// | (`definition`) | the object with which an adapter has registered the agent: its name, its capabilities in order, its events |
+/// | `type`, `description` | strings from the registration |
+/// | (`definition`) | the object that an adapter registered: the agent's name, ordered capabilities and events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
-/// | `updated` | `true`, written with changes that only remove fields, because a removed field keeps no time |
+/// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
 package enum AgentField: CaseIterable, Sendable {
     case status, type, description, definition, registered, heartbeat, lastSeen, updated
     case activity, room, resource, capability, profile, extra, metadata
 
-    /// The field's name, or its beginning with a slash at the end.
+    /// The field's name, or its prefix including the trailing slash.
     private var word: StaticString {
         switch self {
         case .status: "status"
@@ -39,12 +39,12 @@ package enum AgentField: CaseIterable, Sendable {
         }
     }
 
-    /// The bytes before a member's own name.
+    /// The length of the prefix before an element's name.
     var prefixBytes: Int { word.utf8CodeUnitCount }
-    /// There is a field of its own for each member of a set or an object.
+    /// Whether this is a set or an object, stored as one document field per element.
     var hasMembers: Bool { word.utf8Start[prefixBytes - 1] == UInt8(ascii: "/") }
 
-    /// The name of the field, or of that for one member.
+    /// The name of the document field, or of the field for one element.
     func name(_ member: Name = "") -> String { "\(word)\(member)" }
 
     /// The field of this name; nil for fields that this version does not know.

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// What agents are found by.
+/// The kinds of search term in the agent index.
 package enum AgentTerm: UInt8, Sendable {
     case status = 0x73, resource = 0x72, type = 0x74
     /// A capability, or a resource of that name.
@@ -13,18 +13,18 @@ package enum AgentTerm: UInt8, Sendable {
     case label = 0x6c, consumed = 0x63, produced = 0x70
 }
 
-/// Finds agents: for each term the agents that have it, in the order of their ids. Nodes that have read the same
-/// documents have the same index.
+/// An inverted index from each term to the agents that have it, sorted by id. Nodes that have read the same documents
+/// have the same index.
 struct AgentIndex: Sendable {
-    /// The most agents that may be introduced.
+    /// The maximum number of agents.
     static let maximum = 1_000_000
 
     private struct Entry: Sendable {
-        /// The terms that lead to the agent, in rising order. Needed to remove the agent from them.
+        /// The agent's terms in ascending order, kept so that the agent can be removed from their lists.
         var terms: [UInt32] = []
-        /// When the agent last gave a sign of life, in milliseconds since the Unix epoch (`AgentView.aliveMs`).
+        /// When the agent was last known to be alive, in milliseconds since the Unix epoch (`AgentView.aliveMs`).
         var aliveMs: UInt64 = 0
-        /// The agent's document exists.
+        /// Whether the agent's document exists.
         var exists = false
     }
 
@@ -35,10 +35,10 @@ struct AgentIndex: Sendable {
     private var entries = ByteMap<Entry>()
     private var terms = ByteMap<OrderedNumbers>()
     private var all = OrderedNumbers()
-    /// Terms that some agent has.
+    /// The number of terms that at least one agent has.
     private var usedTerms = 0
 
-    /// How many agents there were when documents were last read.
+    /// The number of agents at the last refresh.
     var count: Int { all.count }
     var termCount: Int { terms.count }
 
@@ -47,12 +47,12 @@ struct AgentIndex: Sendable {
 
     // MARK: - Reading documents
 
-    /// Reads the documents that have changed.
+    /// Reloads the documents that have changed.
     mutating func refresh(_ documents: borrowing DocumentMap) {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
         if !isEverything { for key in keys { read(key.bytes, documents) } }
-        // Numbers of agents and terms that are gone stay until most are unused.
+        // Removed agents and terms keep their numbers until most numbers are unused.
         guard isEverything || entries.count > 2 * count + 1_024 || terms.count > 2 * usedTerms + 1_024 else { return }
         (entries, terms, all, usedTerms) = (ByteMap(), ByteMap(), OrderedNumbers(), 0)
         for key in documents.names(prefix: DocumentKind.agent.prefix) { read(key, documents) }
@@ -80,7 +80,7 @@ struct AgentIndex: Sendable {
                 add(.skill, member())
             case .capability:
                 add(.skill, member())
-                // Most capabilities are mere names, with the value `true`.
+                // Most capabilities are plain names, with the value `true`.
                 guard value.byteCount > AgentView.isMember.count, let capability = try? JSONValue(value) else { return }
                 var events = AgentEvents()
                 events.add(capability: capability)
@@ -120,8 +120,8 @@ struct AgentIndex: Sendable {
 
     // MARK: - Finding
 
-    /// Visits the agents that have all of some terms, in the order of their ids, from the first one behind `after`,
-    /// until `body` returns false. Terms without a text are ignored. Costs time proportional to the rarest term.
+    /// Visits the agents that have all the given terms, in id order, starting after `after`, until `body` returns
+    /// false. Terms with nil text are ignored. Takes time proportional to the number of agents with the rarest term.
     func find(_ wanted: [(kind: AgentTerm, text: Name?)], after: Name? = nil, _ body: (UInt32) -> Bool) {
         var numbers: [UInt32] = []
         for case (let kind, let text?) in wanted {
@@ -135,13 +135,13 @@ struct AgentIndex: Sendable {
         ) { number in numbers.allSatisfy { $0 == rarest || has(number, $0) } ? body(number) : true }
     }
 
-    /// The texts of a kind by which some agent is found.
+    /// The terms of one kind that at least one agent has.
     func texts(of kind: AgentTerm) -> [Name] {
         zip(terms.keys, terms.values).filter { $0.first == kind.rawValue && !$1.isEmpty }
             .map { Name(bytes: $0.0.dropFirst()) }
     }
 
-    /// A term, to ask `has` about many agents; nil if no agent ever had it.
+    /// A term's number, for repeated calls to `has`; nil if no agent ever had the term.
     func term(_ kind: AgentTerm, _ text: Name) -> UInt32? {
         let key = [kind.rawValue] + text.text.utf8
         return terms.index(of: key.span.bytes).map { UInt32($0) }

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// The public profile as a page for people: no scripts, nothing from other servers, and every text escaped.
+/// Renders the public profile as an HTML page, with no scripts, no external resources, and all text escaped.
 extension AgentView {
     private static let style =
         "body{font:16px/1.5 system-ui,sans-serif;max-width:42rem;margin:3rem auto;padding:0 1rem;color:#1c2126;"
@@ -37,7 +37,7 @@ extension AgentView {
             """
     }
 
-    /// A text as it is, and as a link if it is a web address; any other value as JSON.
+    /// Renders a string as text, or as a link if it is a URL. Other values are rendered as JSON.
     private static func shown(_ value: [UInt8]) -> String {
         let text = plain(value)
         let isLink = text.utf8.starts(with: "https://".utf8) || text.utf8.starts(with: "http://".utf8)
@@ -51,9 +51,9 @@ extension AgentView {
 
     private static func escaped(_ text: [UInt8]) -> String { escaped(String(decoding: text, as: UTF8.self)) }
 
-    /// A text as HTML shows it, in an element or a quoted attribute.
+    /// Escapes text for an HTML element or a quoted attribute.
     private static func escaped(_ text: String) -> String {
-        // By scalars: a character may be a `<` with a combining mark.
+        // Iterate over scalars, because a `Character` may be a `<` with a combining mark.
         text.unicodeScalars.reduce(into: "") { out, scalar in
             switch scalar {
             case "&": out += "&amp;"

@@ -41,7 +41,7 @@ struct Manifest: JSONView {
         .rest(encoded: { $0.agent[.extra] }), .computed("last_updated", \.agent.updatedMs, .time),
     ]
 
-    /// `chats` are those that the agent is a member of. They count as its rooms, besides the stored ones.
+    /// `chats` are the agent's chats. They are listed as rooms, in addition to the stored rooms.
     init(_ agent: AgentView, chats: [Name], _ tx: borrowing Transaction) {
         (profile, focus) = (Profile(agent, tx), AttentionQueue.focus(of: agent.id, tx))
         rooms = Set(agent.names(.room) + chats.filter { tx.may(.read, .chat, $0) }).sorted()
@@ -66,7 +66,7 @@ struct Registration: JSONView {
     ]
 }
 
-/// An agent and the work that it has.
+/// An agent and its workload.
 struct Load: JSONView {
     let registration: Registration, tasks: Int, waiting: Int
 

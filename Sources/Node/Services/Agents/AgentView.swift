@@ -12,7 +12,7 @@ package struct AgentView: Sendable {
 
     package let id: Name
     let createdMs: UInt64
-    /// When somebody last changed the agent, in milliseconds since the Unix epoch. Signs of life do not count.
+    /// When the agent was last changed, in milliseconds since the Unix epoch. Heartbeats do not count.
     let updatedMs: UInt64
     private let values: [AgentField: [UInt8]]
     private let members: [AgentField: [Member]]
@@ -46,21 +46,21 @@ package struct AgentView: Sendable {
 
     // MARK: - Fields
 
-    /// The members of a set or an object, in the order of their names.
+    /// The elements of a set or the fields of an object, sorted by name.
     package subscript(field: AgentField) -> [Member] { members[field] ?? [] }
     /// The value of a field, as JSON.
     package func value(_ field: AgentField) -> [UInt8]? { values[field] }
-    /// The value of a field that holds a text.
+    /// The value of a string field.
     package func text(_ field: AgentField) -> String? {
         values[field].flatMap { $0.span.bytes.jsonText }.map { String(decoding: $0, as: UTF8.self) }
     }
     func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
 
-    /// The work of reading and showing the agent, in steps of the meter.
+    /// The cost of reading and rendering the agent, in meter steps.
     var steps: Int { members.values.reduce(20) { $0 + 8 * $1.count } }
 
     package var status: String { text(.status) ?? Self.defaultStatus }
-    /// When the agent last gave a sign of life: its introduction, registration or heartbeat.
+    /// When the agent was last known to be alive: its latest introduction, registration or heartbeat.
     var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
 
     func onlineStatus(_ tx: borrowing Transaction) -> String {

@@ -3,7 +3,8 @@ import Engine
 import JSON
 import Kit
 
-/// The input of `PUT` and `PATCH` on a manifest. The outer nil of a field means that it is missing, the inner one null.
+/// The input of `PUT` and `PATCH` on a manifest. In a double optional, the outer nil means that the field is absent,
+/// and the inner nil that it is null.
 struct ManifestDraft: JSONRecord {
     var path = AgentPath(), named: Name?, status: String??
     var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentView.Member]??
@@ -30,7 +31,7 @@ struct ManifestDraft: JSONRecord {
 }
 
 extension JSONField {
-    /// The fields of a manifest that the node sets, and more of that kind.
+    /// The manifest fields that the node sets, plus the read-only fields in `more`.
     static func readOnly(_ ignored: Path<JSONValue?>, also more: [String] = []) -> [Self] {
         (["last_updated", "online_status", "last_seen", "current_focus", "reputation"] + more).map {
             field($0, ignored, .optional(.json), "Read-only. It is ignored, so that a client can send back a response.")
@@ -60,12 +61,12 @@ extension Agents {
         if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
         let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }
         if let set = value(draft.rooms, or: []) {
-            // A client may send back the chats that it was shown. They are written only if they were before.
+            // A client may send back the chats from a response. Store a chat as a room only if it was already stored.
             let shown = Set(chats).subtracting(changes.view?.names(.room) ?? [])
             changes.replace(.room, with: set.filter { !shown.contains($0) })
         }
         if let set = value(draft.resources, or: []) { changes.replace(.resource, with: set) }
-        // Capabilities belong to the registry, too, so a manifest without them leaves them as they are.
+        // Capabilities also belong to the registry, so a manifest without them leaves them unchanged.
         if let set = draft.capabilities { changes.replace(.capability, with: set ?? []) }
         if isPatch, case let patch?? = draft.profile {
             try changes.merge(.profile, with: patch, in: "public_profile")

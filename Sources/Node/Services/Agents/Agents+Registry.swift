@@ -28,10 +28,10 @@ struct RegistrationDraft: JSONRecord {
     }
 }
 
-/// The registry's view of agents: registration, heartbeats, and who is least busy.
+/// The agent registry: registration, heartbeats, and selection of the least busy agent.
 extension Agents {
     static let workStatus = JSONType<String>.oneOf(["active", "idle", "busy", "offline"])
-    /// An agent without a sign of life for so long is offline, in milliseconds.
+    /// A disconnected agent counts as offline after this long without a heartbeat.
     private static let offlineAfterMs: UInt64 = 300_000
 
     // MARK: - Writing
@@ -58,7 +58,7 @@ extension Agents {
         return .with(reply, try registration(view, &tx))
     }
 
-    /// Notes a sign of life. An agent that was offline becomes active.
+    /// Records a heartbeat. An agent that was offline becomes active.
     package mutating func heartbeat(
         of agent: Name, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) -> (AgentView, Reply) {
@@ -81,7 +81,7 @@ extension Agents {
         guard let view = changes.view else { throw .unknownAgent(agent) }
         let nowMs = tx.nowMs
         changes.set(.status, .string(status))
-        // This is a sign of life, too.
+        // A status update also counts as a heartbeat.
         if status != "offline", nowMs >= view.aliveMs + Self.signsOfLifeEveryMs {
             changes.set(.heartbeat, .number(Int(nowMs)))
         }
@@ -91,12 +91,12 @@ extension Agents {
 
     // MARK: - Who is offline
 
-    /// Whether an agent says that it is offline, or is connected nowhere and has given no sign of life for long.
+    /// Whether an agent has the status `offline`, or has no connection to any node and no recent heartbeat.
     package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
         view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx)
     }
 
-    /// The same from the index, which must have been refreshed. `offline` is the term of that status.
+    /// The same check using the index, which must be up to date. `offline` is the term for that status.
     private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
         index.has(number, offline)
             || isSilent(
@@ -116,7 +116,7 @@ extension Agents {
         return Registration(agent: view, isOffline: isOffline(view, tx), messages: messages)
     }
 
-    /// The ids of the agents of a type, with a status and a capability, in order.
+    /// The sorted ids of the agents that match the query's type, status and capability.
     mutating func findRegistered(_ query: RegistryQuery, _ tx: borrowing Transaction) -> [Name] {
         index.refresh(tx.documents)
         // Agents become offline as time passes, without a write.
@@ -128,8 +128,8 @@ extension Agents {
         }
     }
 
-    /// Shows the agent with a capability that has least to do: not busy before busy, then the fewest claimed tasks,
-    /// waiting messages, and messages at all. Of agents that tie, each key chooses another one, the same at every node.
+    /// Returns the least busy agent with a capability. Agents that are not busy rank first, then those with the fewest
+    /// claimed tasks, waiting messages and total messages. Ties are broken by `key`, in the same way at every node.
     mutating func leastBusy(
         capability: Name?, key: Name?, _ tasks: Tasks, _ mailboxes: inout Mailboxes, _ tx: borrowing Transaction
     ) throws(NodeError) -> Load {
@@ -139,7 +139,7 @@ extension Agents {
         let seed = XXH64.hash(text.span.bytes)
         typealias Rank = (isBusy: Int, tasks: Int, waiting: Int, messages: Int, weight: UInt64)
         var best: (id: Name, load: Rank)?
-        // An agent may be found by several of them.
+        // An agent may match several capabilities.
         var judged: Set<UInt32> = []
         let names = capability.map { tx.agents.capabilities(including: $0).map { Optional($0) } } ?? [nil]
         func judge(_ number: UInt32) -> Bool {

@@ -4,23 +4,23 @@ import Engine
 import JSON
 import Kit
 
-/// Agents (docs/guides/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which is shown
-/// as a manifest, as a registration and as a public profile.
+/// Agents (docs/guides/agents.md): clients that introduced themselves. An agent is one document, `agent/<id>`, which is
+/// shown as a manifest, as a registration and as a public profile.
 package struct Agents: Service {
     package static let declarations = Declarations(
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
         reports: [Report("AgentLifecycle", on: .agent), Report("AgentStatusUpdates", on: .agent)])
 
-    /// How often a sign of life is written, in milliseconds: each is an entry in the log of every node.
+    /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
     static let signsOfLifeEveryMs: UInt64 = 10_000
 
-    /// The most bytes of an agent's document. Most requests about an agent read all of it.
+    /// The size limit of an agent's document. Most requests about an agent read all of it.
     private static let maximumBytes = 4 << 20
 
     var index = AgentIndex()
-    /// Agents not introduced because there are too many.
+    /// Introductions rejected because the agent limit was reached.
     private var refused = 0
-    /// Agents that retired, and whose sessions at this node have to end.
+    /// Retired agents whose sessions at this node must be closed.
     private var retired: [Name] = []
 
     package init() {}
@@ -40,7 +40,7 @@ package struct Agents: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .closed(_, let agent?): writeLastSeen(agent, &tx)
-        // Every node notices, and one of them writes it.
+        // Every node sees the departure, but only one records it.
         case .departed(let agent) where tx.cluster.coordinator(of: agent.text, preferred: nil) == tx.cluster.me:
             writeLastSeen(agent, &tx)
         default: break
@@ -50,8 +50,8 @@ package struct Agents: Service {
     package mutating func advance(_ tx: inout Transaction) {
         if !tx.cluster.isCatchingUp { index.refresh(tx.documents) }
         for agent in retired where !tx.agents.exists(agent) {
-            // The client of an adapter removes its agent while its stream is open. It ends the stream itself, and would
-            // reconnect if the node did.
+            // An adapter's client removes its agent while its stream is open. It closes the stream itself, and would
+            // reconnect if the node closed it.
             for session in tx.clients.sessions.ids(of: agent) {
                 guard let form = tx.clients.sessions[session]?.form, form != .adapterStream else { continue }
                 tx.clients.end(session, code: 1_000, "the agent retired")
@@ -80,8 +80,8 @@ package struct Agents: Service {
 
     // MARK: - Writing
 
-    /// Writes what changes of an agent, and publishes that there is a new agent or another status. Returns the agent as
-    /// it is now, and the head of the answer.
+    /// Writes an agent's changes, and publishes an event if the agent is new or its status changed. Returns the updated
+    /// agent and the response head.
     package mutating func write(
         _ changes: AgentChanges, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) -> (AgentView, Reply) {
@@ -111,7 +111,7 @@ package struct Agents: Service {
         // A new agent is in no chat.
         let manifest = Manifest(view, chats: [], tx).encoded()
         var fields: [(key: String, value: JSONValue)] = [("agentId", .name(agent))]
-        // In the event the manifest lies two levels deeper. An event that is refused would hide the new agent.
+        // The event nests the manifest two levels deeper. If it were rejected, the agent would not be announced.
         if manifest.count <= Self.maximumPublishedBytes, let manifest = try? JSONValue(manifest),
             manifest.isNested(atMost: JSONScanner.maximumDepth - 2)
         {
@@ -122,11 +122,11 @@ package struct Agents: Service {
         return (view, reply)
     }
 
-    /// The most bytes of a manifest that is published with its agent's introduction.
+    /// The size limit for including a manifest in the event that announces a new agent.
     private static let maximumPublishedBytes = 64 << 10
 
-    /// Removes an agent: it leaves its chats, and nothing of it stays but what it has said. Its turns and tasks are
-    /// released by their services, which follow its document.
+    /// Removes an agent from its chats and deletes its state. Only its messages and events remain. The services for
+    /// turns and tasks watch the agent's document and release the ones it holds.
     @discardableResult
     package func retire(_ agent: Name, by caller: Caller, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp
     {
@@ -143,8 +143,8 @@ package struct Agents: Service {
 
     // MARK: - Finding
 
-    /// The ids of the agents whose definitions may have this name and these events, in order. The name of an agent
-    /// without a definition is its id.
+    /// The sorted ids of the agents whose definitions may match this name and these events. An agent without a
+    /// definition has its id as its name.
     package mutating func find(
         name: Name?, consumed: Name?, produced: Name?, _ tx: borrowing Transaction
     ) -> [Name] {
@@ -158,10 +158,9 @@ package struct Agents: Service {
         return (found + [name]).sorted()
     }
 
-    /// The most agents of one list.
     static let maximumListed = 1_000
 
-    /// The ids of the agents that have all of some terms, in order. The index must have been refreshed.
+    /// The sorted ids of the agents that have all the given terms. The index must be up to date.
     func find(
         _ terms: [(AgentTerm, Name?)], after: Name?, atMost limit: Int,
         where isWanted: (UInt32) -> Bool = { _ in true }
@@ -175,7 +174,7 @@ package struct Agents: Service {
         return found
     }
 
-    /// A list of those of the agents that the caller may read.
+    /// Lists the given agents, omitting those that the caller may not read.
     func list<Item>(
         _ ids: [Name], _ tx: inout Transaction, _ item: (AgentView, inout Transaction) throws -> Item
     ) throws(NodeError) -> Response<[Item]> {
@@ -199,7 +198,7 @@ extension AgentView {
 }
 
 extension Caller {
-    /// Refuses agents that want to change what belongs to another agent.
+    /// Throws if the caller is an agent other than `agent`.
     func check(is agent: Name) throws(NodeError) {
         guard let caller = self.agent, caller != agent else { return }
         throw NodeError(

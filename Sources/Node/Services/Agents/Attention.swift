@@ -4,22 +4,22 @@ import Engine
 import JSON
 import Kit
 
-/// What agents attend to (docs/guides/agents.md): for each agent a queue of dialogues, the most urgent first.
+/// Attention queues (docs/guides/agents.md): each agent has a queue of dialogues, most urgent first.
 package struct Attention: Service {
     package static let declarations = Declarations(reportedFields: [.attention: .all])
 
-    /// The most bytes of an agent's queue. Each request reads all of it.
+    /// The size limit of an agent's queue. Each request reads all of it.
     private static let maximumBytes = 2 << 20
 
     package init() {}
 
-    /// Refuses an unknown agent, and a caller that is another agent.
+    /// Throws if the agent is unknown or the caller is a different agent.
     static func check(_ agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
         try tx.agents.check(agent)
         try tx.caller.check(is: agent)
     }
 
-    /// Writes the fields of a dialogue that the request names. Null stands for the default.
+    /// Writes the dialogue fields that are present in the request. Null resets a field to its default.
     static func set(_ draft: DialogueDraft, _ tx: inout Transaction) throws(NodeError) -> Response<AttentionView> {
         let (agent, id) = (draft.path.agent, draft.path.dialogue)
         try check(agent, tx)
@@ -57,7 +57,7 @@ package struct Attention: Service {
         return stamp
     }
 
-    /// Saves the state of the dialogue that the agent leaves, and turns to the most urgent of the others.
+    /// Saves the state of the focused dialogue, and moves the focus to the most urgent of the others.
     static func turnToNext(of agent: Name, state: JSONValue?, _ tx: inout Transaction) throws(NodeError)
         -> HybridTimestamp?
     {
@@ -75,7 +75,7 @@ package struct Attention: Service {
         if let next { changes.append(AttentionQueue.focusField.set(next.id)) }
         guard !changes.isEmpty else { return nil }
         let name = DocumentKind.attention.name(agent)
-        // An agent with a full queue can still move on.
+        // An agent with a full queue can still change its focus.
         if hasState { try tx.checkSize(of: name, after: changes, atMost: maximumBytes, "an attention queue") }
         let stamp = try tx.put(name, changes)
         if next != nil { try publishFocus(of: agent, &tx) }
@@ -87,7 +87,7 @@ package struct Attention: Service {
         try view.publishStatus(before: view.status, by: tx.caller, &tx)
     }
 
-    /// The queue. With `showsFocus`, the focused dialogue is shown separately, and only that one with its state.
+    /// Returns the queue. With `showsFocus`, the focused dialogue is listed separately, and only it includes its state.
     static func show(_ agent: Name, showsFocus: Bool = false, _ tx: inout Transaction) throws(NodeError)
         -> AttentionView
     {

@@ -4,14 +4,14 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// What an agent attends to, by agent id.
+    /// An agent's attention queue, by agent id.
     static let attention = DocumentKind(rawValue: "attention")
 }
 
-/// What one agent attends to: the document `attention/<agent>`, read. Its field `focus` is the id of a dialogue, and each
-/// `dialogue/<id>` is a `Dialogue`.
+/// The parsed document `attention/<agent>`. Its field `focus` is the id of a dialogue, and each `dialogue/<id>` is a
+/// `Dialogue`.
 struct AttentionQueue: Sendable {
-    /// The most dialogues of one agent.
+    /// The maximum number of dialogues per agent.
     static let maximum = 1_000
 
     struct Dialogue: JSONRecord, Equatable {
@@ -24,7 +24,7 @@ struct AttentionQueue: Sendable {
         var relation = 0.5
         /// When the agent last attended to it, in milliseconds since the Unix epoch.
         var lastMs: UInt64 = 0
-        /// Whatever the agent needs to go on with it.
+        /// Opaque state that the agent needs to resume the dialogue.
         var state = JSONValue.null
 
         static let fields: [JSONField<Self>] = [
@@ -40,8 +40,8 @@ struct AttentionQueue: Sendable {
 
         var change: DocumentMap.Change { AttentionQueue.table[id].set(self) }
 
-        /// How urgent it is to attend to it, 0 to 10: 4 for importance, 3 for the deadline, which counts from a day
-        /// before it on, 2 for the relation, 1 for waiting an hour.
+        /// The dialogue's priority, 0 to 10: up to 4 points for importance, 3 for a deadline within the next day, 2 for
+        /// the relation, and 1 for having waited an hour.
         func priority(at nowMs: UInt64) -> Double {
             let urgency =
                 deadlineMs.map { deadline -> Double in
@@ -52,17 +52,17 @@ struct AttentionQueue: Sendable {
             return 10 * (0.4 * importance / 10 + 0.3 * urgency + 0.2 * relation + 0.1 * age)
         }
 
-        /// A deadline begins to count a day before.
+        /// A deadline starts to raise the priority one day ahead.
         private static let horizonMs: Double = 86_400_000
-        /// Waiting longer than an hour counts no more.
+        /// Waiting raises the priority for at most one hour.
         private static let patienceMs: Double = 3_600_000
     }
 
-    /// By the bytes of their ids.
+    /// Sorted bytewise by id.
     private(set) var dialogues: [Dialogue] = []
     /// The dialogue that the agent attends to now; nil if there is none.
     private(set) var focus: Dialogue?
-    /// When something of it was last written, in milliseconds since the Unix epoch; nil if never.
+    /// The time of the last write, in milliseconds since the Unix epoch; nil if there was none.
     private(set) var updatedMs: UInt64?
 
     static let focusField = Stored(.attention, "focus", .name)
@@ -81,7 +81,7 @@ struct AttentionQueue: Sendable {
     /// The id of the dialogue that an agent attends to; nil for none.
     static func focus(of agent: Name, _ tx: borrowing Transaction) -> Name? {
         do throws(NodeError) {
-            // One side of a partition may have dropped the dialogue that the other side turned to.
+            // One side of a partition may have dropped the dialogue that the other side focused.
             return try focusField.value(of: agent, tx).flatMap { has($0, agent, tx) ? $0 : nil }
         } catch {
             tx.report(error, while: "reading the focus of \(agent.shown)")
@@ -95,8 +95,7 @@ struct AttentionQueue: Sendable {
 
     subscript(id: Name) -> Dialogue? { dialogues.first { $0.id == id } }
 
-    /// The dialogues with their priorities, the most urgent first: of those that tie the one that waits longest, then
-    /// by id.
+    /// The dialogues with their priorities, most urgent first. Ties are broken by longest wait, then by id.
     func ordered(at nowMs: UInt64) -> [(dialogue: Dialogue, priority: Double)] {
         dialogues.map { ($0, $0.priority(at: nowMs)) }.enumerated()
             .sorted {

@@ -24,15 +24,14 @@ struct CapabilityRelations: JSONRecord {
     ]
 }
 
-/// What agents can do, and which capabilities include others: whoever can do "translation" can do "translation.de", too, if somebody
-/// has said so.
+/// Capabilities and their inclusion relations. If "translation" is declared to include "translation.de", every agent
+/// with the first capability also has the second.
 extension Agents {
-    /// The most relations between capabilities.
     private static let maximumRelations = 10_000
-    /// The most agents that are shown with a capability.
+    /// The maximum number of agents listed with a capability.
     private static let maximumShown = 100
 
-    /// The ids of the agents that have all of some terms and a capability, or one that includes it, in order.
+    /// The sorted ids of the agents that have all the given terms, and either the capability or one that includes it.
     func find(
         _ terms: [(AgentTerm, Name?)], capability: Name?, after: Name?, atMost limit: Int,
         _ tx: borrowing Transaction, where isWanted: (UInt32) -> Bool = { _ in true }
@@ -56,7 +55,7 @@ extension Agents {
             for other in tx.agents.capabilities(directlyIncluding: name) { included[other, default: []].append(name) }
         }
         let names = Set(index.texts(of: .skill) + related + included.keys)
-        // A capability that only hidden agents have is part of their manifests.
+        // Listing a capability that only hidden agents have would reveal part of their manifests.
         let seesAll = tx.caller.grants?.allows(.read, .agent, all: .everything) ?? true
         let shared = Set(related + included.keys)
         var shown: [Name] = []
@@ -75,7 +74,7 @@ extension Agents {
         let agents = find([], capability: name, after: nil, atMost: Self.maximumShown, tx).filter {
             tx.may(.read, .agent, $0)
         }
-        // Some agent may have described it.
+        // Use a description from one of the agents, if there is any.
         var about: String?
         let slice = tx.meter.slice()
         for agent in agents where about == nil {
@@ -89,7 +88,7 @@ extension Agents {
             includedIn: tx.agents.capabilities(directlyIncluding: name), agents: agents)
     }
 
-    /// Says which capabilities one includes: these, and no others.
+    /// Replaces the set of capabilities that a capability includes.
     mutating func relate(_ relations: CapabilityRelations, _ tx: inout Transaction) throws(NodeError) -> Response<
         Capability
     > {

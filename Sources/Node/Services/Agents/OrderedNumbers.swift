@@ -1,6 +1,6 @@
-/// Numbers of agents in the order of the agents' ids, in chunks, so that inserting one moves few others.
+/// A list of agent numbers sorted by agent id. It is split into chunks, so that an insertion moves few elements.
 struct OrderedNumbers: Sendable {
-    /// The most numbers of one chunk; a fuller one is split.
+    /// A chunk that grows beyond this size is split.
     private static let maximumChunk = 512
 
     private var chunks: [[UInt32]] = []
@@ -8,7 +8,7 @@ struct OrderedNumbers: Sendable {
 
     var isEmpty: Bool { count == 0 }
 
-    /// Inserts a number that is not in the list. `isBefore` compares the ids that two numbers stand for.
+    /// Inserts a number that is not in the list. `isBefore` compares two numbers by their agents' ids.
     mutating func insert(_ number: UInt32, _ isBefore: (UInt32, UInt32) -> Bool) {
         count += 1
         guard let last = chunks.last?.last else { return chunks = [[number]] }
@@ -24,7 +24,6 @@ struct OrderedNumbers: Sendable {
         chunks[chunk].removeSubrange(end...)
     }
 
-    /// Removes a number.
     mutating func remove(_ number: UInt32, _ isBefore: (UInt32, UInt32) -> Bool) {
         guard !chunks.isEmpty else { return }
         let chunk = chunk { !isBefore($0, number) }
@@ -51,7 +50,7 @@ struct OrderedNumbers: Sendable {
         Self.partition(0..<chunks.count - 1) { chunks[$0].last.map(holds) ?? false }
     }
 
-    /// Where the first number is for which the condition holds; it must hold for all that follow.
+    /// The index of the first number that satisfies the condition. All later numbers must satisfy it too.
     private static func first(_ chunk: [UInt32], where holds: (UInt32) -> Bool) -> Int {
         partition(chunk.indices) { holds(chunk[$0]) }
     }

@@ -4,13 +4,13 @@ import Engine
 import JSON
 import Kit
 
-/// Several writes in one request, of which every node applies all or none.
+/// Atomic batches: several writes in one request, of which every node applies all or none.
 ///
-/// The engine joins the entries of one request. The batch stages its writes, and commits them once none was refused. Each
-/// write goes through the function that a request of its own would call.
+/// The engine groups the log entries of one request. A batch stages its writes, and commits them if none was refused.
+/// Each write goes through the same function as the equivalent standalone request.
 package struct Batch: Service {
     static let maximumWrites = 1_000
-    /// The same limit as for an event in a request of its own.
+    /// The same limit as for an event that is posted on its own.
     private static let maximumEventBytes = 1 << 20
 
     package static let routes: [Route<Self>] = [
@@ -54,10 +54,10 @@ package struct Batch: Service {
                 }
                 return results
             }
-            // A stamp of an earlier request is final already.
+            // Stamps from earlier requests are already final.
             return results.map { WriteResult(status: $0.status, id: $0.id, stamp: $0.stamp.map { stamps[$0] ?? $0 }) }
         } catch {
-            // The service has noted namespaces that do not exist after all.
+            // `Contexts` has recorded namespaces whose creation was just rolled back.
             try tx.with(Contexts.self) { contexts, tx in
                 for namespace in namespaces { contexts.apply(.document(.context, key: namespace), tx) }
             }

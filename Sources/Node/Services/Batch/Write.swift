@@ -10,7 +10,7 @@ protocol Write: JSONRepresentable {
     static var thing: String { get }
     static var methods: [String] { get }
     static func read(_ json: RawSpan) throws(NodeError) -> Self
-    /// Checks the caller's grants, and writes.
+    /// Checks the caller's grants, then stages the write.
     func stage(_ method: String, _ tx: inout Transaction) throws(NodeError) -> WriteResult
 }
 
@@ -29,9 +29,9 @@ struct WriteResult: JSONView {
     ]
 }
 
-/// The shape of the body, which `Batch.run` enforces.
+/// The schema of the request body. `Batch.run` enforces it.
 struct NewBatch: JSONRecord {
-    /// The first kind of each thing has its default method.
+    /// The first kind listed for each `thing` supplies its default method.
     static let kinds: [any Write.Type] = [
         Encoded<NewEvent>.self, Contexts.Write.self, Contexts.Key.self, Graph.NewNode.self, Graph.Patch.self,
         Graph.NodeID.self, NewEdge.self, Edges.self,

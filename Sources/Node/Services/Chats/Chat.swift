@@ -11,10 +11,10 @@ extension DocumentKind {
     static let receipts = DocumentKind(rawValue: "marks")
 }
 
-/// One chat: what its documents say, and its messages.
+/// The in-memory state of one chat: the contents of its documents, and its message timeline.
 ///
 /// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the packed time at which that node
-/// created the chat. The earliest counts. Older messages belong to a deleted chat with the same id.
+/// created the chat. The earliest wins. Older messages belong to a deleted chat with the same id.
 struct Chat: Sendable {
     enum Field {
         static let members = Table(.chat, "member", Participant.Membership.jsonType)
@@ -28,32 +28,31 @@ struct Chat: Sendable {
         static let bornPrefix = "born/"
     }
 
-    /// The most agents that are noted in one chat.
     static let maximumParticipants = 65_536
 
-    /// Its document exists.
+    /// Whether the chat's document exists.
     private(set) var exists = false
     private(set) var type = ChatType.group
     private(set) var join = ChatJoin.invite
     private(set) var creator: Name = ""
     private(set) var topic: String?
-    /// Who looks at messages before they are stored.
+    /// Reviews messages before they are stored.
     private(set) var processor: ChatProcessor?
-    /// The packed time at which it was created.
+    /// A packed time.
     private(set) var createdAt: UInt64 = 0
     private(set) var createdMs: UInt64 = 0
 
     private(set) var participants = ByteMap<Participant>()
-    /// The member that is the owner.
+    /// The owner's participant number.
     private(set) var owner: Int?
-    /// The member that counts as an admin, as the chat has neither owner nor admin.
+    /// The member that acts as admin if the chat has neither an owner nor an admin.
     private(set) var actingAdmin: Int?
     private(set) var memberCount = 0
 
     var timeline = ChatTimeline()
-    /// The document of its receipts has changed since it was last read.
+    /// Whether the receipts document has changed since it was last read.
     var hasStaleReceipts = true
-    /// Where it stands in the list of chats: by this time.
+    /// The chat's sort key in the list of chats.
     var listedAt: UInt64?
 
     init() {}
@@ -64,28 +63,28 @@ struct Chat: Sendable {
     func name(of participant: Int) -> Name { Name(bytes: participants.keys[participant]) }
     func participant(_ agent: Name) -> Int? { participants.index(of: agent.bytes.span.bytes) }
 
-    /// The number of an agent, which is noted if it is new; nil if too many are.
+    /// Returns an agent's participant number, adding the agent if it is new. Nil if the limit is reached.
     mutating func number(of agent: RawSpan) -> Int? {
         if let known = participants.index(of: agent) { return known }
         guard participants.count < Self.maximumParticipants else { return nil }
         return participants.index(of: agent, default: Participant())
     }
 
-    /// An agent was introduced, or has retired.
+    /// Records that an agent was introduced or has retired.
     mutating func set(_ participant: Int, isAgent: Bool) {
         guard participants.values[participant].isAgent != isAgent else { return }
         participants.values[participant].isAgent = isAgent
         findLeaders()
     }
 
-    /// The members, by name.
+    /// The members, sorted by name.
     var members: [Int] {
         participants.values.indices.filter { participants.values[$0].isMember }
             .sorted { participants.keys[$0].lexicographicallyPrecedes(participants.keys[$1]) }
     }
 
-    /// The role of a participant; nil if it is no member. Two sides of a partition may each have made an owner: the one
-    /// made last counts, and the others are admins.
+    /// The role of a participant; nil for a non-member. If both sides of a partition appointed an owner, the latest
+    /// appointment wins and the other owners become admins.
     func role(of participant: Int) -> ChatRole? {
         guard exists, participants.values[participant].isMember else { return nil }
         if participant == owner { return .owner }
@@ -110,7 +109,7 @@ struct Chat: Sendable {
         if owner == nil, !hasAdmin { actingAdmin = senior }
     }
 
-    /// Guests come last, then those who joined later.
+    /// Orders members by join time, with guests last.
     private func isSenior(_ a: Int, to b: Int) -> Bool {
         let (left, right) = (self[a], self[b])
         if (left.role == .guest) != (right.role == .guest) { return right.role == .guest }
@@ -128,10 +127,10 @@ struct Chat: Sendable {
         timeline.sumFull { participants[$0].wasOut(at: $1) }
     }
 
-    /// Whether a message is one of this chat, not of a deleted one.
+    /// Whether a message belongs to this chat and not to a deleted chat with the same id.
     func includes(_ entry: ChatTimeline.Entry) -> Bool { exists && entry.time >= createdAt }
 
-    /// Whether its sender was no member when it was sent.
+    /// Whether the sender was not a member when the message was sent.
     func isAfterRemoval(_ entry: ChatTimeline.Entry) -> Bool { self[Int(entry.sender)].wasOut(at: entry.time) }
 
     /// How many messages an agent has sent since it was removed.
@@ -145,7 +144,7 @@ struct Chat: Sendable {
         return count
     }
 
-    /// Whether a member may see a message; nil stands for an operator.
+    /// Whether a member may see a message. `reader` is nil for an operator.
     func maySee(_ entry: ChatTimeline.Entry, _ reader: Chats.Member?) -> Bool {
         guard let reader else { return !entry.isPrivate }
         if entry.isPrivate, entry.sender != UInt32(reader.participant), entry.receiver != reader.participant {
@@ -154,7 +153,7 @@ struct Chat: Sendable {
         return reader.role.may(.seeRemoved, join: join) || !isAfterRemoval(entry)
     }
 
-    /// How many messages a member has not read. Its receipts must have been read.
+    /// A member's unread count. Call `readReceipts` first.
     mutating func unread(_ participant: Int, _ log: borrowing LogReader) -> Int {
         guard exists, self[participant].isMember else { return 0 }
         let mark = max(self[participant].readThrough, createdAt == 0 ? 0 : createdAt - 1)
@@ -164,10 +163,10 @@ struct Chat: Sendable {
 
     // MARK: - Documents
 
-    /// A chat as its document says, without its messages.
+    /// Loads a chat from its document, without its messages.
     init(_ id: Name, _ tx: borrowing Transaction) { _ = read(id, tx) }
 
-    /// Reads its document again. Returns the participants whose membership has changed.
+    /// Reloads the chat's document. Returns the participants whose membership has changed.
     mutating func read(_ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
         var changed: [Int] = []
         var isListed = Array(repeating: false, count: participants.count)
@@ -212,7 +211,7 @@ struct Chat: Sendable {
         let before = self[number].inThrough
         participants.values[number].membership = membership
         participants.values[number].changed = stamp
-        // From here on it may have been in or out at other times than was counted.
+        // From this time on, the cached unread counts may assume an outdated membership.
         timeline.recount(from: max(self[number].firstMessage, min(before, self[number].inThrough)))
     }
 
@@ -222,7 +221,7 @@ struct Chat: Sendable {
         return nil
     }
 
-    /// Reads the document of its receipts again, if that has changed.
+    /// Reloads the receipts document if it has changed.
     mutating func readReceipts(_ id: Name, _ tx: borrowing Transaction) {
         guard hasStaleReceipts else { return }
         hasStaleReceipts = false

@@ -3,7 +3,7 @@ import Engine
 import JSON
 import Kit
 
-/// The members of a message in a chat.
+/// The JSON fields of a chat message.
 enum ChatField: Int, FieldName {
     case id, chatID, from, to, messageType, content, isPrivate, token, langchainContext
     // Nodes set these. `status` and `afterRemoval` are never stored: they are computed when a message is read.
@@ -35,7 +35,7 @@ enum ChatField: Int, FieldName {
     }
 }
 
-/// Where the fields of a message lie in its JSON.
+/// The byte ranges of a message's fields in its JSON.
 typealias ChatFields = NamedFields<ChatField>
 
 /// A message as a client sent it: validated, not yet accepted.
@@ -45,10 +45,10 @@ struct ChatDraft: EventDraft {
 
     private let fields: ChatFields
     let id: UUID?
-    /// The chat, as canonical text.
+    /// The chat's id as canonical text.
     private let chat: [UInt8]
     let sender: Name
-    /// The member that it is addressed to.
+    /// The recipient.
     let to: JSONScanner.Value?
     private let type: JSONScanner.Value?
     private let content: JSONScanner.Value
@@ -64,7 +64,7 @@ struct ChatDraft: EventDraft {
             && json.extracting(view.agent).isEqual(to: sender.canonical)
     }
 
-    /// Reads and checks a request's body.
+    /// Parses and validates a request body.
     init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         fields = try ChatFields(bytes)
         self.chat = chat.canonical

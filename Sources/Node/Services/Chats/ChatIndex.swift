@@ -4,32 +4,30 @@ import Gossip
 import JSON
 import Kit
 
-/// All chats of which this node has read a document or a message, made from the documents and the log.
+/// An index of all chats known to this node, derived from the documents and the log.
 ///
-/// It keeps no message alive: what the log drops is gone here, too.
+/// The index does not retain messages: a message that the log drops also disappears from the index.
 struct ChatIndex: Sendable {
-    /// The most chats.
     static let maximum = 1_000_000
-    /// The most chats of one agent.
     static let maximumPerAgent = 10_000
 
     private var all = ByteMap<Chat>()
-    /// The chats that an agent is in by its membership.
+    /// For each agent, the chats in which its membership is active.
     private var memberships: [Name: [Int]] = [:]
-    /// Chats that exist, the oldest first.
+    /// Existing chats, oldest first.
     private var order: [(createdAt: UInt64, chat: Int)] = []
-    /// Messages in all chats, with copies and some that the log has dropped.
+    /// The number of messages in all chats, including duplicates and some that the log has dropped.
     private(set) var messageCount = 0
-    /// Messages left out because too many chats, or participants of one, were noted.
+    /// Messages not indexed because the limit on chats or participants was reached.
     private(set) var unfiled = 0
-    /// Messages before this position of the log are filed.
+    /// Messages before this log position are indexed.
     private var filedThrough = 0
-    /// The node's id when it read them: a copy of a node takes another one.
+    /// The node's replica id when the index was built. A cloned node takes a new id.
     private var replica = ReplicaID(0)
-    /// Messages delivered to participants that no receipt covers yet: packed times by chat and participant.
+    /// Deliveries that no receipt covers yet: packed times by chat and participant.
     var pendingReceipts: [Int: [Int: UInt64]] = [:]
 
-    /// How many chats exist.
+    /// The number of existing chats.
     var count: Int { order.count }
 
     subscript(chat: Int) -> Chat {
@@ -38,15 +36,15 @@ struct ChatIndex: Sendable {
     }
     func id(of chat: Int) -> Name { Name(bytes: all.keys[chat]) }
 
-    /// A chat that exists.
+    /// The number of the chat with this id; nil if it does not exist.
     func chat(_ id: Name) -> Int? {
         all.index(of: id.bytes.span.bytes).flatMap { all.values[$0].exists ? $0 : nil }
     }
 
-    /// The chats that an agent is in by its membership.
+    /// The chats in which an agent's membership is active.
     func chats(of agent: Name) -> [Int] { memberships[agent] ?? [] }
 
-    /// Lists chats, the newest first, behind one of them.
+    /// Visits the chats older than `chat`, newest first.
     func newest(before chat: Int?, _ body: (Int) -> Bool) {
         var at = order.count
         if let chat, let time = all.values[chat].listedAt { at = rank(time, chat) }
@@ -56,7 +54,7 @@ struct ChatIndex: Sendable {
         }
     }
 
-    /// Some chats, the newest first, behind one of them.
+    /// Returns up to `most` of `chats` that are older than `chat`, newest first.
     func newest(of chats: [Int], before chat: Int?, most: Int) -> [Int] {
         func isNewer(_ a: Int, _ b: Int) -> Bool { isBefore(all.values[b].createdAt, b, all.values[a].createdAt, a) }
         return Array(chats.filter { one in chat.map { isNewer($0, one) } ?? true }.sorted(by: isNewer).prefix(most))
@@ -64,7 +62,7 @@ struct ChatIndex: Sendable {
 
     // MARK: - Messages
 
-    /// The chat of a message and its entry there; nil if it is not filed.
+    /// A message's chat and timeline entry; nil if the message is not indexed.
     func find(
         _ position: Int, _ view: EventView, _ tx: borrowing Transaction
     ) -> (chat: Int, entry: ChatTimeline.Entry)? {
@@ -75,8 +73,8 @@ struct ChatIndex: Sendable {
         return chat.flatMap { chat in all.values[chat].timeline.entry(at: position, time).map { (chat, $0) } }
     }
 
-    /// Files a message, or notes for one that is filed whether another copy of its id counts. Returns whether it is new
-    /// and its sender seems to be no member.
+    /// Indexes a new message, or updates the duplicate flag of a known one. Returns true if the message is new and its
+    /// sender appears not to be a member.
     mutating func file(_ position: Int, _ view: EventView, _ tx: borrowing Transaction) -> Bool {
         guard tx.events.holds(position) else { return false }
         let isCopy = !tx.events.index.isCanonical(position)
@@ -114,7 +112,7 @@ struct ChatIndex: Sendable {
         return all.values[chat].isAfterRemoval(entry)
     }
 
-    /// Forgets messages that the log has dropped.
+    /// Removes messages that the log has dropped.
     private mutating func sweep(_ log: borrowing LogReader) {
         messageCount = 0
         for chat in all.values.indices {
@@ -123,7 +121,7 @@ struct ChatIndex: Sendable {
         }
     }
 
-    /// A name in a message, which holds it as canonical text.
+    /// Decodes a name from its canonical text in a message.
     private static func name(_ json: RawSpan, _ range: Range<Int>) -> [UInt8]? {
         let text = json.extracting(range)
         let bytes = text.array
@@ -132,7 +130,7 @@ struct ChatIndex: Sendable {
 
     // MARK: - Documents
 
-    /// Reads the document of a chat again. Returns the participants whose membership has changed.
+    /// Reloads a chat's document. Returns the participants whose membership has changed.
     mutating func read(
         _ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false
     ) -> (chat: Int, changed: [Int])? {
@@ -143,7 +141,7 @@ struct ChatIndex: Sendable {
         return (chat, changed)
     }
 
-    /// Reads all documents again, and files what is new in the log.
+    /// Reloads all documents and indexes new messages from the log.
     mutating func readAll(_ tx: borrowing Transaction) {
         if replica != tx.cluster.me {
             self = ChatIndex()
@@ -163,12 +161,12 @@ struct ChatIndex: Sendable {
         filedThrough = tx.events.index.end
     }
 
-    /// The document of a chat's receipts has changed.
+    /// Marks a chat's receipts as stale.
     mutating func noteReceipts(_ id: Name) {
         if let chat = all.index(of: id.bytes.span.bytes) { all.values[chat].hasStaleReceipts = true }
     }
 
-    /// An agent was introduced, or has retired.
+    /// Records that an agent was introduced or has retired.
     mutating func note(_ agent: Name, isAgent: Bool) {
         for chat in chats(of: agent) {
             if let participant = all.values[chat].participant(agent) {
@@ -177,7 +175,7 @@ struct ChatIndex: Sendable {
         }
     }
 
-    /// Keeps the list of an agent's chats.
+    /// Updates `memberships` for one participant.
     private mutating func enlist(_ participant: Int, _ chat: Int) {
         let agent = all.values[chat].name(of: participant)
         if all.values[chat][participant].membership?.isIn != true {
@@ -188,7 +186,7 @@ struct ChatIndex: Sendable {
         }
     }
 
-    /// Keeps the list of all chats.
+    /// Updates the chat's position in `order`.
     private mutating func list(_ chat: Int) {
         let time = all.values[chat].exists ? all.values[chat].createdAt : nil
         guard all.values[chat].listedAt != time else { return }
@@ -197,7 +195,7 @@ struct ChatIndex: Sendable {
         if let time { order.insert((time, chat), at: rank(time, chat)) }
     }
 
-    /// The first index of the list that is not before a chat.
+    /// The index of the first element of `order` that does not sort before the chat.
     private func rank(_ time: UInt64, _ chat: Int) -> Int {
         var (low, high) = (0, order.count)
         while low < high {
@@ -211,12 +209,12 @@ struct ChatIndex: Sendable {
         return low
     }
 
-    /// The order of chats: by creation, then by id, so that every node lists them alike.
+    /// Orders chats by creation time, then by id, so that every node lists them in the same order.
     private func isBefore(_ time: UInt64, _ chat: Int, _ otherTime: UInt64, _ other: Int) -> Bool {
         time != otherTime ? time < otherTime : all.keys[chat].lexicographicallyPrecedes(all.keys[other])
     }
 
-    /// The number of a chat, which is noted if it is new; nil if too many are.
+    /// Returns a chat's number, adding the chat if it is new. Nil if the limit is reached.
     private mutating func add(_ id: [UInt8]) -> Int? {
         if let known = all.index(of: id.span.bytes) { return known }
         if all.count >= 2 * Self.maximum { compact() }
@@ -224,7 +222,7 @@ struct ChatIndex: Sendable {
         return all.index(of: id.span.bytes, default: Chat())
     }
 
-    /// Forgets chats that do not exist and have no messages. The others get new numbers.
+    /// Removes chats that do not exist and have no messages, and renumbers the rest.
     private mutating func compact() {
         all.removeAll { !$0.exists && $0.timeline.count == 0 }
         (memberships, order, pendingReceipts) = ([:], [], [:])

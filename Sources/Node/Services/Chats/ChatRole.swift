@@ -1,6 +1,6 @@
 import JSON
 
-/// What a member of a chat may do (docs/guides/chats.md has the table). A higher role has all rights of the lower ones.
+/// A member's role (docs/guides/chats.md lists the permissions). A higher role has all permissions of the lower ones.
 enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
     case guest, member, admin, owner
 
@@ -10,7 +10,7 @@ enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
         (allCases.firstIndex(of: a) ?? 0) < (allCases.firstIndex(of: b) ?? 0)
     }
 
-    /// Whether it has a right in a chat that is joined like this.
+    /// Whether this role permits an action in a chat with the given join policy.
     func may(_ action: ChatAction, join: ChatJoin) -> Bool {
         switch action {
         case .read, .write: true
@@ -21,12 +21,12 @@ enum ChatRole: String, CaseIterable, Comparable, JSONRepresentable {
     }
 }
 
-/// Something that needs a right in a chat.
+/// An action that requires a permission in a chat.
 enum ChatAction: Sendable {
     case read, write, invite, remove
     /// Give a member another role, up to admin.
     case setRole
-    /// Change the topic, and who may join.
+    /// Change the topic and the join policy.
     case edit
     case delete
     /// Make another member the owner.
@@ -34,7 +34,7 @@ enum ChatAction: Sendable {
     /// See messages that agents sent after they had been removed.
     case seeRemoved
 
-    /// In words, behind "may not".
+    /// The phrase that follows "may not" in error messages.
     var phrase: String {
         switch self {
         case .read: "read there"
@@ -50,15 +50,14 @@ enum ChatAction: Sendable {
     }
 }
 
-/// Who may join a chat without being brought in.
+/// A chat's join policy.
 enum ChatJoin: String, CaseIterable {
-    /// Any agent; and members may bring in others.
+    /// Any agent may join, and members may add others.
     case open
-    /// Nobody; admins bring in members.
+    /// Agents cannot join on their own. Admins add members.
     case invite
 }
 
-/// What kind of chat it is.
 enum ChatType: String, CaseIterable {
     /// Between two agents.
     case `private`

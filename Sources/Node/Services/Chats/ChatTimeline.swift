@@ -2,17 +2,16 @@ import CRDT
 import Engine
 import Gossip
 
-/// The messages of one chat in the order of their stamps, as positions in the log: for pages of history and for
-/// counting unread messages.
+/// The messages of one chat as log positions, in stamp order. Used to page through history and to count unread
+/// messages.
 ///
-/// Nearly all messages come in order and are appended; a late one is inserted into a chunk of at most 1,024. Unread
-/// messages are counted with one summary for each chunk, made again when the chunk has changed. A message takes 24
-/// bytes, and up to 12 more in a summary if all senders and receivers of its chunk differ.
+/// Nearly all messages arrive in order and are appended; a late one is inserted into a chunk of at most 1,024. Unread
+/// counts use one summary per chunk, which is rebuilt after the chunk changes. A message takes 24 bytes, and up to 12
+/// more in a summary if all senders and receivers of its chunk differ.
 struct ChatTimeline: Sendable {
-    /// One message.
     struct Entry: BitwiseCopyable, Sendable {
         let position: Int
-        /// The stamp's packed time; the log's replica completes it.
+        /// The stamp's packed time. The replica part of the stamp comes from the log.
         let time: UInt64
         /// The sender's number among the chat's participants.
         let sender: UInt32
@@ -27,30 +26,30 @@ struct ChatTimeline: Sendable {
             packed = (receiver.map { UInt32($0) } ?? Self.nobody) | (isPrivate ? 1 << 30 : 0) | (isCopy ? 1 << 31 : 0)
         }
 
-        /// The number of the participant that it is addressed to.
+        /// The recipient's participant number.
         var receiver: Int? { packed & Self.nobody == Self.nobody ? nil : Int(packed & Self.nobody) }
         /// Only its sender and its receiver may see it.
         var isPrivate: Bool { packed & 1 << 30 != 0 }
-        /// Another copy of its id counts.
+        /// Whether this is a duplicate: another event with the same id is canonical.
         var isCopy: Bool {
             get { packed & 1 << 31 != 0 }
             set { packed = newValue ? packed | 1 << 31 : packed & ~(1 << 31) }
         }
     }
 
-    /// How many of a chunk's messages are from, or only for, one participant.
+    /// The number of messages in a chunk that one participant sent, or received privately.
     private struct Share: BitwiseCopyable, Sendable {
         let participant: UInt32
         let count: UInt32
     }
 
-    /// The messages of a chunk that may be unread.
+    /// Counts of the messages in a chunk that can be unread.
     private struct Summary: Sendable {
-        /// How many everybody may read.
+        /// Messages that all members may read.
         var shared = 0
-        /// Those by sender.
+        /// Shared messages by sender.
         var own: ContiguousArray<Share> = []
-        /// Private ones by receiver.
+        /// Private messages by receiver.
         var direct: ContiguousArray<Share> = []
     }
 
@@ -69,12 +68,12 @@ struct ChatTimeline: Sendable {
 
     private static let chunkSize = 1_024
     private var chunks: ContiguousArray<Chunk> = []
-    /// How many entries there are, with copies and some that the log has dropped.
+    /// The number of entries, including duplicates and some that the log has dropped.
     private(set) var count = 0
 
     // MARK: - Changing
 
-    /// Adds an entry at its place in the order.
+    /// Inserts an entry in stamp order.
     mutating func insert(_ entry: Entry, _ log: borrowing LogReader) {
         drop(before: log.positions.lowerBound)
         count += 1
@@ -100,8 +99,8 @@ struct ChatTimeline: Sendable {
         chunks.insert(half, at: chunk + 1)
     }
 
-    /// Makes the summary of the last full chunk when the next one begins, so that the first count after many messages
-    /// has little left to do.
+    /// Summarizes the last full chunk when the next one begins, so that the first unread count after many messages is
+    /// cheap.
     mutating func sumFull(_ wasOut: (_ sender: Int, UInt64) -> Bool) {
         let full = chunks.count - 2
         guard full >= 0, chunks[full + 1].entries.count == 1, chunks[full].summary == nil else { return }
@@ -116,14 +115,14 @@ struct ChatTimeline: Sendable {
         return log.stamp(at: a.position) < log.stamp(at: b.position)
     }
 
-    /// Notes whether another copy of a message's id counts.
+    /// Sets a message's duplicate flag.
     mutating func set(_ position: Int, _ time: UInt64, isCopy: Bool) {
         guard let (chunk, entry) = find(position, time) else { return }
         chunks[chunk].entries[entry].isCopy = isCopy
         chunks[chunk].summary = nil
     }
 
-    /// Notes this for all messages that the log holds.
+    /// Sets the duplicate flag of every message that is still in the log.
     mutating func setCopies(_ log: borrowing LogReader, isCopy: (Int) -> Bool) {
         for chunk in chunks.indices {
             for (at, entry) in chunks[chunk].entries.enumerated() where log.holds(entry.position) {
@@ -134,7 +133,7 @@ struct ChatTimeline: Sendable {
         }
     }
 
-    /// Forgets the summaries from a packed time on: somebody was a member at other times than they assume.
+    /// Invalidates the summaries from a packed time on, because a participant's membership history has changed.
     mutating func recount(from time: UInt64) {
         var chunk = firstChunk(reaching: time)
         while chunk < chunks.count {
@@ -143,7 +142,7 @@ struct ChatTimeline: Sendable {
         }
     }
 
-    /// Forgets chunks at the front if the log has dropped all of their messages.
+    /// Removes leading chunks whose messages the log has all dropped.
     private mutating func drop(before start: Int) {
         var whole = 0
         while whole < chunks.count, chunks[whole].newest < start {
@@ -153,7 +152,7 @@ struct ChatTimeline: Sendable {
         if whole > 0 { chunks.removeFirst(whole) }
     }
 
-    /// Forgets all messages that the log has dropped.
+    /// Removes all messages that the log has dropped.
     mutating func sweep(_ log: borrowing LogReader) {
         guard chunks.contains(where: { $0.oldest < log.positions.lowerBound }) else { return }
         var kept = ChatTimeline()
@@ -221,7 +220,7 @@ struct ChatTimeline: Sendable {
         var chunk = firstChunk(reaching: mark == .max ? mark : mark + 1)
         let reader = UInt32(participant)
         while chunk < chunks.count {
-            // Summaries count no messages that the log has dropped.
+            // A summary is valid only if the log still has all messages of its chunk.
             if chunks[chunk].entries[0].time > mark, chunks[chunk].oldest >= log.positions.lowerBound {
                 if chunks[chunk].summary == nil { chunks[chunk].summary = Self.sum(chunks[chunk].entries, wasOut) }
                 if let sum = chunks[chunk].summary {
@@ -277,7 +276,7 @@ struct ChatTimeline: Sendable {
         Self.firstIndex(in: 0..<chunks.count) { (chunks[$0].entries.last?.time ?? 0) >= time }
     }
 
-    /// The first index for which `isPast` holds, if it holds for all that follow it.
+    /// Binary search for the first index that satisfies `isPast`. All later indices must satisfy it too.
     private static func firstIndex(in range: Range<Int>, _ isPast: (Int) -> Bool) -> Int {
         var (low, high) = (range.lowerBound, range.upperBound)
         while low < high {

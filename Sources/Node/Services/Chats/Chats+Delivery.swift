@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Showing messages to clients of members, as events on the topic `Messages`, and noting that in receipts.
+/// Delivers messages to members' clients as events on the topic `Messages`, and records delivery receipts.
 extension Chats {
     // MARK: - Live
 
@@ -41,7 +41,7 @@ extension Chats {
         counters.shown += channels.count
     }
 
-    /// Participants of a chat who listen at this node: looked for among the fewer of the two.
+    /// The chat's participants that are subscribed at this node. Iterates over the smaller of the two sets.
     private func listeners(in chat: Int, _ channels: [Name: Set<ChannelID>]) -> [Int] {
         let participants = index[chat].participants
         if participants.count < channels.count {
@@ -69,7 +69,7 @@ extension Chats {
             }
             if index[chat].isAfterRemoval(entry) { out.append(constant: ",\"after_removal\":true") }
             out.append(constant: "},")
-            // The time, the origin and what else the accepting node added stand last.
+            // The fields that the accepting node added, such as the time and the origin, come last.
             out.append(copying: json.extracting(fields.timestampKey..<json.byteCount))
         }
         return out
@@ -77,7 +77,7 @@ extension Chats {
 
     // MARK: - Resuming
 
-    /// Shows a client the messages that it has missed, among the other events that it has missed.
+    /// Replays missed messages to a client, interleaved with its other missed events.
     mutating func resume(_ session: SessionID, _ tx: inout Transaction) {
         refresh(tx)
         while true {
@@ -96,7 +96,7 @@ extension Chats {
         }
     }
 
-    /// A message as an event for a client that is behind; nil if it may not read the message or has seen it.
+    /// A missed message as an event; nil if the client may not read it or has already received it.
     private mutating func missed(
         _ position: Int, by session: SessionID, _ tx: borrowing Transaction
     ) -> [UInt8]? {
@@ -122,14 +122,13 @@ extension Chats {
 
     // MARK: - Receipts
 
-    /// Delivery receipts are written together after so many milliseconds.
+    /// Delivery receipts are batched for this long.
     private static let receiptsEveryMs: UInt64 = 1_000
-    /// Each receipt puts off the next writing by so many milliseconds: at most a hundred are written in a second.
+    /// Each receipt delays the next batch by this much, which limits the rate to 100 receipts per second.
     private static let msPerReceipt: UInt64 = 10
-    /// The most receipts of one put.
     private static let receiptsPerPut = 500
 
-    /// A message was shown to a member.
+    /// Queues a delivery receipt for a member.
     mutating func noteDelivered(_ chat: Int, _ participant: Int, _ time: UInt64, _ tx: borrowing Transaction) {
         guard index[chat][participant].deliveredThrough < time,
             index.pendingReceipts[chat]?[participant] ?? 0 < time
@@ -164,7 +163,7 @@ extension Chats {
         receiptsDue = index.pendingReceipts.isEmpty ? nil : max(later, next)
     }
 
-    /// Writes how far participants have come, as packed times. Removes their lower receipts of logs that have ended.
+    /// Writes participants' receipts as packed times, and removes their older receipts from logs that have ended.
     mutating func writeReceipts(
         _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {

@@ -65,7 +65,7 @@ struct ChatView: JSONView {
 extension Chats {
     private typealias Field = Chat.Field
 
-    /// The most bytes of the names of a new chat's participants, which are all published in one event.
+    /// The limit on the total size of a new chat's participant names, which are all published in one event.
     private static let maximumParticipantBytes = 256 << 10
 
     // MARK: - Showing
@@ -157,7 +157,7 @@ extension Chats {
         index[chat].join == .open ? JSONValue.optional(index[chat].topic) : JSONValue.null
     }
 
-    /// The id of the private chat of two agents. Every node computes the same, so both sides of a partition make one
+    /// The id of the private chat between two agents. It is deterministic, so both sides of a partition create the same
     /// chat.
     static func privateID(_ agents: [Name]) -> Name {
         var key: [UInt8] = []
@@ -184,7 +184,7 @@ extension Chats {
         guard new.type == .group || join != .open else {
             throw .invalid(field: "join", "nobody else joins a private chat")
         }
-        // Nothing that is written in the same put is older.
+        // A lower bound on the stamp of every field in this put.
         var createdAt: [UInt8] = []
         createdAt.append(littleEndian: tx.cluster.earliestStampTime)
         var changes: [DocumentMap.Change] = [
@@ -204,7 +204,7 @@ extension Chats {
         return changes
     }
 
-    /// Refuses to put an agent into one chat too many.
+    /// Throws if the agent is already in the maximum number of chats.
     func checkRoom(for agent: Name) throws(NodeError) {
         guard index.chats(of: agent).count < ChatIndex.maximumPerAgent else {
             throw .conflict(
@@ -212,7 +212,7 @@ extension Chats {
         }
     }
 
-    /// The chat exists: the request came again, or it is the private chat of the two agents.
+    /// Handles a request to create an existing chat: a retry, or the private chat of the same two agents.
     private mutating func createAgain(
         _ chat: Int, _ type: ChatType, _ creator: Name, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ChatView> {
@@ -229,7 +229,7 @@ extension Chats {
         try tx.check(.read, .chat, id)
         if type == .group { try checkMaySee(chat, tx) }
         if type == .private {
-            // Both agents were named, so one that had left comes back.
+            // The request names both agents, so an agent that had left rejoins.
             for (participant, known) in index[chat].participants.values.enumerated()
             where known.membership?.isIn == false && tx.agents.exists(index[chat].name(of: participant)) {
                 try bring(index[chat].name(of: participant), into: chat, role: .member, by: creator, &tx)

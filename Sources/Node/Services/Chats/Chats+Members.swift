@@ -27,9 +27,8 @@ struct MemberView: JSONView {
     ]
 }
 
-/// Joining, bringing in, leaving, removing, and roles.
+/// Joining and leaving chats, adding and removing members, and changing roles.
 extension Chats {
-    /// The most members of one chat.
     private static let maximumMembers = 10_000
 
     // MARK: - Coming
@@ -62,7 +61,7 @@ extension Chats {
     ) throws(NodeError) {
         let wasRemoved = index[chat].hasRemoved(agent)
         if index[chat].type == .private {
-            // Either of the two may come back.
+            // Either of the two agents may rejoin.
             guard isSelf || caller == nil, index[chat].participant(agent).flatMap({ index[chat][$0].membership }) != nil
             else { throw .forbidden("a private chat is of just two agents; make a group chat for more") }
         } else if isSelf {
@@ -95,7 +94,7 @@ extension Chats {
         }
     }
 
-    /// Puts an agent into a chat, and tells everybody.
+    /// Adds an agent to a chat and publishes the change.
     @discardableResult
     mutating func bring(
         _ agent: Name, into chat: Int, role: ChatRole, by: Name?, _ tx: inout Transaction
@@ -132,7 +131,7 @@ extension Chats {
         _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard let role, role != index[chat][participant].role || role == .owner && current != .owner else {
-            // Still, only members are told about members.
+            // Even if nothing changes, only members may learn about other members.
             _ = try member(chat, caller, tx)
             return nil
         }
@@ -173,7 +172,8 @@ extension Chats {
         return .noContent(stamp: stamp)
     }
 
-    /// Takes an agent out of a chat, and tells everybody. Its membership stays, and says since when it is out.
+    /// Removes an agent from a chat and publishes the change. The membership field stays and records when the agent
+    /// left.
     @discardableResult
     mutating func take(
         _ agent: Name, outOf id: Name, _ absence: Participant.Absence, by: Name?, _ tx: inout Transaction

@@ -41,7 +41,7 @@ struct Unread: JSONRecord {
     ]
 }
 
-/// Sending messages, reading them by pages, and counting those that are unread.
+/// Sending messages, paging through history, and counting unread messages.
 extension Chats {
     typealias Posted = Response<Encoded<ChatMessage>>
 
@@ -55,11 +55,11 @@ extension Chats {
             guard let processor else { return try store(draft, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
         }
-        // A repeated message gets its response whatever has changed since.
+        // A retry succeeds even if the chat has changed since the message was stored.
         guard processor != nil,
             let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
         else { return try store(draft, bytes, &tx) }
-        // The processor may have changed the stored message, so the response shows more than the request has.
+        // The processor may have changed the stored message, so the response can reveal more than the request contains.
         try tx.check(.read, .chat, id)
         return .ok(Encoded(stored: stored))
     }
@@ -141,7 +141,7 @@ extension Chats {
         return .with(reply, messages)
     }
 
-    /// The stamp that a message's id, a stamp or a time names.
+    /// Resolves a message id, a stamp or a time to a stamp.
     private func stamp(
         of text: String?, _ parameter: String, _ chat: Int, _ tx: borrowing Transaction
     ) throws(NodeError) -> HybridTimestamp? {
@@ -157,7 +157,6 @@ extension Chats {
         throw .badQuery(parameter, "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
     }
 
-    /// A message of a chat.
     private func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) -> ChatTimeline.Entry? {
         guard let position = tx.events.position(of: id), tx.events.holds(position),
             tx.events.index.kind(at: position) == .chat,
@@ -198,11 +197,11 @@ extension Chats {
     }
 }
 
-/// How far the members of a chat have come: it tells which messages were delivered and read.
+/// The receipts of a chat's members, from which the status of each message is derived.
 struct ChatProgress {
     enum Status: String, CaseIterable { case sent, delivered, read }
 
-    /// The lowest packed time of all members, whose it is, and the lowest of the others.
+    /// The lowest packed time among all members, the member that has it, and the lowest among the other members.
     private struct Lowest {
         var first = UInt64.max
         var participant = -1
@@ -229,7 +228,7 @@ struct ChatProgress {
         }
     }
 
-    /// What all other members have done with a message, or the one to whom it is addressed.
+    /// A message's status for its recipient or, if it has none, for all members except the sender.
     func status(of entry: ChatTimeline.Entry, in chat: Chat) -> Status {
         var (read, delivered) = (read.besides(Int(entry.sender)), delivered.besides(Int(entry.sender)))
         if let receiver = entry.receiver {

@@ -16,14 +16,14 @@ struct ChatProcessor: JSONRecord, Equatable {
         .field("otherwise", \.otherwise, .choice, "What happens to a message without a reply in time."),
     ]
 
-    /// The node will publish on the topic in the name of each sender.
+    /// The node will publish on the topic on behalf of each sender.
     func checkRights(_ tx: borrowing Transaction) throws(NodeError) { try tx.posting.checkMayPublish(on: topic) }
 }
 
 /// Limits the messages that wait for a processor. The waiting requests hold the messages themselves.
 struct MessagesInProcess: Sendable {
     private static let maximum = 4_096
-    /// All of them can become due in one turn.
+    /// All waiting messages can become due in the same loop iteration.
     private static let maximumBytes = 32 << 20
 
     private var messages: [RequestID: (bytes: Int, due: Instant)] = [:]
@@ -66,7 +66,7 @@ extension Chats {
     /// The fields that a processor cannot change.
     private static let fixed = ["id", "chat_id", "from", "to", "is_private", "token", "eventType", "timestamp"]
 
-    /// Publishes a message for its chat's processor, and lets the client wait.
+    /// Publishes a message for the chat's processor and suspends the request until the reply arrives.
     mutating func process(
         _ body: [UInt8], from sender: Name, in chat: Name, by processor: ChatProcessor, _ tx: inout Transaction
     ) throws(NodeError) -> Posted {

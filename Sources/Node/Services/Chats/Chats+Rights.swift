@@ -2,7 +2,7 @@ import Engine
 import JSON
 import Kit
 
-/// Who may do what. Refusals name those who may.
+/// Permission checks. An error message names the members that have the permission.
 extension Chats {
     /// The number of a chat that exists.
     func chat(_ id: Name) throws(NodeError) -> Int {
@@ -14,7 +14,7 @@ extension Chats {
         return chat
     }
 
-    /// The member that asks; nil for an operator, who has all rights.
+    /// The calling member; nil for an operator, who has all permissions.
     func member(_ chat: Int, _ agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Member? {
         guard let agent else { return nil }
         guard !agent.isEmpty else {
@@ -51,7 +51,7 @@ extension Chats {
         return .forbidden("\(problem): ask \(whoMay(wasRemoved ? .remove : .invite, chat)) to be brought in")
     }
 
-    /// Up to three members who may do something, in words.
+    /// Names up to three members that may perform an action, for error messages.
     func whoMay(_ action: ChatAction, _ chat: Int) -> String {
         let able = index[chat].members.lazy.filter {
             index[chat].role(of: $0)?.may(action, join: index[chat].join) ?? false
@@ -60,12 +60,12 @@ extension Chats {
         return names.isEmpty ? "an operator" : names.joined(separator: " or ")
     }
 
-    /// Refuses a caller to whom the chat is not shown.
+    /// Throws if the chat is not visible to the caller.
     func checkMaySee(_ chat: Int, _ tx: borrowing Transaction) throws(NodeError) {
         if !maySee(chat, tx.caller.participant, tx) { _ = try member(chat, tx.caller.participant, tx) }
     }
 
-    /// Whether a chat is shown to an agent: to its members, and to all if anybody may join it.
+    /// Whether a chat is visible to an agent. Members see their chats, and all agents see open group chats.
     func maySee(_ chat: Int, _ agent: Name?, _ tx: borrowing Transaction) -> Bool {
         guard tx.may(.read, .chat, index.id(of: chat)) else { return false }
         guard let agent else { return true }
@@ -74,7 +74,7 @@ extension Chats {
 }
 
 extension Chat {
-    /// Whether an agent is out because somebody removed it.
+    /// Whether an agent was removed from the chat, as opposed to leaving or retiring.
     func hasRemoved(_ agent: Name) -> Bool {
         participant(agent).flatMap { self[$0].membership }?.absence == .removed
     }

@@ -4,35 +4,34 @@ import Gossip
 import JSON
 import Kit
 
-/// Chats: their members, and the messages that these send each other (docs/guides/chats.md).
+/// Chats, their members and their messages (docs/guides/chats.md).
 package struct Chats: Service {
-    /// A member that asks for something.
+    /// The member that makes a request.
     typealias Member = (participant: Int, role: ChatRole)
 
     package static let declarations = Declarations(
         reportedFields: [.chat: .all], reports: [Report(eventsTopic, on: .chat), Report("Messages", on: .chat)],
         interpretations: [.chat: { $0.asRoleOfRemoved }])
-    /// The topic on which everybody hears of changes to chats.
+    /// The topic on which changes to chats are published.
     static let eventsTopic = "ChatEvents"
 
     var index = ChatIndex()
     /// Chats whose documents have changed since they were last read.
     private var stale = StaleDocuments()
-    /// New messages whose senders seem to be no members. Their chats may have changed before, and are read first.
+    /// New messages whose senders appear not to be members. They are checked again after stale chats are reloaded.
     private var suspects: [AppliedEvent] = []
     /// Participants that sent messages after another node had removed them.
     private var conflicts: [Conflict] = []
-    /// Messages that somebody looks at before they are stored.
     var processing = MessagesInProcess()
-    /// When delivery receipts are written next, and the earliest moment for the time after that.
+    /// When the next batch of delivery receipts is due, and the earliest time that the rate limit allows for a batch.
     var receiptsDue: Instant?
     var nextReceipts: Instant?
-    /// What was done since the start, for the metrics.
+    /// Metrics, counted since the node started.
     var counters = (forbidden: 0, shown: 0, receipts: 0, afterRemoval: 0)
 
     package init() {}
 
-    /// Runs a handler with an up-to-date index, and counts it if it is forbidden.
+    /// Runs a handler with an up-to-date index, and counts forbidden requests.
     mutating func serving<Result>(
         _ tx: inout Transaction, _ handler: (inout Chats, inout Transaction) throws -> Result
     ) throws -> Result {
@@ -61,7 +60,7 @@ package struct Chats: Service {
         }
     }
 
-    /// Reads the documents that have changed.
+    /// Reloads the documents that have changed.
     mutating func refresh(_ tx: borrowing Transaction) {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
@@ -74,7 +73,7 @@ package struct Chats: Service {
         }
     }
 
-    /// Messages are here whose sender had been removed at another node.
+    /// Records a conflict for messages whose sender had been removed at another node.
     private mutating func noteLate(_ messages: Int, from participant: Int, in chat: Int) {
         guard messages > 0 else { return }
         counters.afterRemoval += messages
@@ -84,7 +83,7 @@ package struct Chats: Service {
                 detail: index[chat].name(of: participant).text, kept: "its messages, tagged after_removal", lost: ""))
     }
 
-    /// Writes to the document of a chat, and reads it again.
+    /// Writes to a chat's document and reloads it.
     @discardableResult
     mutating func put(
         _ id: Name, _ changes: [DocumentMap.Change], _ tx: inout Transaction
@@ -98,7 +97,7 @@ package struct Chats: Service {
     package var wake: Instant? { .earliest(receiptsDue, processing.wake) }
 
     package mutating func advance(_ tx: inout Transaction) {
-        // After a snapshot, everything is read when the next request needs it, or to find conflicts.
+        // After a snapshot, the full reload is deferred until a request or conflict detection needs it.
         if !stale.isEverything || tx.cluster.partitionedSinceMs != nil && !tx.cluster.isCatchingUp { refresh(tx) }
         for event in suspects where !stale.isEverything && tx.events.holds(event.position) {
             guard let (chat, entry) = index.find(event.position, event.view, tx), index[chat].exists,
@@ -149,13 +148,13 @@ package struct Chats: Service {
         try Chat.Field.members.entries(of: chat, tx).filter { $0.value.isIn && tx.agents.exists($0.key) }.map(\.key)
     }
 
-    /// The chats of which an agent is a member, by id.
+    /// The sorted ids of the chats of which an agent is a member.
     package mutating func chats(of agent: Name, _ tx: borrowing Transaction) -> [Name] {
         refresh(tx)
         return index.chats(of: agent).filter { index[$0].role(of: agent) != nil }.map(index.id).sorted()
     }
 
-    /// How many messages an agent has not read in a chat; nil if it is no member.
+    /// An agent's unread count in a chat; nil for a non-member.
     package mutating func unreadCount(of agent: Name, in id: Name, _ tx: borrowing Transaction) -> Int? {
         refresh(tx)
         guard let chat = index.chat(id), let participant = index[chat].participant(agent),
@@ -169,7 +168,7 @@ package struct Chats: Service {
         return index[chat].unread(participant, tx.events)
     }
 
-    /// Takes an agent that retires out of its chats, and tells everybody.
+    /// Removes a retiring agent from its chats and publishes the changes.
     ///
     /// - Throws: 503 if the meter interrupts the work. The agent stays out of the chats that it has left.
     package mutating func retire(_ agent: Name, _ tx: inout Transaction) throws(NodeError) {
@@ -177,7 +176,7 @@ package struct Chats: Service {
             guard !tx.meter.isExhausted else {
                 throw .unavailable("\(agent.shown) is still leaving its chats; repeat the request")
             }
-            // Each write makes the node read the chat again.
+            // Each write reloads the chat.
             tx.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
             try take(agent, outOf: id, .retired, by: nil, &tx)
         }
@@ -185,7 +184,7 @@ package struct Chats: Service {
 }
 
 extension Conflict {
-    /// A role is removed only together with its member: one side removed an agent to which the other gave a role.
+    /// A role is removed only with its member, so one side removed an agent while the other side changed its role.
     fileprivate var asRoleOfRemoved: Conflict {
         guard let agent = detail.dropping(prefix: Chat.Field.roles.prefix), kept == "removed" || lost == "removed"
         else {

@@ -1,18 +1,18 @@
 import CRDT
 import JSON
 
-/// What is known of one agent in a chat, whether it is a member, was one, or only wrote there.
+/// The state of one agent in a chat: a member, a former member, or an agent known only from messages.
 ///
-/// The documents `chat/<id>` and `marks/<id>` say it:
+/// It is stored in the documents `chat/<id>` and `marks/<id>`:
 ///
 /// | field | value |
 /// |---|---|
-/// | `member/<agent>` | JSON `{in, since, by?, why?, away}`. Stays when the agent leaves: since when it is out |
-/// | `role/<agent>` | JSON text. Makes nobody a member |
+/// | `member/<agent>` | JSON `{in, since, by?, why?, away}`. Kept after the agent leaves, to record when it left |
+/// | `role/<agent>` | JSON string. A role alone does not make the agent a member |
 /// | `r/<agent>/<log>` | 8 bytes, a read receipt: the packed time up to which the agent has read |
 /// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
 struct Participant: Sendable {
-    /// Why an agent is out of the chat.
+    /// Why an agent is no longer in the chat.
     enum Absence: String, CaseIterable { case left, removed, retired }
 
     /// The value of `member/<agent>`.
@@ -23,7 +23,7 @@ struct Participant: Sendable {
         /// The agent that added or removed it; nil for itself or an operator.
         var by: Name?
         var absence: Absence?
-        /// Earlier absences as packed times, the latest last.
+        /// Earlier absences as packed times, oldest first.
         var away: [(from: UInt64, to: UInt64)] = []
 
         static let maximumAway = 64
@@ -46,54 +46,54 @@ struct Participant: Sendable {
         ]
     }
 
-    /// Nil for an agent that never was a member, as far as this node has read.
+    /// Nil if this node knows of no current or past membership.
     var membership: Membership?
     /// When the membership was written.
     var changed = HybridTimestamp(time: 0, replica: ReplicaID(0))
     var role: ChatRole?
     var roleStamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
-    /// The agent was introduced and has not retired. Kept up to date for agents with a membership.
+    /// Whether the agent was introduced and has not retired. Kept up to date only for agents with a membership.
     var isAgent = false
     /// The packed time of its earliest message.
     var firstMessage = UInt64.max
-    /// The packed time up to which it said that it has read.
+    /// The packed time of its read receipt.
     var read: UInt64 = 0
-    /// The packed time up to which messages were delivered to it.
+    /// The packed time of its delivery receipt.
     var delivered: UInt64 = 0
 
     var isMember: Bool { isAgent && membership?.isIn == true }
 
-    /// The packed time up to which it has nothing left to read: messages from before it came count as read.
+    /// The packed time up to which messages count as read, including messages from before the agent joined.
     var readThrough: UInt64 { membership?.isIn == true ? max(read, (membership?.sinceMs ?? 0) << 16) : read }
-    /// The same for delivery; what it has read was delivered to it, too.
+    /// The packed time up to which messages count as delivered. A read message is also delivered.
     var deliveredThrough: UInt64 { max(delivered, readThrough) }
 
-    /// Whether it was no member at a packed time, as far as this node has read.
+    /// Whether the agent was not a member at a packed time, according to this node's state.
     func wasOut(at time: UInt64) -> Bool {
         guard let membership else { return true }
         if !membership.isIn, time > changed.time { return true }
         return membership.away.contains { $0.from < time && time < $0.to }
     }
 
-    /// The packed time up to which `wasOut` is false, whatever the membership says.
+    /// `wasOut` is always false before this packed time.
     var inThrough: UInt64 { membership == nil ? 0 : min(changed.time, membership?.away.first?.from ?? .max) }
 }
 
-/// One field of the document `marks/<chat>`: how far an agent has come, as one node knows.
+/// One field of the document `marks/<chat>`: an agent's read or delivery position, as recorded by one node.
 struct Receipt {
     static let readPrefix = "r/"
     static let deliveredPrefix = "d/"
 
-    /// The agent has read so far; else messages were delivered so far.
+    /// True for a read receipt, false for a delivery receipt.
     let isRead: Bool
-    /// Where the agent's name lies in the field's.
+    /// The byte range of the agent's name within the field name.
     let agent: Range<Int>
     /// The log that wrote it.
     let log: ReplicaID
     /// A packed time.
     let time: UInt64
 
-    /// Nil for a field that no node writes.
+    /// Nil for a malformed field.
     init?(_ field: RawSpan, _ value: RawSpan) {
         let nameEnd = field.byteCount - 17
         guard nameEnd > 2, let time = value.packedTime,
@@ -106,7 +106,7 @@ struct Receipt {
 }
 
 extension RawSpan {
-    /// Where the bytes after a prefix lie; nil if these begin otherwise.
+    /// The range of the bytes after a prefix; nil if the bytes do not start with it.
     func range(after prefix: String) -> Range<Int>? {
         let count = prefix.utf8.count
         guard byteCount >= count, withUnsafeBytes({ $0.prefix(count).elementsEqual(prefix.utf8) }) else { return nil }

@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import JSON
 
-/// What must hold of a key for a request to be carried out (RFC 9110, section 13.1). The entity tag of a key is the stamp of
-/// its last write.
+/// The preconditions of a request for a key (RFC 9110, section 13.1). A key's entity tag is the stamp of its last
+/// write.
 struct Condition: JSONRecord {
     /// Empty if the header is missing.
     private var match = "", noneMatch = ""
@@ -19,12 +19,12 @@ struct Condition: JSONRecord {
 
     var isEmpty: Bool { match.isEmpty && noneMatch.isEmpty }
 
-    /// Whether the client has the key's current version already. `stamp` is nil if there is no such key.
+    /// Whether `If-None-Match` matches the key's current version. `stamp` is nil if the key does not exist.
     func isKnown(_ stamp: HybridTimestamp?) throws(NodeError) -> Bool {
         noneMatch.isEmpty ? false : try Self.names(noneMatch, stamp, "If-None-Match")
     }
 
-    /// Whether a list of entity tags names this one; `*` names any key that exists.
+    /// Whether a list of entity tags contains `stamp`. `*` matches any existing key.
     private static func names(
         _ list: String, _ stamp: HybridTimestamp?, _ header: StaticString
     ) throws(NodeError) -> Bool {
@@ -41,7 +41,7 @@ struct Condition: JSONRecord {
         return isNamed
     }
 
-    /// Refuses a request whose condition does not hold. A read of what the client has already is none of these.
+    /// Throws 412 if a precondition fails. Reads ignore `If-None-Match` here, because a match results in 304 instead.
     func check(_ key: Name, _ stamp: HybridTimestamp?, isRead: Bool = false) throws(NodeError) {
         let isKnown = try isRead ? false : isKnown(stamp)
         let isMatched = match.isEmpty ? true : try Self.names(match, stamp, "If-Match")

@@ -5,14 +5,14 @@ import Search
 
 /// Finds keys of shared context by the words of their names and values.
 ///
-/// A namespace is indexed when it is first searched. Each further search reads only what has changed since.
+/// A namespace is indexed on its first search. Later searches index only the keys that have changed since.
 struct ContextSearch: Sendable {
-    /// While all indexes take more than this, those go that were not searched last.
+    /// When the indexes exceed this size in total, all but the most recently searched one are evicted.
     private static let maximumBytes = 32 << 20
 
     private struct Namespace: Sendable {
         var index = TextIndex()
-        /// The document's version that was read last.
+        /// The document version that was last indexed.
         var version: UInt64?
         var keys: [(name: Name, stamp: HybridTimestamp)?] = []
         var numbers: [Name: UInt32] = [:]
@@ -35,10 +35,11 @@ struct ContextSearch: Sendable {
 
     private var namespaces: [Name: Namespace] = [:]
 
-    /// How much memory the indexes take, in bytes.
+    /// The memory used by all indexes.
     var byteCount: Int { namespaces.values.reduce(0) { $0 + $1.index.byteCount } }
 
-    /// The keys that have a word of `query`, the best first. `document` is the namespace's, whose fields begin with `prefix`.
+    /// Returns the keys that contain a word of `query`, best match first. `document` is the namespace's document, whose
+    /// field names start with `prefix`.
     ///
     /// - Throws: 503 if the meter interrupts indexing. The next search continues where this one stopped.
     mutating func find(
@@ -88,7 +89,7 @@ struct ContextSearch: Sendable {
         namespace.version = documents.version(of: document)
     }
 
-    /// All texts and numbers of a value, and the names of its members.
+    /// Collects all strings, numbers and field names of a value.
     private static func collect(_ value: JSONValue, into parts: inout [String]) {
         switch value {
         case .null, .bool: break

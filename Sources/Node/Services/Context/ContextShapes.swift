@@ -4,7 +4,7 @@ import JSON
 import Kit
 
 extension Contexts {
-    /// The longest life of a key that expires, in milliseconds: ten years.
+    /// The maximum time to live of a key, in milliseconds: ten years.
     package static let maximumTTL = 10 * 366 * 86_400_000
 
     /// A segment of a topic that is not a wildcard.
@@ -189,7 +189,7 @@ extension Contexts {
         ]
     }
 
-    /// Read from the event about a change, and written with the fields of its `data` at the top level.
+    /// Decoded from a change event, and encoded with the fields of the event's `data` at the top level.
     struct HistoryEntry: JSONRecord {
         struct Change: JSONRecord {
             var action = Action.set, key: Name = "", old = JSONValue.null, new = JSONValue.null, agent: Name?

@@ -4,13 +4,13 @@ import Gossip
 import JSON
 import Kit
 
-/// Keys that expire. Beside a namespace stands a document that says when each such key does, so that nobody has to look through
-/// all keys. Every node hides a key from then on; the coordinator of that document removes it.
+/// Key expiry. A companion document of each namespace holds the expiry times, which avoids scanning all keys. Every
+/// node hides a key once it has expired, and the companion document's coordinator removes it.
 extension Contexts {
-    /// So many keys are removed in one turn, so that none of them is long.
+    /// Limits the removals per loop iteration, to keep iterations short.
     private static let removalsPerTurn = 256
 
-    /// Notes when a key expires, in milliseconds since the Unix epoch.
+    /// Records a key's expiry time, in milliseconds since the Unix epoch.
     static func note(_ key: Key, expiresAt untilMs: UInt64, _ tx: inout Transaction) throws(NodeError) {
         try tx.set(Stored(.contextExpiry, key.name.text, .count), in: key.namespace, to: untilMs)
     }
@@ -44,7 +44,7 @@ extension Contexts {
                     try remove(expired: Key(namespace, Name(field.name)), &tx)
                     removed.append(.expire(field: field.name, written: field.stamp))
                 }
-                // After this write the namespace is checked again, which finds the keys that were left.
+                // This write triggers another check of the namespace, which finds the remaining keys.
                 try tx.put(name, removed)
             }
         }
@@ -62,6 +62,6 @@ extension Contexts {
 }
 
 extension DocumentKind {
-    /// When the keys of a namespace of shared context expire.
+    /// The expiry times of the keys in one context namespace.
     static let contextExpiry = DocumentKind(rawValue: "context-expiry")
 }

@@ -4,10 +4,10 @@ import Gossip
 import JSON
 import Kit
 
-/// Shared context (docs/guides/context.md). A namespace is a document, and each key is a field of it with `{value, agent_name, at}`.
-/// Every change is published on the namespace's own topic, and these events are its history.
+/// Shared context (docs/guides/context.md). A namespace is a document, and each key is a field with the value
+/// `{value, agent_name, at}`. Every change is published on the namespace's topic, and these events form its history.
 ///
-/// A write under a condition is decided by the key's coordinator; all others are carried out by the node that was asked.
+/// Conditional writes go to the key's coordinator. All other writes run on the node that received the request.
 package struct Contexts: Service {
     var expiries = ReconcileQueue(.contextExpiry)
 
@@ -15,19 +15,19 @@ package struct Contexts: Service {
     package static let declarations = Declarations(
         reportedFields: [.context: .all], reports: [Report(topicPrefix, on: .context, .restOfTopic)])
 
-    /// The most bytes of one value, so that the event about a change can hold the old and the new one.
+    /// Small enough for a change event to hold both the old and the new value.
     static let maximumValueBytes = 512 << 10
-    /// The deepest value. The event about it holds it two levels down, and JSON may have 128.
+    /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
     static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
     static let topicPrefix = "ContextEvents."
 
     var maximumNamespaces = 10_000
-    /// The most keys of one namespace: a new one costs a walk over all of them.
+    /// The limit per namespace. Adding a key takes time linear in the number of keys.
     var maximumKeys = 10_000
 
     private var names: Set<Name> = []
-    /// The state was replaced: `names` is read again by the next request.
+    /// Set when the state was replaced, so that the next request reloads `names`.
     private var isStale = true
     private var search = ContextSearch()
     /// Writes refused because there are too many namespaces, or too many keys in one.
@@ -90,7 +90,7 @@ package struct Contexts: Service {
 
     func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[HistoryEntry]> {
         let (topic, key) = (JSONText.canonical(Self.topic(of: query.namespace)), query.key?.canonical)
-        // An event about a key has the key as its correlation id, which is indexed.
+        // A change event has the key as its correlation id, which is indexed.
         let candidates =
             key.map { tx.events.index.candidates(trace: $0.span.bytes) }
             ?? tx.events.index.candidates(.bus, address: topic.span.bytes)
@@ -114,7 +114,7 @@ package struct Contexts: Service {
     /// The kinds of changes in a history.
     package enum Action: String, CaseIterable, Sendable { case set, update, delete, expire }
 
-    /// The coordinator of a write under a condition. Of two such writes at two nodes, only one finds the key as it expects.
+    /// The coordinator of a conditional write. It serializes them, so only one of two conflicting writes succeeds.
     static func coordinator(of key: Key, _ condition: Condition, _ tx: borrowing Transaction) -> Coordinator? {
         guard !condition.isEmpty else { return nil }
         return Coordinator(
@@ -164,7 +164,7 @@ package struct Contexts: Service {
             key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
         if let untilMs, untilMs != old?.untilMs { try Self.note(key, expiresAt: untilMs, &tx) }
         try Self.publish(action, key, from: old?.value, to: new, by: agent, &tx)
-        // For the next write of the same request.
+        // Makes the namespace visible to later writes of the same request.
         names.insert(key.namespace)
         let tag = action == .delete ? nil : stamp
         return (Reply(status: action == .delete ? 204 : old == nil ? 201 : 200, stamp: stamp, tag: tag), entry)
@@ -183,12 +183,12 @@ package struct Contexts: Service {
             correlation: key.name, data)
     }
 
-    /// Reads the names of all namespaces if the state was replaced.
+    /// Reloads the namespace names if the state was replaced.
     private mutating func readNames(_ tx: borrowing Transaction) {
         if isStale { (names, isStale) = (Set(tx.keys(of: .context)), false) }
     }
 
-    /// Refuses a new key where there are too many.
+    /// Throws 507 if a new key would exceed the limit on namespaces or keys.
     private mutating func checkRoom(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
         readNames(tx)
         let count = tx.documents.fieldCount(of: key.document)

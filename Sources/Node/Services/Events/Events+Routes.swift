@@ -88,7 +88,7 @@ extension Route {
 
 // MARK: - Queries
 
-/// The part of a list of events that a client asks for.
+/// The paging parameters of an event list.
 struct PageQuery {
     var limit = Paging.maximumLimit
     var before: String?

@@ -3,8 +3,8 @@ import Engine
 import JSON
 import Kit
 
-/// Posting, reading and subscribing to SEMP and bus events, and reading the signals that SEMP events leave behind. The
-/// engine keeps all of them, because it needs them itself, so this service has no state.
+/// Posting, reading and subscribing to SEMP and bus events, and reading the signals derived from SEMP events. The
+/// engine stores both for its own use, so this service has no state.
 package struct Events: Service {
     package init() {}
 
@@ -62,7 +62,7 @@ package struct Events: Service {
 
     // MARK: - Signals
 
-    /// Signals have no pages, so a list that is too long is refused.
+    /// Signal lists are not paginated, so a result that is too long is refused.
     static func signals(
         _ query: SignalQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Encoded<[SignalView]>> {
@@ -103,8 +103,8 @@ package struct Events: Service {
         return .with(Reply(status: 200, tick: atMs), Encoded(bytes: out))
     }
 
-    /// Converts a wall time, by default the current one, to the stamp clock. Older operations have been folded together,
-    /// so signals cannot be read at their time.
+    /// Converts a wall time, by default the current one, to the stamp clock. Throws 410 for a time whose operations
+    /// have already been compacted.
     private static func moment(_ wallMs: UInt64?, _ tx: borrowing Transaction) throws(NodeError) -> UInt64 {
         let (leads, oldestMs) = (tx.documents.leads, tx.events.signals.oldestReadableMs)
         let atMs = wallMs.map(leads.stampMs(atWallMs:)) ?? tx.cluster.stampMs

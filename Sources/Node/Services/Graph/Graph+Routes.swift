@@ -51,7 +51,7 @@ extension Graph {
         },
     ]
 
-    /// A write must not show the rest of a node to a caller who may not read it.
+    /// Returns only the node's id if the caller may write the graph but not read it.
     private static func response(_ written: Written, _ tx: borrowing Transaction) throws(NodeError) -> Response<Node> {
         guard tx.may(.read, .memory, "graph") else { return .other(written.reply, NodeID(id: written.id.text)) }
         return .with(written.reply, try Node(written.id, tx))
@@ -59,7 +59,7 @@ extension Graph {
 
     // MARK: - Shapes
 
-    /// The id of a node that is only looked up. If it is not a UUID, there is no such node.
+    /// A node id used for a lookup. An id that is not a UUID is treated as an unknown node.
     package static let reference = JSONType.text(bytes: 0...Int.max, format: "uuid")
 
     package typealias Data = [(key: Name, value: JSONValue)]
@@ -84,7 +84,7 @@ extension Graph {
 
     package struct Patch: JSONRecord {
         var node = NodeID()
-        /// Empty if it does not change.
+        /// Empty to leave the type unchanged.
         var type: Name = ""
         var data: Data??
 

@@ -3,24 +3,25 @@ import Engine
 import JSON
 import Kit
 
-/// SEMP's graph. A node is a document; its type, each field of its data and each edge is a field of that document. Two
-/// sides of a partition may change different fields, and both changes stay; of two changes of one field the later stays.
+/// SEMP's graph. Each node is a document, with one field for its type, one for each field of its data, and one for each
+/// edge. Concurrent changes to different fields are both kept, even across a partition. Within a field, the last write
+/// wins.
 package struct Graph: Service {
-    /// The node that a write is about, and the head of the response.
+    /// The id of the written node, and the head of the response.
     package typealias Written = (id: UUID, reply: Reply)
 
     package static let declarations = Declarations(reportedFields: [.node: .all])
 
     private static let edgePrefix = "edge/"
     private static let dataPrefix = "data/"
-    /// Holds the type as canonical text without quotes. A document without it is not a node: it remains of a removed
-    /// node when a peer wrote to it before reading of the removal.
+    /// Holds the type as canonical text without quotes. A document without this field is not a node: it is left over
+    /// when a peer writes to a removed node before it learns of the removal.
     private static let typeField = "type"
-    /// The most fields of a node's data, because one write sets them all.
+    /// Limits the fields of a node's data, because a single write sets them all.
     static let maximumFields = 4_000
-    /// The most bytes of a node with its data and edges. Each response shows the whole node.
+    /// Limits the size of a node with its data and edges, because each response contains the whole node.
     private static let maximumNodeBytes = 8 << 20
-    /// No body describes a node whose data are larger than this.
+    /// No request body can produce more data than this, so larger nodes are not compared with a repeated POST.
     private static let maximumPostedBytes = 2 << 20
 
     package init() {}
@@ -92,7 +93,7 @@ package struct Graph: Service {
             return (id, Reply(status: 200, stamp: created))
         }
         let fields = new.data.map { set($0, to: $1, tx) }
-        // Edges that a peer added before it read of a removal stay, because its client was told of them.
+        // Keep edges that a peer added before it learned of a removal, because they were confirmed to its client.
         let stamp = try tx.put(name, [.create, .set(field: typeField, value: new.type.canonical)] + fields)
         return (id, Reply(status: 201, stamp: stamp))
     }
@@ -163,14 +164,14 @@ package struct Graph: Service {
     package static func post(_ edge: Edge, from source: String, _ tx: inout Transaction) throws(NodeError) -> Written {
         let id = try existing(source, tx)
         let (name, field) = (document(id), edgeField(to: edge.target, edge.type.canonical))
-        // An edge that exists is not written again.
+        // An existing edge is not written again.
         if let known = tx.documents.field(field, of: name) { return (id, Reply(status: 201, stamp: known.stamp)) }
         let changes = [DocumentMap.Change.set(field: field, value: edge.encoded())]
         try tx.checkSize(of: name, after: changes, atMost: maximumNodeBytes, "a graph node")
         return (id, Reply(status: 201, stamp: try tx.put(name, changes)))
     }
 
-    /// Removes the edges to a target: those of one type, or with nil all of them.
+    /// Removes the edges of one type to a target, or of all types if `type` is nil.
     package static func deleteEdges(
         from source: String, to target: String, _ type: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> Written {
@@ -192,8 +193,8 @@ package struct Graph: Service {
         return (id, Reply(status: 204, stamp: try tx.put(document(id), found.map { .unset(field: $0) })))
     }
 
-    /// The field of an edge. Its type is written in ASCII: Swift takes strings for equal that look alike in Unicode, and two
-    /// edges must not be.
+    /// The field name of an edge. The type is percent-encoded to ASCII, because Swift compares strings by Unicode
+    /// canonical equivalence, which could make two distinct edges equal.
     private static func edgeField(to target: UUID, _ type: [UInt8]) -> String {
         type.reduce(into: edgePrefix + target.text + "/") { field, byte in
             if byte < 0x80, byte != UInt8(ascii: "%") {

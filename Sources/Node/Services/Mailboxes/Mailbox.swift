@@ -9,15 +9,15 @@ extension DocumentKind {
     static let mailbox = DocumentKind(rawValue: "mailbox")
 }
 
-/// The direct messages of one agent, and which of them were taken.
+/// The direct messages of one agent, and the record of which ones were taken.
 ///
 /// The document `mailbox/<agent>` is the same at every node:
 ///
 /// | field | value |
 /// |---|---|
-/// | `owner` | 8 bytes: the coordinator, which decides who gets what, as long as it is present |
+/// | `owner` | 8 bytes: the coordinator, which assigns messages to clients as long as it is present |
 /// | `o/<log>` | 8 bytes: the packed time at which that log's node opened the mailbox; the earliest counts |
-/// | `p/<log>/<node>`, and after a restart `/<its log>` | `Settled`: messages of that log that were taken or dropped, by that node; the union counts |
+/// | `p/<log>/<node>`, plus `/<its log>` after a restart | `Settled`: taken or dropped messages; the union counts |
 /// | `d/<node>` | varint: how many messages that node has dropped because the mailbox was full; the sum counts |
 struct Mailbox: Sendable {
     /// One message, by its position in the log of this node.
@@ -30,7 +30,7 @@ struct Mailbox: Sendable {
         let receiver: UInt64
         let type: MessageType
         let priority: UInt8
-        /// Other nodes have accepted the same message. If one of the copies was taken, so was this one.
+        /// Other nodes have accepted the same message. Taking any copy takes all of them.
         var hasCopies: Bool
 
         static func hash(_ agent: Name) -> UInt64 {
@@ -46,7 +46,7 @@ struct Mailbox: Sendable {
     /// The messages that were taken or dropped, by log.
     private var settled: [ReplicaID: Settled] = [:]
     private(set) var dropped = 0
-    /// Messages to this agent alone, by rising stamp.
+    /// Messages addressed only to this agent, in stamp order.
     var direct: [Entry] = []
     var sent = 0
     var received = 0
@@ -56,7 +56,6 @@ struct Mailbox: Sendable {
     static let settledPrefix = "p/"
     static let droppedPrefix = "d/"
 
-    /// Reads the document.
     mutating func read(_ agent: Name, _ documents: DocumentMap) {
         (opened, coordinator, dropped, settled) = (nil, nil, 0, [:])
         let name = DocumentKind.mailbox.name(agent)
@@ -89,7 +88,7 @@ struct Mailbox: Sendable {
             }
     }
 
-    /// The messages of a list that belong to the mailbox and were neither taken nor dropped, copies included.
+    /// Returns the entries that belong to the mailbox and were neither taken nor dropped, including copies.
     func waiting(_ entries: [Entry], _ tx: borrowing Transaction) -> [Entry] {
         guard let opened else { return [] }
         return entries.filter { $0.time >= opened && tx.events.holds($0.position) && !isSettled($0, tx) }
@@ -121,7 +120,7 @@ extension Mailbox.Entry {
             hasCopies: hasCopies)
     }
 
-    /// The order of stamps. It falls back to positions if the log has forgotten a stamp.
+    /// Compares by stamp, or by position if the log no longer has one of the stamps.
     func isBefore(_ other: Self, _ tx: borrowing Transaction) -> Bool {
         guard time == other.time, min(position, other.position) >= tx.events.firstRemembered else {
             return (time, position) < (other.time, other.position)
@@ -131,7 +130,7 @@ extension Mailbox.Entry {
 }
 
 extension [Mailbox.Entry] {
-    /// Inserts a message by its stamp: nearly always at the end.
+    /// Inserts a message in stamp order, which is nearly always at the end.
     mutating func insert(_ entry: Mailbox.Entry, _ tx: borrowing Transaction) {
         var at = count
         while at > 0, entry.isBefore(self[at - 1], tx) { at -= 1 }

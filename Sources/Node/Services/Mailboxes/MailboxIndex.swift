@@ -4,46 +4,46 @@ import Gossip
 import JSON
 import Kit
 
-/// Finds the messages that wait for each agent, and the newest ones for history: a view over the messages in the log
-/// and the documents `mailbox/<agent>`. Agents are named by canonical JSON text.
+/// Indexes the waiting messages of each agent, and the newest messages for the history. The index is derived from the
+/// log and the documents `mailbox/<agent>`. Agent names are canonical JSON text.
 ///
-/// A broadcast is kept once for all agents. Nothing here keeps a message alive: once the log drops it, it is gone.
+/// A broadcast is stored once for all agents. The index does not retain messages: once the log drops one, it is gone.
 struct MailboxIndex: Sendable {
-    /// The most mailboxes that are open.
+    /// The maximum number of open mailboxes.
     static let maximum = 65_536
-    /// The most agents that are known, those without a mailbox included.
+    /// The maximum number of tracked agents, including those without a mailbox.
     private static let maximumAgents = 2 * maximum
-    /// The receiver that means everybody.
+    /// The receiver of broadcasts.
     static let everybody = Name("\(MessageDraft.everybody)")
     private static let everybodyBytes = everybody.bytes
 
     private var boxes = ByteMap<Mailbox>()
-    /// The newest broadcasts, by rising stamp.
+    /// The newest broadcasts, in stamp order.
     private var broadcasts: [Mailbox.Entry] = []
-    /// The newest messages of all agents, copies included, by rising stamp.
+    /// The newest messages of all agents, including copies, in stamp order.
     private var past: [Mailbox.Entry] = []
-    /// Messages before this position of the log are filed.
+    /// Messages before this log position have been indexed.
     private var end = 0
     /// Documents to read before their mailboxes are used.
     private var stale = StaleDocuments()
-    /// Agents for whom more messages wait than may.
+    /// Agents with more waiting messages than `mailboxSize`.
     private var overfull: Set<Name> = []
     private var directCount = 0
 
-    /// Mailboxes that are open, as far as their documents were read.
+    /// Counts only mailboxes whose documents have been read.
     private(set) var openCount = 0
-    /// How many messages of each type there were.
+    /// The number of messages seen, by type.
     private(set) var byType = Array(repeating: 0, count: MessageType.allCases.count)
-    /// Messages left out because too many agents are known.
+    /// Messages that were not indexed because `maximumAgents` was reached.
     private(set) var unfiled = 0
-    /// Messages forgotten to save memory, before the coordinator dropped them.
+    /// Messages evicted to save memory before the coordinator dropped them.
     private(set) var forgotten = 0
 
-    /// Messages that may wait, copies included, and each broadcast once.
+    /// An upper bound on the waiting messages. It includes copies, and counts each broadcast once.
     var waitingCount: Int { directCount + broadcasts.count }
     var agentCount: Int { boxes.count }
     var droppedCount: Int { boxes.values.reduce(0) { $0 + $1.dropped } }
-    /// The newest messages, copies included, by rising stamp.
+    /// The newest messages, including copies, in stamp order.
     func history(_ tx: borrowing Transaction) -> ArraySlice<Mailbox.Entry> {
         past.suffix(tx.settings.mailboxHistory)
     }
@@ -62,19 +62,19 @@ struct MailboxIndex: Sendable {
         }
     }
 
-    /// A mailbox was written in this input: what is decided next must know it.
+    /// Marks a mailbox as stale after a local write, so that the next decision in the same input sees the write.
     mutating func note(_ agent: Name) { stale.note(agent) }
 
-    /// Reads everything again if the state was replaced.
+    /// Rebuilds the index if the state was replaced.
     mutating func rebuild(_ tx: borrowing Transaction) {
         guard stale.isEverything else { return }
         stale = StaleDocuments()
-        // Documents first: messages that were taken are not filed.
+        // Read the documents first, so that taken messages are not indexed.
         for agent in tx.keys(of: .mailbox) { read(agent, tx) }
         for position in tx.events.index.positions(of: .message) { file(position, tx) }
     }
 
-    /// Files a message; or notes that there are other copies of one that is filed.
+    /// Indexes a message, or records that an indexed message now has copies.
     private mutating func file(_ position: Int, _ tx: borrowing Transaction) {
         guard tx.events.holds(position) else { return }
         let copies = tx.events.copies(of: position)
@@ -86,7 +86,7 @@ struct MailboxIndex: Sendable {
             guard position >= end else { return replace(entry, to) }
             end = position + 1
             past.insert(entry, tx)
-            // A part at a time, so that the rest is seldom moved.
+            // Trim in batches, because removing from the front moves all remaining entries.
             let most = tx.settings.mailboxHistory
             if past.count >= most * 5 / 4 + 1 { past.removeFirst(past.count - most) }
             let isCopy = copies.contains { $0 < position }
@@ -135,7 +135,7 @@ struct MailboxIndex: Sendable {
         }
     }
 
-    /// Forgets the messages that the log has dropped.
+    /// Removes the messages that the log has dropped.
     private mutating func forgetDropped(_ tx: borrowing Transaction) {
         for place in boxes.values.indices { remove(at: place) { !tx.events.holds($0.position) } }
         broadcasts.removeAll { !tx.events.holds($0.position) }
@@ -147,7 +147,7 @@ struct MailboxIndex: Sendable {
         directCount += boxes.values[place].direct.count
     }
 
-    /// Reads the document of a mailbox, and forgets the messages that were taken.
+    /// Reads a mailbox's document, and removes the taken messages from the index.
     private mutating func read(_ agent: Name, _ tx: borrowing Transaction) {
         let key = agent.bytes
         guard let place = place(of: key.span.bytes) else { return }
@@ -158,7 +158,7 @@ struct MailboxIndex: Sendable {
         let mailbox = boxes.values[place]
         remove(at: place) { !tx.events.holds($0.position) || mailbox.isSettled($0, tx) }
         if boxes.values[place].direct.count <= tx.settings.mailboxSize { overfull.remove(agent) }
-        // During a rebuild, `end` is zero and all messages are filed afterwards.
+        // During a rebuild, `end` is zero and all messages are indexed afterwards.
         if end > 0, mailbox.mayRestoreMessages(since: earlier) { fileAgain(for: key, at: place, tx) }
     }
 
@@ -181,11 +181,11 @@ struct MailboxIndex: Sendable {
         for entry in boxes.values[place].waiting(entries, tx) { add(entry, at: place, tx) }
     }
 
-    /// The index of an agent, which is added if it is new; nil if too many are known.
+    /// The agent's position in `boxes`. Adds the agent if it is new, or returns nil if there is no capacity.
     private mutating func place(of agent: RawSpan) -> Int? {
         if let known = boxes.index(of: agent) { return known }
         if boxes.count >= Self.maximumAgents {
-            // Agents that have only sent something are not missed.
+            // Evict agents with no mailbox and no waiting messages. Only their statistics are lost.
             boxes.removeAll { $0.opened == nil && $0.direct.isEmpty }
             guard boxes.count < Self.maximumAgents else { return nil }
         }
@@ -194,14 +194,14 @@ struct MailboxIndex: Sendable {
 
     // MARK: - Reading
 
-    /// An agent's mailbox as its document says; nil if nothing is known of the agent.
+    /// An agent's mailbox, up to date with its document; nil if the agent is unknown.
     mutating func mailbox(of agent: Name, _ tx: borrowing Transaction) -> Mailbox? {
         if stale.remove(agent) { read(agent, tx) }
         let key = agent.bytes
         return boxes.index(of: key.span.bytes).map { boxes.values[$0] }
     }
 
-    /// The messages that wait for an agent, by rising stamp, copies included.
+    /// An agent's waiting messages, including copies, in stamp order.
     mutating func waiting(for agent: Name, _ tx: borrowing Transaction) -> [Mailbox.Entry] {
         guard let mailbox = mailbox(of: agent, tx) else { return [] }
         let name = Mailbox.Entry.hash(agent)
@@ -217,20 +217,20 @@ struct MailboxIndex: Sendable {
         for agent in stale.take().keys { read(agent, tx) }
     }
 
-    /// Agents for whom more messages wait than may, in order. Each is named once.
+    /// Returns the agents with overfull mailboxes, sorted by name, and clears the set.
     mutating func takeOverfull() -> [Name] {
         defer { overfull.removeAll() }
         return overfull.sorted()
     }
 
-    /// Messages that wait in open mailboxes, copies included, and each broadcast once. Documents must have been read.
+    /// Counts the waiting messages in open mailboxes, including copies, and each broadcast once. Call `refresh` first.
     func countWaiting(_ tx: borrowing Transaction) -> Int {
         boxes.values.reduce(broadcasts.count { tx.events.holds($0.position) }) { sum, mailbox in
             sum + mailbox.direct.count { $0.time >= mailbox.opened ?? .max && tx.events.holds($0.position) }
         }
     }
 
-    /// The agents that have sent and received most.
+    /// The agents with the most messages sent and received.
     func busiest(_ most: Int) -> [(agent: Name, sent: Int, received: Int)] {
         zip(boxes.keys, boxes.values).map { (agent: Name(bytes: $0), sent: $1.sent, received: $1.received) }
             .filter { $0.sent + $0.received > 0 }

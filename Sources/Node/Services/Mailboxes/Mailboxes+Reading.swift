@@ -6,10 +6,10 @@ import Kit
 
 /// Reading messages without taking them.
 extension Mailboxes {
-    /// The most agents that the statistics name.
+    /// The maximum number of agents listed in the statistics.
     private static let maximumBusiest = 1_000
 
-    /// The messages that an agent can take now, in that order.
+    /// The positions of the messages that an agent can take now, in delivery order.
     mutating func peek(_ query: MailboxQuery, _ tx: borrowing Transaction) throws(NodeError) -> [Int] {
         Self.inOrder(index.waiting(for: try Self.key(of: query.agent), tx), query.type, tx).map(\.position)
     }
@@ -42,7 +42,7 @@ extension Mailboxes {
         return json.extracting(value.inner).isEqual(to: run)
     }
 
-    /// The stamp that a message's id, a stamp or a time names.
+    /// Resolves a message id, a stamp or a time to a stamp.
     private static func stamp(of text: String, _ tx: borrowing Transaction) throws(NodeError) -> HybridTimestamp {
         if let id = UUID(text) {
             guard let position = tx.events.position(of: id),
@@ -83,7 +83,7 @@ extension Mailboxes {
 
     /// The messages that the caller may read, up to the size limit of a response.
     ///
-    /// Unlike `Response.list`, the meter does not cut it, because a take would lose the remaining messages.
+    /// Unlike `Response.list`, this is not truncated by the meter, because a take would lose the rest.
     static func messages(_ positions: some Sequence<Int>, _ tx: borrowing Transaction) -> Response<Messages> {
         var (messages, bytes) = (Messages(), 0)
         for position in positions where bytes < Paging.maximumBytes {

@@ -9,16 +9,16 @@ protocol TakeInput: JSONRecord {
     var type: MessageType? { get }
     var most: Int { get }
     var waitMs: Int { get }
-    /// The key of the mailbox. It is called only at the node that has received the request.
+    /// The mailbox's key. Called only on the node that received the request.
     func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name
 }
 
 /// Taking from a mailbox, at any node.
 ///
-/// The mailbox's coordinator reserves messages for a client. The client's node records in the mailbox's document that
-/// they are taken, and responds. So that node has the write in its log before the client has the messages, and messages
-/// that were reserved for a lost client or node become available again. As long as all nodes agree on the coordinator, no
-/// message is taken twice. During a partition there may be two coordinators, and both may hand out the same message.
+/// The mailbox's coordinator reserves messages for a client. The client's node then marks them as taken in the
+/// mailbox's document, and responds. So the write is in that node's log before the client has the messages, and
+/// messages reserved for a lost client or node become available again. As long as all nodes agree on the coordinator,
+/// no message is taken twice. During a partition there may be two coordinators, and both may hand out the same message.
 extension Mailboxes {
     /// The part of a take that only the receiving node knows (`Coordinator.attachment`).
     private struct Context: JSONRecord {
@@ -48,12 +48,12 @@ extension Mailboxes {
             }
         }, write: { Dictionary(grouping: $0) { Name($0.log.description) }.mapValues { $0.map(\.sequence) } })
 
-    /// The messages that the coordinator finds for a client.
+    /// The messages that the coordinator selects for a client.
     private struct Selection {
         /// All waiting messages, copies included.
         let waiting: [Mailbox.Entry]
         let chosen: [Mailbox.Entry]
-        /// The oldest messages of a mailbox that holds too many.
+        /// The oldest messages of an overfull mailbox.
         let excess: [Mailbox.Entry]
     }
 
@@ -97,8 +97,8 @@ extension Mailboxes {
         if case .peer(let peer, let number) = tx.call.client {
             return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
         }
-        // When the core repeats a forwarded request, it also runs it here if `locate` no longer names a coordinator. The
-        // handler cannot wait then, but `confirm` can.
+        // When the core retries a forwarded request, it also runs it here if `locate` no longer names a coordinator.
+        // The handler cannot wait then, but `confirm` can.
         guard coordinator(of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
             return .proposed([:])
         }
@@ -116,11 +116,11 @@ extension Mailboxes {
             for entry in context.dropped { dropped.advance(entry.log, to: entry.sequence) }
             let found = select(input.most, of: input.type, for: agent, except: dropped, tx)
             entries = Self.names(of: found.chosen, tx)
-            // This also tells all nodes who the coordinator is.
+            // This write also announces the coordinator to all nodes.
             settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
         }
         if !entries.isEmpty {
-            // Twice the time for which the peer waits.
+            // Twice the peer's timeout.
             let until = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs * 2)
             reservations.add(
                 Reservations.Reservation(request: request, entries: entries, until: until), of: agent, now: tx.now)
@@ -136,7 +136,7 @@ extension Mailboxes {
         guard let agent = try Context.of(tx)?.agent, tx.cluster.canDecide,
             reserved.allSatisfy({ tx.events.hasRead($0) })
         else { return nil }
-        // A wait withdraws the reservation, and ends at once if the client has closed its side or has no time left.
+        // Waiting withdraws the reservation. The wait ends immediately if the client has closed its side or timed out.
         guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return Self.wait(input, for: agent) }
         let waiting = index.waiting(for: agent, tx)
         // This leaves out messages that another client has taken meanwhile, or that the log has dropped.
@@ -157,12 +157,12 @@ extension Mailboxes {
     private mutating func hand(
         _ found: Selection, of agent: Name, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Messages> {
-        // Messages would be lost if they were taken for a client that has lost its access while it waited.
+        // The client may have lost its access while it waited. Taking messages for it would lose them.
         let key = agent.bytes
         guard tx.caller.may(.act, .agent, key.span.bytes) else {
             throw .forbidden("the grant `act agent \(agent.shown)` is needed to take these messages; nothing was taken")
         }
-        // They are copied first, because the write may make the log drop its oldest entries.
+        // Copy the messages first, because the write may make the log drop its oldest entries.
         let messages = Self.messages(found.chosen.map(\.position), tx)
         settle(agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
         return messages
@@ -174,7 +174,7 @@ extension Mailboxes {
 
     // MARK: - Waiting
 
-    /// Whether a long poll must not take now: there is no message for it, or its client may be gone.
+    /// Whether a long poll must keep waiting: there is no matching message, or its client may have disconnected.
     private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
         guard input.waitMs > 0 else { return false }
         return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), input.type, tx).isEmpty
@@ -188,12 +188,13 @@ extension Mailboxes {
 
     // MARK: - Deciding
 
-    /// The node that decides who gets the messages of a mailbox.
+    /// The node that assigns a mailbox's messages to clients.
     private mutating func coordinator(of agent: Name, _ tx: borrowing Transaction) -> ReplicaID {
         tx.cluster.coordinator(of: agent.text, preferred: index.mailbox(of: agent, tx)?.coordinator)
     }
 
-    /// The messages that a client may take: of the newest that fit into it the highest priority first, then the oldest.
+    /// The messages that a client may take, by highest priority and then oldest first. Only the newest `mailboxSize`
+    /// messages are considered.
     static func inOrder(
         _ waiting: [Mailbox.Entry], _ type: MessageType?, _ tx: borrowing Transaction
     ) -> [Mailbox.Entry] {
@@ -202,7 +203,8 @@ extension Mailboxes {
             .sorted { $0.priority > $1.priority }
     }
 
-    /// Selects messages that are not reserved for another client. The client's node has `dropped` the logs up to there.
+    /// Selects messages that are not reserved for another client. Skips entries up to `dropped`, which the client's
+    /// node no longer holds.
     private mutating func select(
         _ most: Int, of type: MessageType?, for agent: Name, except dropped: VersionVector = VersionVector(),
         _ tx: borrowing Transaction
@@ -229,7 +231,7 @@ extension Mailboxes {
         return Selection(waiting: waiting, chosen: chosen, excess: excess)
     }
 
-    /// Notes in a mailbox's document which messages are taken and which are dropped. `waiting` are all that waited.
+    /// Records taken and dropped messages in the mailbox's document. `waiting` must list all waiting messages.
     private mutating func settle(
         _ agent: Name, _ waiting: [Mailbox.Entry], taken: [Mailbox.Entry], dropped: [Mailbox.Entry],
         _ tx: inout Transaction
@@ -251,8 +253,8 @@ extension Mailboxes {
             for (log, entries) in finished.sorted(by: { $0.key < $1.key }) {
                 let sequences = entries.map(\.sequence)
                 var settled = receipts.own(for: log, tx)
-                // From the opening up to there, everything is settled but for the messages that still wait. Another node may
-                // have opened the mailbox earlier, and what came before this opening waits, too.
+                // Settle everything from the mailbox's opening through `end`, except the messages that still wait.
+                // Entries before the opening stay unsettled, because another node may have opened the mailbox earlier.
                 let opened = tx.events.firstSequence(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
                 let first = settled.through == 0 ? opened : min(opened, settled.through + 1)
                 var known = Settled()
@@ -261,7 +263,7 @@ extension Mailboxes {
                     known.tried(sequence, attempt: 0, from: first)
                 }
                 known.pass(end, from: first)
-                // A message can lie before `first`: a merge moves the floor of a log past entries that are still held.
+                // A message can precede `first`: a merge moves the floor of a log past entries that are still held.
                 for sequence in sequences { known.pass(sequence, from: sequence) }
                 settled.merge(known)
                 changes += receipts.changes(storing: settled, for: log, tx)
@@ -281,7 +283,7 @@ extension Mailboxes {
         if !changes.isEmpty { put(agent, changes, &tx) }
     }
 
-    /// Drops what is more than mailboxes may hold, where this node is the coordinator.
+    /// Drops the oldest messages of the overfull mailboxes that this node coordinates.
     mutating func dropExcess(_ tx: inout Transaction) {
         for agent in index.takeOverfull() where coordinator(of: agent, tx) == tx.cluster.me {
             let found = select(0, of: nil, for: agent, tx)

@@ -4,35 +4,35 @@ import Gossip
 import JSON
 import Kit
 
-/// Direct messages between agents (docs/guides/messages.md). Any node accepts a message, and every node shows it to receivers
-/// that are connected there. It waits in the receiver's mailbox until a client takes it, at any node.
+/// Direct messages between agents (docs/guides/messages.md). Any node accepts a message, and every node pushes it to
+/// the receiver's local connections. It stays in the receiver's mailbox until a client takes it, at any node.
 package struct Mailboxes: Service {
     typealias Messages = [Encoded<Message>]
 
-    /// Full mailboxes are looked at this often, in milliseconds.
+    /// The interval between checks of overfull mailboxes.
     private static let dropEveryMs: UInt64 = 100
 
     var index = MailboxIndex()
     var reservations = Reservations()
     var counters = Counters()
-    /// When full mailboxes are looked at.
+    /// The time of the next such check.
     private var dropDue: Instant?
 
-    /// What was done since the start, for the metrics.
+    /// Totals since startup, for the metrics.
     struct Counters: Sendable {
         var refusedMailboxes = 0
         /// Messages taken by clients of this node.
         var taken = 0
         /// Messages that this node dropped, as the coordinator of full mailboxes.
         var dropped = 0
-        /// Messages shown to connected receivers.
+        /// Messages pushed to connected receivers.
         var shown = 0
     }
 
     package init() {}
 
-    /// How many messages an agent has sent and received, and how many wait for it alone: broadcasts make no agent
-    /// busier than another.
+    /// The number of messages that an agent has sent and received, and the number waiting for it. Waiting broadcasts
+    /// are excluded, because they do not make one agent busier than another.
     package mutating func load(of agent: Name, _ tx: borrowing Transaction) -> (messages: Int, waiting: Int) {
         guard let mailbox = index.mailbox(of: Name(bytes: agent.canonical), tx) else { return (0, 0) }
         let waiting = mailbox.waiting(mailbox.direct, tx).count { tx.events.index.isCanonical($0.position) }
@@ -41,7 +41,7 @@ package struct Mailboxes: Service {
 
     // MARK: - Sending
 
-    /// Accepts a message. A repeated one is returned as it was first stored, with the status 200.
+    /// Accepts a message. For a duplicate, returns the originally stored message with status 200.
     mutating func post(_ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> (status: UInt16, event: [UInt8])
     {
         let draft = try MessageDraft(bytes)
@@ -101,7 +101,7 @@ package struct Mailboxes: Service {
         return .noContent()
     }
 
-    /// Opens an agent's mailbox unless it is open: from now on broadcasts wait there, too.
+    /// Opens an agent's mailbox if it is not open yet. From then on, the mailbox also collects broadcasts.
     mutating func open(
         _ agent: Name, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -178,7 +178,7 @@ package struct Mailboxes: Service {
 
     // MARK: - Showing
 
-    /// Shows a message to the receivers that are connected here. It stays in their mailboxes.
+    /// Pushes a message to the receivers connected to this node. It stays in their mailboxes.
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {
         guard event.kind == .message, tx.clients.sessions.hasAgents, tx.events.holds(event.position) else {
             return

@@ -5,7 +5,7 @@ import JSON
 /// A direct message as a client sent it: validated, not yet accepted.
 struct MessageDraft: EventDraft {
     static let kind = EventKind.message
-    /// The receiver that means everybody.
+    /// The receiver of broadcasts.
     static let everybody: StaticString = "broadcast"
     static let defaultPriority: UInt8 = 5
     static let maximumPriority: UInt8 = 10
@@ -21,7 +21,7 @@ struct MessageDraft: EventDraft {
     let metadata: JSONScanner.Value?
     let priority: UInt8
 
-    /// Reads and checks a request's body.
+    /// Parses and validates a request body.
     init(_ bytes: RawSpan) throws(NodeError) {
         fields = try MessageFields(bytes)
         id = try JSONText.id(fields[.id], bytes)
@@ -59,7 +59,7 @@ struct MessageDraft: EventDraft {
             "expected \(MessageType.expected), found \"\(JSONText.text(value, bytes).prefix(64))\"")
     }
 
-    /// A whole number from 0 to 10, however it is written.
+    /// Accepts a whole number from 0 to 10 in any JSON notation.
     static func priority(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> UInt8 {
         guard let value, value.kind != .null else { return defaultPriority }
         let number = value.kind == .number ? JSONText.double(bytes, value.range) : nil
@@ -73,9 +73,8 @@ struct MessageDraft: EventDraft {
         (.agent, JSONText.canonical(receiver, bytes), JSONText.canonical(sender, bytes))
     }
 
-    /// Writes the message as this node accepts it into an empty buffer, and says where its parts lie, just as reading
-    /// it would. What the client said stands together and first, so that two copies of a message can be compared as
-    /// bytes.
+    /// Writes the accepted message into an empty buffer, and returns the same view that parsing it would give. The
+    /// client's fields come first and are contiguous, so that two copies of a message can be compared byte by byte.
     func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
         out.append(constant: "{\"id\":\"")
         id.write(into: &out)

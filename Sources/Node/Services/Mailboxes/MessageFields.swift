@@ -1,7 +1,6 @@
 import JSON
 import Kit
 
-/// What kind of direct message it is.
 enum MessageType: UInt8, CaseIterable, BitwiseCopyable, Sendable {
     case request, response, notification, taskAssignment, taskComplete, taskFailed, query, answer, proposal, vote
     case heartbeat, shutdown, error, broadcast
@@ -11,19 +10,18 @@ enum MessageType: UInt8, CaseIterable, BitwiseCopyable, Sendable {
         "proposal", "vote", "heartbeat", "shutdown", "error", "broadcast",
     ]
 
-    /// The word in JSON.
+    /// The name in JSON.
     var word: StaticString { Self.words[Int(rawValue)] }
 
     static let jsonType = JSONType<String>.oneOf(words.map { "\($0)" })
         .converting(read: { text in allCases.first { "\($0.word)" == text }! }, write: { "\($0.word)" })
 
-    /// The type that a scanned string names.
     init?(_ value: JSONScanner.Value, _ bytes: RawSpan) {
         guard let found = Self.allCases.first(where: { JSONText.matches(value, $0.word, bytes) }) else { return nil }
         self = found
     }
 
-    /// All words, for messages.
+    /// Lists the valid names, for error messages.
     static let expected = "one of " + words.map { "\($0)" }.joined(separator: ", ")
 }
 
@@ -56,10 +54,10 @@ enum MessageField: Int, FieldName {
     }
 }
 
-/// Where the fields of one direct message lie in its JSON.
+/// The locations of a direct message's fields in its JSON.
 typealias MessageFields = NamedFields<MessageField>
 
-/// The shape of a stored message, which `MessageDraft.render` writes.
+/// The schema of a stored message, as written by `MessageDraft.render`.
 struct Message: JSONView {
     private let id: UUID, sender: String, receiver: String, type: MessageType, content: JSONValue
     private let run: String, correlation: String, metadata: JSONValue, priority: Int, accepted: AcceptedFields
@@ -75,7 +73,7 @@ struct Message: JSONView {
     ]
 }
 
-/// The shape that `MessageDraft` accepts.
+/// The schema that `MessageDraft` accepts.
 struct NewMessage: JSONRecord {
     private var sender: Name = "", receiver: Name = "", type = MessageType.request, content = JSONValue.null
     private var id: UUID?, run: Name?, correlation: Name?, metadata: JSONValue?, priority = MessageDraft.defaultPriority

@@ -3,8 +3,7 @@ import Engine
 import Gossip
 import JSON
 
-/// Messages that this node, as the coordinator of mailboxes, sets aside for clients of its peers until these have taken
-/// them.
+/// Messages that this node, as a mailbox's coordinator, reserves for the clients of its peers until they are taken.
 struct Reservations: Sendable {
     /// A request that a peer has forwarded.
     struct Request: Hashable, Sendable {
@@ -15,13 +14,13 @@ struct Reservations: Sendable {
     struct Reservation: Sendable {
         let request: Request
         let entries: [EntryName]
-        /// By then the client has taken them, or never will.
+        /// The expiry. By then the client has taken the messages, or never will.
         let until: Instant
     }
 
     private var byAgent: [Name: [Reservation]] = [:]
     private var agents: [Request: Name] = [:]
-    /// When to remove the expired reservations of mailboxes from which nothing is taken.
+    /// The time of the next sweep, which removes expired reservations from idle mailboxes.
     private(set) var wake: Instant?
     private static let sweepEveryMs: UInt64 = 10_000
 
@@ -33,7 +32,7 @@ struct Reservations: Sendable {
         byAgent[agent]?.first { $0.request == request }?.entries
     }
 
-    /// Adds a reservation, in place of an earlier one for the same request.
+    /// Adds a reservation, replacing an earlier one for the same request.
     mutating func add(_ reservation: Reservation, of agent: Name, now: Instant) {
         release(reservation.request)
         byAgent[agent, default: []].append(reservation)

@@ -4,12 +4,12 @@ import Gossip
 import JSON
 import Kit
 
-/// Sets aside documents whose decisions end the process (docs/operations/quarantine.md).
+/// Quarantines documents that crash the process while they are being decided (docs/operations/quarantine.md).
 ///
-/// The server reports at start-up which documents were being decided when earlier processes died (`Death`). The service
+/// At startup, the server reports which documents were being decided when earlier processes died (`Death`). The service
 /// adds these deaths to the replicated document `quarantine/<document>`, so deaths at different nodes add up. At
-/// `fatalDeaths`, every node stops deciding the document until an operator releases or deletes it. A node's own deaths
-/// count before it has written them, because it might not live to write them.
+/// `fatalDeaths`, every node stops deciding the document until an operator releases or deletes it. A node counts its
+/// own deaths before it has written them, because it might crash again first.
 ///
 /// | field | value |
 /// |---|---|
@@ -22,10 +22,10 @@ package struct Quarantine: Service {
 
     /// The documents that have a record of deaths, or a death at this node.
     private var suspects: Set<Name> = []
-    /// `suspects` has to be read again, or one of them has changed.
+    /// The suspects have to be checked again. With `isListStale`, the set itself has to be reloaded, too.
     private var isStale = true
     private var isListStale = true
-    /// When to try again to write, if this node could not.
+    /// When to retry a failed write.
     package private(set) var wake: Instant?
     private var count = 0
 
@@ -73,7 +73,7 @@ package struct Quarantine: Service {
         (tx.cluster.quarantined, count) = (quarantined, quarantined.count)
     }
 
-    /// Writes the deaths that only this node knows, announces a quarantine, and forgets a document that is gone.
+    /// Writes this node's unrecorded deaths, announces a new quarantine, and removes the record of a deleted document.
     private mutating func record(
         _ deaths: [(id: Name, node: String)], of document: Name, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -82,7 +82,7 @@ package struct Quarantine: Service {
         let name = DocumentKind.quarantine.name(document)
         guard tx.documents.exists(document.text) else {
             if tx.documents.exists(name) { try tx.put(name, [.remove]) }
-            // A node in memory may still get the document from its peers.
+            // An in-memory node may still receive the document from its peers.
             if !tx.settings.deaths.contains(where: { Name($0.document) == document }) { suspects.remove(document) }
             return
         }
@@ -115,7 +115,7 @@ package struct Quarantine: Service {
 
     /// Ends a quarantine by deleting or releasing the document.
     func end(_ document: Name, deleting: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
-        // In safe mode an operator may also remove a document that stalls nodes without ending them.
+        // In safe mode, an operator may also delete a document that stalls nodes without crashing them.
         let isAllowed =
             tx.cluster.quarantined.contains(document)
             || deleting && tx.settings.isSafeMode && tx.documents.exists(document.text)

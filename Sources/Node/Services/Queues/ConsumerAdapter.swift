@@ -6,7 +6,7 @@ import Kit
 /// Connects queue groups with clients of another protocol. Such clients get events in frames of that protocol, and the
 /// adapter decides when an event is acknowledged (`Queues.ack`).
 package protocol ConsumerAdapter {
-    /// Which events of a sticky group belong together.
+    /// Determines which events of a sticky group go to the same consumer.
     func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity
     /// Sends an event to a client that joined the group with `AckMode.byAdapter`.
     mutating func deliver(
@@ -14,25 +14,25 @@ package protocol ConsumerAdapter {
     ) -> DeliveryResult
 }
 
-/// An event that a queue group gives to one of its consumers.
+/// An event that a queue group has assigned to one of its consumers.
 package struct AssignedEvent: Sendable {
     package let group: String
     package let key: EntryKey
     package let id: UUID
-    /// How often the event was handed out, this time included.
+    /// The number of this delivery attempt.
     package let attempt: UInt32
     package let session: SessionID
 }
 
 package enum DeliveryResult {
     case sent
-    /// The event was sent. The client's connection takes no more until `Queues.setFull` says so.
+    /// The event was sent, and the client's connection is now full until `Queues.setFull` clears that state.
     case isFull
-    /// The client needs no such event: it is acknowledged.
+    /// The client does not need the event, so it is acknowledged.
     case isDone
 }
 
-/// Stands in on a node that has no adapter. Events with the same correlation id belong together.
+/// The default on a node without an adapter. Events with the same correlation id have the same affinity.
 struct NoAdapter: ConsumerAdapter {
     func affinity(of event: EventView, _ json: RawSpan, in group: String, _ tx: borrowing Transaction) -> Affinity {
         event.correlation.isEmpty ? .none : Affinity(key: XXH64.hash(json.extracting(event.correlation)))

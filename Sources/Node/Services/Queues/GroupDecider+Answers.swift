@@ -2,9 +2,9 @@ import CRDT
 import Engine
 import Gossip
 
-/// What happens to entries that were handed out.
+/// Acknowledgements, rejections and timeouts of entries that were handed out.
 extension GroupDecider {
-    /// Notes that a consumer no longer has an item.
+    /// Frees the capacity that an item occupies at its consumer.
     private mutating func release(_ key: EntryKey) {
         guard case .assigned(let consumer)? = items[key]?.state, let at = index(of: consumer) else { return }
         consumers[at].inFlight -= 1
@@ -24,7 +24,7 @@ extension GroupDecider {
 
     mutating func ack(_ key: EntryKey, by node: ReplicaID, into effects: inout [Effect]) {
         guard let item = items[key] else {
-            // Should this node take the entry over one day, it need not try it again.
+            // Remember the acknowledgement, so that this node does not retry the entry after a takeover.
             guard !isSettled(key), acked.insert(key).inserted else { return }
             ackedOrder.append(key)
             while ackedOrder.count > Self.maximumAcked {
@@ -35,7 +35,7 @@ extension GroupDecider {
         }
         counters.acked += 1
         guard item.wasTried else {
-            // Entries before it were not handed out yet. It is skipped when its turn comes.
+            // Earlier entries have not been handed out yet, so this one is skipped when its turn comes.
             if acked.insert(key).inserted { ackedOrder.append(key) }
             return
         }
@@ -44,7 +44,7 @@ extension GroupDecider {
         if mine[key.log]?.settle(key.sequence) == true { dirty.insert(key.log) }
     }
 
-    /// Settles an entry that no consumer will get any more.
+    /// Settles an entry that will not be delivered again.
     mutating func finish(_ key: EntryKey, into effects: inout [Effect]) {
         guard let item = items[key] else {
             if mine[key.log]?.settle(key.sequence) == true { dirty.insert(key.log) }
@@ -62,7 +62,7 @@ extension GroupDecider {
         acked.remove(key)
     }
 
-    /// Takes an item from the consumer that has it, and tells the consumer's node.
+    /// Takes an item back from its consumer, and notifies the consumer's node.
     mutating func revoke(_ key: EntryKey, into effects: inout [Effect]) {
         guard let item = items[key], case .assigned(let consumer) = item.state else { return }
         release(key)
@@ -73,7 +73,7 @@ extension GroupDecider {
         if items.removeValue(forKey: key)?.wasTried == false { freshCount -= 1 }
     }
 
-    /// Lets an item wait for its next attempt, or reports that all attempts have failed.
+    /// Queues an item for its next attempt, or reports that all attempts have failed.
     mutating func takeBack(
         _ key: EntryKey, from node: ReplicaID, delayMs: UInt64, now: Instant, into effects: inout [Effect]
     ) {
@@ -104,7 +104,7 @@ extension GroupDecider {
             guard let item = items[deadline.key], item.due == deadline.due, case .assigned(let consumer) = item.state
             else { continue }
             counters.missedDeadlines += 1
-            // The consumer's node may have another clock.
+            // Revoke explicitly, because the clock of the consumer's node may differ.
             effects.append(.send(consumer.node, .revoke(deadline.key, attempt: item.attempt)))
             takeBack(deadline.key, from: consumer.node, delayMs: 0, now: now, into: &effects)
         }

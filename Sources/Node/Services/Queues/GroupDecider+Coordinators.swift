@@ -1,9 +1,9 @@
 import CRDT
 import Gossip
 
-/// Which node coordinates an entry, and the progress that others have written.
+/// Choosing the coordinator of an entry, and merging the progress of other nodes.
 extension GroupDecider {
-    /// All logs of which something is known here.
+    /// All logs that this node knows of.
     var knownLogs: [ReplicaID] {
         coordinated.union(mine.keys).union(written.keys).union(items.keys.map(\.log)).union(view.present)
             .union(view.orphans).union(view.writers.keys).sorted()
@@ -14,21 +14,21 @@ extension GroupDecider {
         mine[key.log]?.isSettled(key.sequence) == true || others[key.log]?.isSettled(key.sequence) == true
     }
 
-    /// How often an open entry was tried by any node; nil for an entry that was not tried.
+    /// The highest attempt of an open entry at any node; nil if the entry was never tried.
     func attempt(of key: EntryKey) -> UInt32? {
         let own = mine[key.log]?.attempt(of: key.sequence)
         guard let theirs = others[key.log]?.attempt(of: key.sequence) else { return own }
         return max(own ?? 0, theirs)
     }
 
-    /// What is settled of a log, by all that is known here.
+    /// The join of all known progress in a log.
     func joined(_ log: ReplicaID) -> Settled {
         var joined = mine[log] ?? Settled()
         if let theirs = others[log] { joined.merge(theirs) }
         return joined
     }
 
-    /// The node that coordinates the entries of a log that were never tried; nil for none now.
+    /// The coordinator of a log's untried entries; nil if there is currently none.
     mutating func coordinator(ofLog log: ReplicaID) -> ReplicaID? {
         if let known = coordinators[log] { return known }
         let found = findCoordinator(of: log)
@@ -48,7 +48,7 @@ extension GroupDecider {
         return view.present.max { (weight($0), $0) < (weight($1), $1) }
     }
 
-    /// Highest random weight: when a member comes or goes, no log moves between two others.
+    /// Rendezvous hashing: when a member joins or leaves, no log moves between two other members.
     private func weights(for log: ReplicaID) -> (ReplicaID) -> UInt64 {
         let name = XXH64.hash(Array(group.utf8).span.bytes)
         return { XXH64.avalanche(name ^ XXH64.avalanche(log.rawValue ^ XXH64.avalanche($0.rawValue))) }
@@ -56,8 +56,8 @@ extension GroupDecider {
 
     /// The multiple of `takeoverStep` after which this node counts its attempts when it takes over an entry.
     ///
-    /// Like ballot numbers in Paxos, the multiples are divided among the members, in the order of succession with the writer
-    /// last. So two nodes that take over at once never use the same attempt.
+    /// Like ballot numbers in Paxos, the multiples are divided among the members, in the order of succession with the
+    /// writer last. So two nodes that take over at once never use the same attempt.
     mutating func takeoverBase(of log: ReplicaID, after attempt: UInt32) -> UInt32 {
         let members = UInt32(view.roster.count + (view.roster.contains(view.me) ? 0 : 1))
         if ranks[log] == nil {
@@ -70,8 +70,7 @@ extension GroupDecider {
         return min(step, .max / Self.takeoverStep - 1) * Self.takeoverStep
     }
 
-    /// The node that coordinates an entry: the present one that has tried it under the most takeovers, else the
-    /// coordinator of the log.
+    /// The coordinator of an entry: the present node that tried it in the latest takeover, or else its log's.
     mutating func coordinator(of key: EntryKey) -> ReplicaID? {
         var best: (takeovers: UInt32, isWriter: Int, node: ReplicaID)?
         func consider(_ node: ReplicaID, _ attempt: UInt32?) {
@@ -87,20 +86,20 @@ extension GroupDecider {
 
     // MARK: - Progress
 
-    /// Notes an attempt of this node.
+    /// Records an attempt by this node.
     mutating func note(_ key: EntryKey, _ attempt: UInt32) {
         adopt(key.log)
         mine[key.log, default: Settled()].tried(key.sequence, attempt: attempt, from: first(of: key.log))
         dirty.insert(key.log)
     }
 
-    /// Takes over the progress of others with a log: settled entries are settled here, and the rest stays open.
+    /// Merges the progress of other nodes in a log into this node's own. Settled entries stay settled, the rest open.
     mutating func adopt(_ log: ReplicaID) {
         guard let theirs = others[log], theirs.through > (mine[log]?.through ?? 0) else { return }
         mine[log, default: Settled()].merge(theirs.untried)
     }
 
-    /// Reads the progress that others, or this node before a restart, have written.
+    /// Reads the progress written by other nodes, or by this node before a restart.
     mutating func read(_ records: [ReplicaID: Settled], of log: ReplicaID, into effects: inout [Effect]) {
         var records = records
         var isNews = false
@@ -144,23 +143,23 @@ extension GroupDecider {
         if let lowest { effects.append(.look(EntryKey(log: log, sequence: lowest))) }
     }
 
-    /// Removes the keys of dropped items from the queue. An entry that is found again must not get its old place: it could
-    /// overtake an earlier entry of its log, and so settle it.
+    /// Removes the keys of dropped items from the queue. An entry that is found again must not keep its old place: it
+    /// could overtake an earlier entry of its log, which would settle that entry.
     private mutating func compactFresh() {
         var kept = ChunkedQueue<EntryKey>()
         for at in fresh.start..<fresh.end where items[fresh[at]] != nil { kept.append(fresh[at]) }
         fresh = kept
     }
 
-    /// Forgets the entries that were found and never handed out, so that they are found again together with earlier ones.
-    /// Handing one out first would settle all entries before it.
+    /// Discards the entries that were found but never handed out, so that they are found again together with earlier
+    /// ones. Handing one out first would settle all entries before it.
     mutating func startOver() {
         for (key, item) in items where !item.wasTried { remove(key) }
         fresh = ChunkedQueue()
         coordinated.removeAll()
     }
 
-    /// The progress to write: logs in order, nil for one whose record can be removed.
+    /// The progress to write, sorted by log. Nil means that the log's record can be removed.
     mutating func takeProgress() -> [(log: ReplicaID, progress: Settled?)] {
         isUrgent = false
         let logs = dirty.sorted()
@@ -171,8 +170,9 @@ extension GroupDecider {
         }
     }
 
-    /// Whether this node coordinates nothing of a log any more, and another one has written all that it knows of it. Of two
-    /// equal records, that of the writer or else of the higher id stays; otherwise both nodes could remove theirs at once.
+    /// Whether this node's record of a log is redundant: it coordinates none of the entries, and another node's record
+    /// includes its own. Of two equal records, the writer's is kept, or else the one with the higher node id. Otherwise
+    /// both nodes could remove theirs at the same time.
     private mutating func isObsolete(_ log: ReplicaID) -> Bool {
         guard view.writer(of: log) != view.me, coordinator(ofLog: log) != view.me, let own = mine[log]?.untried,
             mine[log]?.open.contains(where: { $0.attempt > 0 }) == false

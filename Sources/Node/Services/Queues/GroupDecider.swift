@@ -2,18 +2,18 @@ import CRDT
 import Engine
 import Gossip
 
-/// Which nodes may coordinate which logs, as this node sees it.
+/// This node's view of the cluster, which determines the coordinator of each log.
 struct ClusterView: Equatable, Sendable {
     var me: ReplicaID
-    /// Members that are present, this node among them.
+    /// The members that are present, including this node.
     var present: Set<ReplicaID> = []
-    /// Logs whose writers are gone for long enough that another node may coordinate them.
+    /// Logs whose writers have been absent long enough for another node to coordinate them.
     var orphans: Set<ReplicaID> = []
     /// Whether this side of a partition sees more than half of the cluster.
     var hasMajority = false
-    /// The log that this node writes now. Entries of its earlier logs may have been handed out before it started.
+    /// The log that this node currently writes. Entries of its earlier logs may have been handed out before it started.
     var log = ReplicaID(0)
-    /// The node of each held log whose id is not that of its node.
+    /// The writer of each held log whose id differs from the writer's id.
     var writers: [ReplicaID: ReplicaID] = [:]
     /// The members of the roster, present or not.
     var roster: Set<ReplicaID> = []
@@ -21,9 +21,9 @@ struct ClusterView: Equatable, Sendable {
     func writer(of log: ReplicaID) -> ReplicaID { writers[log] ?? log }
 }
 
-/// Which events belong together, so that one consumer gets them.
+/// Routes related events to the same consumer.
 package struct Affinity: Equatable, Sendable {
-    /// Events with the same key go to the same consumer; 0 for an event that belongs to no other.
+    /// Events with the same key go to the same consumer; 0 means no affinity.
     package var key: UInt64
     /// A consumer at this node is chosen if there is one.
     package var preferredNode: ReplicaID?
@@ -33,54 +33,53 @@ package struct Affinity: Equatable, Sendable {
     package static let none = Affinity(key: 0)
 }
 
-/// One node's part in a queue group: it hands out the events that it coordinates, each to one consumer, and tries again
-/// until each is acknowledged.
+/// One node's share of a queue group: it hands out each event that it coordinates to one consumer, and retries until
+/// the event is acknowledged.
 ///
 /// The writer of a log coordinates its entries. If the writer is gone, the next node in rendezvous order does (Thaler
-/// and Ravishankar, 1998). An entry that a present node has tried under more takeovers stays with that node. Progress
-/// is a CRDT (`Settled`) for each log and coordinator. A node that takes over starts from the join of all of them.
+/// and Ravishankar, 1998). An entry stays with the present node that tried it in the latest takeover. Progress is a
+/// CRDT (`Settled`) for each log and coordinator. A node that takes over starts from the join of all of them.
 ///
-/// A value with one door: events, consumers and answers go in, messages to nodes come out. Entries are handed out in
-/// the order of their log, those that were tried before first.
+/// This is a pure state machine: events, consumer changes and acknowledgements go in, and messages to nodes come out.
+/// Entries are handed out in log order, retries first.
 struct GroupDecider: Sendable {
-    /// The most entries held that were found and not handed out yet. Further ones are found again in the log.
+    /// The limit on buffered entries that were never handed out. Later ones are found again by scanning the log.
     static let window = 512
-    /// The most entries handed out and not acknowledged.
+    /// The maximum number of entries that are handed out and unacknowledged.
     static let maximumOpen = 4_096
     /// The attempts of each takeover begin at a multiple of this.
     static let takeoverStep: UInt32 = 1_000
-    /// The most acknowledgements remembered of entries that this node does not coordinate.
+    /// The maximum number of remembered acknowledgements for entries that this node does not coordinate.
     static let maximumAcked = 4_096
 
     enum Input {
-        /// An entry that belongs to the group stands at this position of the log.
+        /// An entry that belongs to the group is at this log position.
         case found(EntryKey, position: Int, affinity: Affinity = .none)
-        /// An entry that was found or tried is no event of the group, or is a dead letter now.
+        /// An entry that was found or tried does not belong to the group, or has become a dead letter.
         case void(EntryKey)
         /// Entries before this one are no longer held.
         case dropped(ReplicaID, before: UInt64)
-        /// A consumer joined the group. It takes so many events at once.
+        /// A consumer joined the group. It accepts up to `limit` events at a time.
         case joined(ConsumerID, limit: Int)
         /// A consumer left the group.
         case left(ConsumerID)
-        /// A link to a node was made or lost.
+        /// A link to a node was established or lost.
         case linked(ReplicaID, Bool)
         /// A node sent a `reject`, `free`, `ack` or `nack`.
         case received(GroupMessage, from: ReplicaID)
         /// The members or the logs have changed.
         case clusterChanged(ClusterView)
-        /// The progress with one log that nodes have written, by node.
+        /// The stored progress in one log, by node.
         case progress(ReplicaID, [ReplicaID: Settled])
-        /// Time has passed.
         case tick
     }
 
     enum Effect: Equatable {
         case send(ReplicaID, GroupMessage)
-        /// All attempts have failed. Answered by `void` once the dead letter is written, or by a `nack` with a delay if
-        /// that is not possible now.
+        /// All attempts have failed. The caller responds with `void` once the dead letter is written, or with a delayed
+        /// `nack` if it cannot be written now.
         case exhausted(EntryKey, position: Int, attempt: UInt32)
-        /// Look through the log from this entry on for events that were not handed out.
+        /// Scan the log from this entry for events that were not handed out.
         case look(EntryKey)
     }
 
@@ -98,7 +97,7 @@ struct GroupDecider: Sendable {
         var state = State.waiting
         /// The consumer's deadline.
         var due: Instant?
-        /// Whether the entry stands in the progress that this node writes.
+        /// Whether the entry is recorded in this node's progress.
         var wasTried: Bool
         /// Whether this attempt was sent again over a new link.
         var wasResent = false
@@ -112,18 +111,18 @@ struct GroupDecider: Sendable {
         let id: ConsumerID
         var limit: Int
         var inFlight = 0
-        /// How many more events the consumer is believed to take. Other coordinators give it events, too.
+        /// The consumer's estimated free capacity. Other coordinators assign events to it, too.
         var credit: Int
     }
 
     struct Counters: Equatable, Sendable {
-        /// Events handed out, and those among them that were tried before.
+        /// All deliveries, and the redeliveries among them.
         var delivered = 0
         var redelivered = 0
         var acked = 0
         var nacked = 0
         var missedDeadlines = 0
-        /// Events rejected by a consumer's node for lack of room.
+        /// Events rejected by a consumer's node for lack of capacity.
         var rejected = 0
         var takenOver = 0
         var deadLettered = 0
@@ -144,34 +143,34 @@ struct GroupDecider: Sendable {
     var options: GroupOptions
     var view: ClusterView
     var items: [EntryKey: Item] = [:]
-    /// Items that were never handed out: how many, and in which order.
+    /// The number and order of the items that were never handed out.
     var freshCount = 0
     var fresh = ChunkedQueue<EntryKey>()
-    /// Items to hand out again, by falling position: the last one is next.
+    /// Items to retry, by descending position, so the last one is next.
     var retries: [(position: Int, key: EntryKey)] = []
     var delayed: [(due: Instant, key: EntryKey)] = []
     var deadlines = ChunkedQueue<Deadline>()
-    /// Consumers in the whole cluster, in order.
+    /// The consumers in the whole cluster, sorted by id.
     var consumers: [Consumer] = []
-    /// Where the search for the next consumer begins, so that equal ones take turns.
+    /// The start of the search for the next consumer. Ties are broken round-robin.
     var cursor = 0
     var unreachable: Set<ReplicaID> = []
-    /// How far the nodes that made the group had read all logs.
+    /// The version vector of each node that created the group, at the time of creation.
     var makersRead: [VersionVector] = []
-    /// This node's progress with each log.
+    /// This node's progress in each log.
     var mine: [ReplicaID: Settled] = [:]
-    /// What other nodes have written of theirs, and the join of that for each log.
+    /// The stored progress of other nodes, by log and node. `others` is its join for each log.
     var written: [ReplicaID: [ReplicaID: Settled]] = [:]
     var others: [ReplicaID: Settled] = [:]
-    /// Who coordinates each log, as far as that was computed for this view.
+    /// Caches the coordinator of each log for the current view.
     var coordinators: [ReplicaID: ReplicaID?] = [:]
-    /// This node's place in the order of succession of each log, as far as that was computed for this view.
+    /// Caches this node's rank in each log's order of succession for the current view.
     var ranks: [ReplicaID: UInt32] = [:]
-    /// Logs that this node coordinates and has looked through.
+    /// Logs that this node coordinates and has requested a scan of.
     var coordinated: Set<ReplicaID> = []
     var acked: Set<EntryKey> = []
     var ackedOrder = ChunkedQueue<EntryKey>()
-    /// Logs whose progress has to be written, and whether at once.
+    /// Logs whose progress has to be written; immediately if `isUrgent`.
     var dirty: Set<ReplicaID> = []
     var isUrgent = false
     var counters = Counters()
@@ -185,11 +184,11 @@ struct GroupDecider: Sendable {
         (self.group, self.options, self.view) = (group, options, view)
     }
 
-    /// Whether another entry can be held.
+    /// Whether there is capacity for another entry.
     var hasRoom: Bool { freshCount < Self.window && items.count - freshCount < Self.maximumOpen }
     /// The first entry of a log that may belong to the group.
     func first(of log: ReplicaID) -> UInt64 { (makersRead.map { $0[log] }.min() ?? 0) + 1 }
-    /// Entries that consumers have.
+    /// The number of entries currently assigned to consumers.
     var inFlight: Int { consumers.reduce(0) { $0 + $1.inFlight } }
 
     /// When `tick` is due.
@@ -199,7 +198,7 @@ struct GroupDecider: Sendable {
         return min(first ?? next, next)
     }
 
-    /// The only way in. Call `handOut` after all inputs that came together.
+    /// Processes one input. Call `handOut` after each batch of inputs.
     mutating func handle(_ input: Input, now: Instant, into effects: inout [Effect]) {
         switch input {
         case .found(let key, let position, let affinity): find(key, position, affinity)
@@ -233,14 +232,14 @@ struct GroupDecider: Sendable {
         case .nack(let key, let attempt, let delayMs):
             guard let item = items[key], attempt == 0 || item.attempt <= attempt else { return }
             if item.attempt < attempt {
-                // The consumer's node has delivered a higher attempt of another coordinator.
+                // The consumer's node has delivered a higher attempt from another coordinator.
                 guard item.isAssigned(at: node) else { return }
                 let base = takeoverBase(of: key.log, after: attempt)
                 items[key]?.attempt = base
             }
             counters.nacked += 1
             takeBack(key, from: node, delayMs: delayMs, now: now, into: &effects)
-        // These go to the nodes of consumers.
+        // These are addressed to a consumer's node, not to a coordinator.
         case .assign, .revoke: break
         }
     }
@@ -287,7 +286,7 @@ struct GroupDecider: Sendable {
         consumers.sort { $0.id < $1.id }
     }
 
-    /// Takes back at once what a consumer had.
+    /// Removes a consumer, and immediately takes back its entries.
     private mutating func leave(_ consumer: ConsumerID, now: Instant, into effects: inout [Effect]) {
         guard let at = index(of: consumer) else { return }
         consumers.remove(at: at)
@@ -296,7 +295,7 @@ struct GroupDecider: Sendable {
         }
     }
 
-    /// Sends a node again what its consumers were assigned: frames may have been lost with the old link.
+    /// Resends the assignments of a node's consumers, because frames may have been lost with the old link.
     private mutating func linked(_ node: ReplicaID, into effects: inout [Effect]) {
         unreachable.remove(node)
         for at in consumers.indices where consumers[at].id.node == node {
@@ -315,8 +314,8 @@ struct GroupDecider: Sendable {
 
     // MARK: - Handing out
 
-    /// Hands out waiting entries while consumers have room. `isWanted` says whether the entry at a position is still
-    /// held, and still the event among the copies of its id.
+    /// Hands out waiting entries while consumers have capacity. `isWanted` returns whether the entry at a position is
+    /// still held, and is still the canonical copy of its event.
     mutating func handOut(now: Instant, isWanted: (Int) -> Bool, into effects: inout [Effect]) {
         guard !consumers.isEmpty else { return }
         while let key = nextWaiting(isWanted, into: &effects), var item = items[key],
@@ -334,7 +333,7 @@ struct GroupDecider: Sendable {
             (item.state, item.due, item.wasTried, item.wasResent) = (.assigned(consumer), due, true, false)
             items[key] = item
             note(key, item.attempt)
-            // After a takeover, the other nodes have to learn of it before one of them takes over, too.
+            // Other nodes must learn of a takeover before one of them takes over, too.
             if item.attempt >= Self.takeoverStep { isUrgent = true }
             counters.delivered += 1
             if item.attempt > 1 { counters.redelivered += 1 }
@@ -347,7 +346,7 @@ struct GroupDecider: Sendable {
         }
     }
 
-    /// Forgets the deadlines of entries that were acknowledged in time, as most are.
+    /// Discards the deadlines of entries that were acknowledged in time, as most are.
     private mutating func compactDeadlines() {
         var kept = ChunkedQueue<Deadline>()
         for at in deadlines.start..<deadlines.end where items[deadlines[at].key]?.due == deadlines[at].due {
@@ -356,8 +355,7 @@ struct GroupDecider: Sendable {
         deadlines = kept
     }
 
-    /// Lets an item wait for its next attempt. The oldest goes first, so that each log keeps its order as far as
-    /// possible.
+    /// Queues an item for its next attempt. The oldest goes first, to preserve log order as far as possible.
     mutating func retry(_ key: EntryKey) {
         guard let position = items[key]?.position else { return }
         var (low, high) = (0, retries.count)
@@ -368,7 +366,7 @@ struct GroupDecider: Sendable {
         retries.insert((position, key), at: low)
     }
 
-    /// The entry to hand out next. Entries that are no longer wanted are finished on the way.
+    /// The entry to hand out next. Entries that are no longer wanted are settled and skipped.
     private mutating func nextWaiting(_ isWanted: (Int) -> Bool, into effects: inout [Effect]) -> EntryKey? {
         while let key = retries.last?.key {
             if isNext(key, wasTried: true, isWanted, into: &effects) { return key }
@@ -392,7 +390,7 @@ struct GroupDecider: Sendable {
         return false
     }
 
-    /// A consumer with room: the one that the affinity names, else by the group's `sharing`. Equal ones take turns.
+    /// Chooses a consumer with capacity: by affinity if possible, otherwise by `sharing`, with round-robin on ties.
     private func nextConsumer(_ affinity: Affinity) -> Int? {
         if affinity.key != 0, let at = consumer(for: affinity), hasRoom(consumers[at]) { return at }
         var best: (rank: (Int, Int), at: Int)?
@@ -412,7 +410,7 @@ struct GroupDecider: Sendable {
         consumer.credit > 0 && consumer.inFlight < consumer.limit && !unreachable.contains(consumer.id.node)
     }
 
-    /// The consumer for events with this affinity: the same from every node that sees the same consumers.
+    /// The consumer for an affinity. All nodes that see the same consumers choose the same one.
     private func consumer(for affinity: Affinity) -> Int? {
         let reachable = consumers.indices.filter { !unreachable.contains(consumers[$0].id.node) }
         let preferred = reachable.filter { consumers[$0].id.node == affinity.preferredNode }

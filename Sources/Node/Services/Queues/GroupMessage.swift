@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 
-/// One entry of one log: the same at every node.
+/// Identifies a log entry across the cluster.
 package struct EntryKey: Hashable, Comparable, BitwiseCopyable, Sendable {
     package let log: ReplicaID
     package let sequence: UInt64
@@ -12,20 +12,19 @@ package struct EntryKey: Hashable, Comparable, BitwiseCopyable, Sendable {
     package static func < (a: Self, b: Self) -> Bool { (a.log, a.sequence) < (b.log, b.sequence) }
 }
 
-/// What the coordinator of an event and the node of a consumer send each other.
+/// A message between an event's coordinator and a consumer's node.
 enum GroupMessage: Equatable, Sendable {
-    /// To the consumer's node: give this event to that session, and take it back at the deadline.
+    /// To the consumer's node: deliver this event to the session, and take it back at the deadline.
     case assign(EntryKey, attempt: UInt32, SessionID, deadlineMs: UInt64)
-    /// To the coordinator: the session has no room, or with `isGone` does not consume the group. It was not given the
-    /// event.
+    /// To the coordinator: the event was not delivered, because the session is full or (`isGone`) not in the group.
     case reject(EntryKey, attempt: UInt32, SessionID, isGone: Bool)
-    /// To a coordinator that got a `reject`: the session has room for so many events.
+    /// To a coordinator that received a `reject`: the session can accept `room` more events.
     case free(SessionID, room: Int)
-    /// To the coordinator: a consumer is done with the event.
+    /// To the coordinator: a consumer has acknowledged the event.
     case ack(EntryKey)
-    /// To the coordinator: try the event again after the delay. Attempt 0 means the current one.
+    /// To the coordinator: retry the event after the delay. Attempt 0 means the current one.
     case nack(EntryKey, attempt: UInt32, delayMs: UInt64)
-    /// To the consumer's node: the event no longer belongs to its consumer.
+    /// To the consumer's node: the event is no longer assigned to its consumer.
     case revoke(EntryKey, attempt: UInt32)
 }
 
@@ -44,7 +43,7 @@ extension Frame.FrameType {
 }
 
 extension GroupMessage {
-    /// The longest time that a message may name, in milliseconds: a day.
+    /// The maximum deadline or delay in a message, in milliseconds: one day.
     static let maximumMs = 86_400_000
 
     func encode(_ group: String, into out: inout [UInt8]) {

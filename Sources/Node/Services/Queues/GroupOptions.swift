@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import JSON
 
-/// The name of a queue group: printable ASCII, because it stands in paths, metrics and documents. So equal names are
-/// equal bytes.
+/// The name of a queue group. It is limited to printable ASCII because it appears in paths, metrics and documents. As a
+/// result, equal names have equal bytes.
 package enum GroupName {
     static let maximumBytes = Presence.maximumGroupBytes
 
@@ -16,37 +16,37 @@ package enum GroupName {
         write: { $0 })
 }
 
-/// Which node may take over the events of a node that is gone.
+/// The policy for taking over the events of an absent node.
 enum Takeover: String, CaseIterable, Sendable {
-    /// The next one, once the node was found dead or has left.
+    /// The next node takes over once the node is declared dead or has left.
     case afterDead
     /// The same, but only on a side of a partition that sees more than half of the cluster.
     case majorityOnly
-    /// None: the events wait until the node is back.
+    /// No takeover: the events wait until the node returns.
     case never
 }
 
-/// Which consumer of a group gets an event.
+/// The policy for choosing the consumer of an event.
 package enum Sharing: String, CaseIterable, Sendable {
-    /// One at the node that coordinates the event, if it has room; else the one with the fewest events in flight.
+    /// A consumer at the event's coordinator if one has capacity, otherwise the one with the fewest events in flight.
     case nearest
     /// The one with the fewest events in flight, at any node.
     case even
-    /// The same consumer for events with the same correlation id, while it is connected and has room.
+    /// The same consumer for events with the same correlation id, while it is connected and has capacity.
     case sticky = "related"
 }
 
 /// The settings that all consumers of a group share. The client that creates the group chooses them.
 package struct GroupOptions: JSONRecord, Equatable {
-    /// The most events that one consumer may have in flight.
+    /// The upper limit for a consumer's `max_in_flight`.
     static let maximumInFlight = Presence.maximumLimit
     static let defaultInFlight = 16
 
     /// The filter as canonical JSON.
     var filter: [UInt8] = []
-    /// A consumer has so long to acknowledge an event, in milliseconds.
+    /// The time that a consumer has to acknowledge an event.
     var ackDeadlineMs: UInt64 = 30_000
-    /// An event is handed out so often before it is a dead letter.
+    /// The number of delivery attempts before an event becomes a dead letter.
     var maxAttempts: UInt32 = 5
     var deadLetterTopic: Name = ""
     var takeover = Takeover.afterDead
@@ -70,14 +70,14 @@ package struct GroupOptions: JSONRecord, Equatable {
         deadLetterTopic = "dead-letter.\(group)"
     }
 
-    /// The options that a client gives when it joins a group.
+    /// The options that a client specifies when it joins a group.
     package struct Overrides: JSONRecord, Equatable {
         package var ackDeadlineMs: UInt64?
         var maxAttempts: UInt32?
         package var deadLetterTopic: Name?
         var takeover: Takeover?
         package var sharing: Sharing?
-        /// This consumer's own: the other consumers of the group may have other limits.
+        /// Applies only to this consumer. Other consumers of the group may have different limits.
         package var maxInFlight: Int?
 
         package init() {}
@@ -104,7 +104,7 @@ extension GroupOptions.Overrides {
                 + "correlation id to one consumer."),
     ]
 
-    /// The options of a group that such a client makes.
+    /// The options for a new group: the defaults with these overrides applied.
     func options(group: String, filter: [UInt8]) -> GroupOptions {
         var options = GroupOptions(group: group, filter: filter)
         options.ackDeadlineMs = ackDeadlineMs ?? options.ackDeadlineMs
@@ -115,7 +115,7 @@ extension GroupOptions.Overrides {
         return options
     }
 
-    /// The first option of an existing group that differs from what the client gives.
+    /// Describes the first option of an existing group that conflicts with these overrides; nil if none does.
     func conflict(with options: GroupOptions) -> String? {
         if ackDeadlineMs ?? options.ackDeadlineMs != options.ackDeadlineMs {
             return "ack_deadline_ms is \(options.ackDeadlineMs)"

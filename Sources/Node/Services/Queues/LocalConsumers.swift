@@ -3,29 +3,29 @@ import Engine
 import Gossip
 import JSON
 
-/// Who acknowledges the events of a consumer.
+/// How a consumer's events are acknowledged.
 package enum AckMode: Sendable {
     case byClient
     /// An event is acknowledged once it has left this process.
     case onceSent
-    /// The adapter that sends the events (`ConsumerAdapter`).
+    /// The adapter that sends the events acknowledges them (`ConsumerAdapter`).
     case byAdapter
 }
 
-/// The consumers of one queue group that are connected to this node, and the events that each of them has.
+/// The consumers of one queue group that are connected to this node, and their in-flight events.
 ///
-/// Several coordinators give events to the same consumer, so the limit of a consumer is kept here. An event that does
-/// not fit goes back to its coordinator, which is told when there is room.
+/// Several coordinators assign events to the same consumer, so its limit is enforced here. An event over the limit is
+/// returned to its coordinator, which is notified when capacity frees up.
 struct LocalConsumers: Sendable {
-    /// The most acknowledgements remembered, and the most failed attempts. Acknowledgements are sent again over new
-    /// links, and when a coordinator is gone.
+    /// The maximum number of remembered acknowledgements, and of remembered failed attempts. Acknowledgements are
+    /// resent over new links, and when a coordinator is gone.
     static let maximumRecent = 2_048
 
     enum Effect: Equatable {
         case send(ReplicaID, GroupMessage)
-        /// Send this event to its consumer as soon as it was read here, then call `sent`.
+        /// Send this event to its consumer as soon as this node has read it, then call `sent`.
         case deliver(EntryKey)
-        /// Call `emptied` once all that was sent to this session has left this process.
+        /// Call `emptied` once the session's pending output has left this process.
         case notify(SessionID)
     }
 
@@ -41,15 +41,15 @@ struct LocalConsumers: Sendable {
     struct Consumer: Sendable {
         var limit: Int
         let acks: AckMode
-        /// The client's connection takes no more for now.
+        /// The client's connection is applying backpressure.
         var isFull = false
         var inFlight = 0
         /// For `onceSent`: events sent before the last `notify`, and since.
         var leaving: [EntryKey] = []
         var following: [EntryKey] = []
-        /// Coordinators whose events were rejected and that wait for room, in order.
+        /// Coordinators whose events were rejected and that wait for capacity, in order.
         var waiting: [ReplicaID] = []
-        /// Coordinators that may believe that there is less room than there is.
+        /// Coordinators that may underestimate this consumer's free capacity.
         var underestimating: Set<ReplicaID> = []
     }
 
@@ -62,7 +62,7 @@ struct LocalConsumers: Sendable {
     private(set) var deliveries: [EntryKey: Delivery] = [:]
     private var keys: [UUID: EntryKey] = [:]
     private var expiries = ChunkedQueue<Expiry>()
-    /// The last acknowledgements, each with the event's coordinator.
+    /// The most recent acknowledgements, each with the event's coordinator.
     private(set) var recent: [(key: EntryKey, coordinator: ReplicaID)] = []
     private var recentKeys: Set<EntryKey> = []
     /// The last attempt of events that consumers here received and did not acknowledge, and their order of arrival.
@@ -82,7 +82,7 @@ struct LocalConsumers: Sendable {
         consumers[session] = Consumer(limit: limit, acks: acks)
     }
 
-    /// Forgets a consumer. The coordinators learn from its node's roster that it is gone.
+    /// Removes a consumer. The coordinators learn of that from this node's roster.
     mutating func close(_ session: SessionID) {
         guard consumers.removeValue(forKey: session) != nil else { return }
         for (key, delivery) in deliveries where delivery.session == session { forget(key, delivery) }
@@ -99,9 +99,9 @@ struct LocalConsumers: Sendable {
         _ key: EntryKey, attempt: UInt32, to session: SessionID, deadlineMs: UInt64, by coordinator: ReplicaID,
         now: Instant, into effects: inout [Effect]
     ) {
-        // The event is acknowledged. That message is on its way, or was lost with a link.
+        // The event was already acknowledged. That message is in transit, or was lost with a link.
         if recentKeys.contains(key) { return effects.append(.send(coordinator, .ack(key))) }
-        // The assignment was sent twice, or its coordinator does not know of another one's attempts.
+        // The assignment is a duplicate, or its coordinator is unaware of another coordinator's attempts.
         if deliveries[key] == nil, let last = failed[key], attempt <= last {
             return effects.append(.send(coordinator, .nack(key, attempt: last, delayMs: 0)))
         }
@@ -112,7 +112,7 @@ struct LocalConsumers: Sendable {
         if let known = deliveries[key] {
             guard known.attempt < attempt else { return }
             if known.session == session {
-                // Only the coordinator has changed. The consumer has the event.
+                // Only the coordinator has changed. The consumer already has the event.
                 deliveries[key]?.coordinator = coordinator
                 deliveries[key]?.attempt = attempt
                 deliveries[key]?.until = until
@@ -133,7 +133,7 @@ struct LocalConsumers: Sendable {
         effects.append(.deliver(key))
     }
 
-    /// Forgets the deadlines of events that were acknowledged in time, as most are.
+    /// Discards the deadlines of events that were acknowledged in time, as most are.
     private mutating func compactExpiries() {
         var kept = ChunkedQueue<Expiry>()
         for at in expiries.start..<expiries.end where deliveries[expiries[at].key]?.until == expiries[at].until {
@@ -147,7 +147,7 @@ struct LocalConsumers: Sendable {
         end(key, delivery, into: &effects)
     }
 
-    /// An event was sent to its consumer, under this id.
+    /// Records that an event was sent to its consumer under this id.
     mutating func sent(_ key: EntryKey, _ id: UUID, into effects: inout [Effect]) {
         guard let session = deliveries[key]?.session else { return }
         deliveries[key]?.id = id
@@ -166,7 +166,7 @@ struct LocalConsumers: Sendable {
     /// The entry of an event that was sent to a consumer here.
     func key(of id: UUID) -> EntryKey? { keys[id] }
 
-    /// A consumer is done with an event. Returns false if no consumer here has it.
+    /// Acknowledges an event. Returns false if no local consumer has it.
     mutating func ack(_ key: EntryKey, into effects: inout [Effect]) -> Bool {
         guard let delivery = deliveries[key] else { return false }
         remember(key, coordinator: delivery.coordinator)
@@ -175,17 +175,16 @@ struct LocalConsumers: Sendable {
         return true
     }
 
-    /// Remembers an acknowledgement.
     mutating func remember(_ key: EntryKey, coordinator: ReplicaID) {
         guard recentKeys.insert(key).inserted else { return }
         recent.append((key, coordinator))
-        // Many at once, because removing from the front moves the rest.
+        // Trim in batches, because removing from the front moves all remaining entries.
         guard recent.count >= Self.maximumRecent + 256 else { return }
         for old in recent.prefix(256) { recentKeys.remove(old.key) }
         recent.removeFirst(256)
     }
 
-    /// A consumer gives an event back. Returns false if no consumer here has it.
+    /// Returns an event to its coordinator for a retry. Returns false if no local consumer has it.
     mutating func nack(_ key: EntryKey, delayMs: UInt64, into effects: inout [Effect]) -> Bool {
         guard let delivery = deliveries[key] else { return false }
         end(key, delivery, into: &effects)
@@ -193,7 +192,7 @@ struct LocalConsumers: Sendable {
         return true
     }
 
-    /// All that was sent to this session before the last `notify` has left this process.
+    /// Acknowledges the events sent to this session before the last `notify`, which have now left this process.
     mutating func emptied(_ session: SessionID, into effects: inout [Effect]) {
         guard let consumer = consumers[session], !consumer.leaving.isEmpty else { return }
         consumers[session]?.leaving = consumer.following
@@ -202,7 +201,7 @@ struct LocalConsumers: Sendable {
         for key in consumer.leaving where deliveries[key]?.session == session { _ = ack(key, into: &effects) }
     }
 
-    /// A session read too slowly: the events that it was sent were dropped.
+    /// Returns a session's events to their coordinators after it read too slowly and its output was dropped.
     mutating func overran(_ session: SessionID, into effects: inout [Effect]) {
         for key in deliveries.filter({ $0.value.session == session }).keys.sorted() {
             _ = nack(key, delayMs: 0, into: &effects)
@@ -211,19 +210,19 @@ struct LocalConsumers: Sendable {
 
     // MARK: - Links and time
 
-    /// Sends the last acknowledgements again over a new link: frames may have been lost with the old one.
+    /// Resends recent acknowledgements over a new link, because frames may have been lost with the old one.
     func linked(_ node: ReplicaID, into effects: inout [Effect]) {
         for entry in recent where entry.coordinator == node { effects.append(.send(node, .ack(entry.key))) }
     }
 
-    /// Coordinators are gone: tells the other nodes what was acknowledged to them last, since one of those takes over.
+    /// Sends the recent acknowledgements for lost coordinators to the remaining nodes, since one of them takes over.
     func lost(_ gone: Set<ReplicaID>, _ nodes: [ReplicaID], into effects: inout [Effect]) {
         for entry in recent where gone.contains(entry.coordinator) {
             for node in nodes { effects.append(.send(node, .ack(entry.key))) }
         }
     }
 
-    /// Forgets events whose deadline is over. Their coordinators have taken them back by now.
+    /// Removes events whose deadline has passed. Their coordinators have taken them back by now.
     mutating func expire(now: Instant, into effects: inout [Effect]) {
         while expiries.count > 0, expiries[expiries.start].until <= now {
             let expiry = expiries[expiries.start]
@@ -250,7 +249,7 @@ struct LocalConsumers: Sendable {
         makeRoom(delivery.session, into: &effects)
     }
 
-    /// Tells coordinators that a consumer has room.
+    /// Notifies coordinators that a consumer has capacity.
     private mutating func makeRoom(_ session: SessionID, into effects: inout [Effect]) {
         guard let consumer = consumers[session], consumer.inFlight < consumer.limit, !consumer.isFull else { return }
         let room = consumer.limit - consumer.inFlight

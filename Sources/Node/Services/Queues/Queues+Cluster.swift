@@ -4,9 +4,9 @@ import Gossip
 import JSON
 import Kit
 
-/// Following the members of the cluster, and the consumers that are connected to them.
+/// Tracking the cluster's members and their consumers.
 extension Queues {
-    /// Tells the groups when other nodes may coordinate other logs.
+    /// Updates the cluster view, and notifies the groups if it has changed.
     mutating func followCluster(_ tx: inout Transaction) {
         let isOrphanDue = nextOrphan.map { $0 <= tx.now } ?? false
         let (members, logs) = (tx.cluster.memberChangeCount, tx.events.logChangeCount)
@@ -38,8 +38,8 @@ extension Queues {
             guard node != new.me, !new.present.contains(node) else { continue }
             let since = absentSince[log] ?? now
             absent[log] = since
-            // A member that died or left has had its time; but the last acknowledgements that it got have to reach the
-            // others. News of an unknown writer may still be on its way.
+            // A member that died or left has already had its timeout, but the last acknowledgements that it received
+            // must reach the other nodes. Gossip about an unknown writer may still be in transit.
             let isKnown = tx.cluster.member(node) != nil
             let waitMs = isKnown ? profile.gossipIntervalMs * 2 : profile.suspicionMinMs
             let due = max(since.advanced(milliseconds: waitMs), settledAt)
@@ -49,7 +49,7 @@ extension Queues {
         return new
     }
 
-    /// Tells the groups which consumers came and went.
+    /// Notifies the groups of consumers that joined or left, and of link changes.
     mutating func followPresence(_ tx: inout Transaction) {
         for change in tx.clients.presence.takeChanges() {
             switch change {

@@ -67,8 +67,8 @@ extension Queues {
 
     // MARK: - Joining
 
-    /// Makes sure that a group with a valid name exists before a consumer joins it. Throws if the group has another
-    /// filter or other options than the client gives.
+    /// Creates the group if it does not exist, before a consumer joins it. `name` must be valid. Throws if an existing
+    /// group has a different filter or conflicting options.
     package mutating func open(
         _ name: String, _ filter: Filter, _ overrides: GroupOptions.Overrides, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -78,14 +78,14 @@ extension Queues {
                 "messages in chats go to their members, never to a queue group; subscribe without one")
         }
         guard !tx.cluster.isCatchingUp else { throw .catchingUp }
-        // A member of a group gets what the group gets, and others no longer do.
+        // A consumer receives the group's events and takes them away from other consumers, so it needs both grants.
         try tx.check(.write, .group, Name(name))
         try tx.events.checkMayRead(all: filter)
         followNodeID(tx)
         if !stale.isEmpty { readGroups(&tx) }
         guard let group = groups[name] else { return try make(name, filter, overrides, &tx) }
         if group.filter == filter, overrides.conflict(with: group.options) == nil { return }
-        // The errors below show the group's filter or options.
+        // The errors below reveal the group's filter or options.
         try checkMayChange(name, tx)
         try tx.check(.read, .group, Name(name))
         guard group.filter == filter else {
@@ -111,14 +111,14 @@ extension Queues {
                 "\"\(options.deadLetterTopic)\" is no topic; give one with segments between dots, as in "
                     + "dead-letter.builds, without * and >")
         }
-        // The nodes publish there in the group's name.
+        // Nodes publish on this topic on the group's behalf.
         try tx.posting.checkMayPublish(on: options.deadLetterTopic.text)
         if groups.count >= Self.maximumGroups { deleteIdlestGroup(&tx) }
         guard groups.count < Self.maximumGroups else {
             throw .conflict(
                 "there are \(groups.count) groups already, which is the most; delete one that is no longer needed")
         }
-        // The vector leaves out logs that have ended. Their entries are older than the group, too.
+        // The ordinary vector omits logs that have ended, but their entries predate the group, too.
         var since: [UInt8] = []
         tx.events.vectorWithEndedLogs.encode(into: &since)
         try tx.put(
@@ -130,7 +130,7 @@ extension Queues {
         }
     }
 
-    /// Lets a session consume a group that `open` has found or made.
+    /// Adds a session as a consumer of a group. Call `open` first.
     package mutating func join(
         _ session: SessionID, _ name: String, _ overrides: GroupOptions.Overrides, _ acks: AckMode,
         _ tx: inout Transaction
@@ -142,7 +142,7 @@ extension Queues {
 
     // MARK: - Acknowledging
 
-    /// Acknowledges events, or with a delay gives them back.
+    /// Acknowledges events, or returns them for a retry if `delayMs` is set.
     mutating func receive(
         _ events: EventIDs, of name: String, delayMs: UInt64?, _ tx: inout Transaction
     ) throws(NodeError) -> Settlement {
@@ -162,7 +162,7 @@ extension Queues {
         return Settlement(isAck: delayMs == nil, known: events.all.count - unknown.count, unknown: unknown)
     }
 
-    /// The same on `/ws`, where only a command with a `ref` or with unknown ids gets a reply.
+    /// Like `receive`, but on `/ws`, where only a command with a `ref` or with unknown ids gets a reply.
     mutating func receiveCommand(
         _ events: EventIDs, of name: String, delayMs: UInt64?, _ tx: inout Transaction
     ) throws(NodeError) -> Response<NoContent> {
@@ -189,7 +189,7 @@ extension Queues {
         for copy in tx.events.copies(of: position) { settle(tx.events.entryKey(at: copy), of: name, nil, &tx) }
     }
 
-    /// Acknowledges an event, or with a delay gives it back, whichever node's consumer has it.
+    /// Acknowledges an event, or returns it for a retry if `delayMs` is set. Its consumer may be on any node.
     private mutating func settle(
         _ key: EntryKey, of name: String, _ delayMs: UInt64?, _ tx: inout Transaction
     ) {
@@ -198,7 +198,7 @@ extension Queues {
             isHere =
                 delayMs.map { consumers.nack(key, delayMs: $0, into: &effects) } ?? consumers.ack(key, into: &effects)
         }
-        // Otherwise a consumer of another node has it, or the deadline is over.
+        // If it is not here, a consumer on another node has it, or the deadline has passed.
         guard !isHere, groups[name]?.decider.isSettled(key) == false else { return }
         let coordinator = groups[name]?.decider.coordinator(of: key)
         if delayMs == nil { groups[name]?.consumers.remember(key, coordinator: coordinator ?? key.log) }

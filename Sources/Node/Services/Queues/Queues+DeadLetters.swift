@@ -4,10 +4,10 @@ import Gossip
 import JSON
 import Kit
 
-/// Events that no consumer has acknowledged in all attempts.
+/// Dead letters: events that were not acknowledged in any attempt.
 extension Queues {
-    /// Publishes a dead letter for an event, and settles the event. A dead letter itself gets none: groups that
-    /// consume each other's dead letters would produce them without end.
+    /// Publishes a dead letter for an event, and settles the event. A failed dead letter does not produce another one,
+    /// because groups that consume each other's dead letters would loop forever.
     mutating func deadLetter(
         _ key: EntryKey, at position: Int, _ attempt: UInt32, of name: String, _ tx: inout Transaction
     ) {
@@ -21,7 +21,7 @@ extension Queues {
         var letterID = UUID(computed: XXH64.hash(seed.span.bytes), XXH64.hash(seed.span.bytes, seed: 1))
         var isDone = Self.isDeadLetter(at: position, on: nil, tx)
         if !isDone, let known = tx.events.position(of: letterID) {
-            // Either another node was first, or a client has computed the id and used it for an event of its own.
+            // Either another node published it first, or a client computed the id and used it for its own event.
             isDone = Self.isDeadLetter(at: known, on: topic, tx)
             if !isDone { letterID = tx.newID() }
         }
@@ -36,7 +36,7 @@ extension Queues {
             }
             if let failure {
                 tx.log(.warning, "group \(name): a dead letter is not written (\(failure.message))")
-                // Only a failure of the node, such as a full disk, can pass.
+                // Retry only failures of the node, such as a full disk, because only those are transient.
                 guard failure.status < 500 else { return postpone(key, of: name, ms: 1_000, &tx) }
             }
         }
@@ -92,7 +92,7 @@ extension Queues {
         ]).encoded()
     }
 
-    /// The event that a dead letter holds; null if it does not fit.
+    /// The event to embed in a dead letter; null if it does not fit.
     private static func event(at position: Int, _ tx: borrowing Transaction) -> JSONValue {
         guard tx.events.byteCount(at: position) + 8_192 <= LogEntry.maximumBodyBytes else {
             return .null

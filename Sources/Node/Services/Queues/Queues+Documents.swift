@@ -5,7 +5,7 @@ import Gossip
 import JSON
 import Kit
 
-/// Groups are documents. Each node writes its progress into them.
+/// Each group is stored in a document, in which every node records its progress.
 extension Queues {
     static let storedOptions = Stored<GroupOptions>(.group, "options", .record)
 
@@ -19,7 +19,7 @@ extension Queues {
             }
             keys = Set((stored + groups.keys).map { Name($0) }).sorted()
             (seenMembers, seenLogs) = (-1, -1)
-            // Events that came with the state were not offered.
+            // Events that arrived with the replaced state were never offered to the groups.
             for name in groups.keys.sorted() {
                 groups[name]?.backlog = tx.events.positions.lowerBound
                 touched.insert(name)
@@ -45,7 +45,7 @@ extension Queues {
                 progress[log, default: [:]][writer, default: Settled()].merge(settled)
             }
         }
-        // A group that was deleted and made again keeps nothing of the first one.
+        // A group that was deleted and re-created keeps none of its earlier state.
         if let known = groups[name]?.since, !known.contains(where: { since[$0.key]?.read == $0.value.read }) {
             drop(name, &tx)
         }
@@ -65,7 +65,7 @@ extension Queues {
         let logs = Set(progress.keys).union(groups[name]?.decider.written.keys.map { $0 } ?? [])
         for log in logs.sorted() { decide(name, .progress(log, progress[log] ?? [:]), &tx) }
         guard isNewer else { return }
-        // More of the logs may belong to the group.
+        // More log entries may now belong to the group.
         groups[name]?.decider.startOver()
         decide(name, .clusterChanged(view), &tx)
     }
@@ -112,7 +112,7 @@ extension Queues {
         dropCount += 1
         for (session, consumer) in group.consumers.consumers.sorted(by: { $0.key < $1.key }) {
             tx.clients.presence.leave(session, name)
-            // The adapter joins again.
+            // An adapter rejoins by itself.
             guard consumer.acks != .byAdapter else { continue }
             tx.clients.send("left", to: session, ref: nil) { out in
                 out.append(constant: ",\"group\":")
@@ -124,7 +124,7 @@ extension Queues {
 
     // MARK: - Temporary groups
 
-    /// Temporary groups are checked so often, and deleted without a consumer for so long, in milliseconds.
+    /// The interval between checks of temporary groups, and the idle time after which they are deleted.
     private static let idleCheckMs: UInt64 = 60_000
     private static let longestIdleMs: UInt64 = 3_600_000
 
@@ -139,13 +139,13 @@ extension Queues {
         }
     }
 
-    /// Deletes the temporary group that had no consumer for the longest time.
+    /// Deletes the temporary group that has been idle the longest.
     mutating func deleteIdlestGroup(_ tx: inout Transaction) {
         if let idlest = idleGroups(tx.now).first { delete(idlest.name, &tx) }
     }
 
-    /// The temporary groups without a consumer, those first that have had none for the longest time. A group that was
-    /// just made comes last: its consumer is about to join.
+    /// The temporary groups without a consumer, longest idle first. A newly created group comes last, because its
+    /// consumer is about to join.
     private mutating func idleGroups(_ now: Instant) -> [(since: Instant, name: String)] {
         var idle: [(since: Instant, created: HybridTimestamp, name: String)] = []
         for name in groups.keys.sorted() where isTemporary(name) {
@@ -169,7 +169,7 @@ extension Queues {
 
     // MARK: - Progress
 
-    /// Writes this node's progress with a group, if it is due.
+    /// Writes this node's progress in a group, if a write is due.
     mutating func writeProgress(_ name: String, _ tx: inout Transaction) {
         guard let due = groups[name]?.writeDue, due <= tx.now else { return }
         groups[name]?.mayWrite = tx.now.advanced(milliseconds: QueueGroup.writeMs)

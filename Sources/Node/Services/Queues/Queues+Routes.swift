@@ -8,7 +8,7 @@ import Kit
 extension Queues {
     private static let tag = Tag("Queue groups", label: "groups", readsAgent: false)
     private static let noGroup = "There is no such group."
-    /// Progress is written later, so a node that cannot write now still takes acknowledgements.
+    /// Progress is written later, so a node that cannot write now still accepts acknowledgements.
     private static let settling = RequestTraits(.write, needsWritable: false)
 
     package static let routes: [Route<Self>] = [
@@ -208,7 +208,7 @@ private struct GroupList: JSONView {
     ]
 }
 
-/// Consumers and progress are those of the whole cluster, as far as this node knows. Totals are this node's own.
+/// Consumers and progress cover the whole cluster, as far as this node knows. Totals cover only this node.
 private struct GroupView: JSONView {
     struct Consumer: JSONView {
         let node: String, id: ConsumerID, limit: Int, inFlight: Int
@@ -266,7 +266,7 @@ private struct GroupView: JSONView {
         }
         logs = known.map { log in
             let settled = decider.joined(log)
-            // Earlier entries join the group when a partition heals in which both sides have created it.
+            // If both sides of a partition created the group, earlier entries can join it when the partition heals.
             let through = min(settled.through, settled.next(from: decider.first(of: log)) - 1)
             return Progress(
                 log: log, coordinator: decider.coordinator(ofLog: log), through: through, open: settled.open.count)

@@ -6,9 +6,9 @@ import Kit
 
 /// Handing out events.
 extension Queues {
-    /// The most positions of the log looked at in one turn, so that no turn is long.
+    /// Limits the log positions scanned per loop iteration, to keep iterations short.
     private static let scannedPerTurn = 1_024
-    /// The most steps per turn for offering new events to groups, and again for all other work.
+    /// The step budget per loop iteration for offering new events to groups. All other work gets the same budget again.
     private static let stepsPerTurn = Meter.stepsPerUnit / 2
 
     package mutating func advance(_ tx: inout Transaction) {
@@ -17,7 +17,7 @@ extension Queues {
         advance(&adapter, &tx)
     }
 
-    /// Does the work that has become due. From its first call on, an adapter has to call this whenever it advances.
+    /// Performs all work that is due. Once an adapter has called this, it must do so every time it advances.
     package mutating func advance(_ adapter: inout some ConsumerAdapter, _ tx: inout Transaction) {
         if !hasAdapter { hasAdapter = type(of: adapter) != NoAdapter.self }
         followNodeID(tx)
@@ -25,11 +25,11 @@ extension Queues {
         isPaused = tx.cluster.isCatchingUp || tx.cluster.isStale
         if !tx.cluster.isCatchingUp {
             if !stale.isEmpty { readGroups(&tx) }
-            // Only now, because the consumers of a dropped group have left it.
+            // This must follow `readGroups`, because dropping a group makes its consumers leave.
             if tx.clients.presence.hasChanges { followPresence(&tx) }
         }
         guard !isPaused else {
-            // Events that come meanwhile are found again in the log.
+            // Events that arrive while paused are found later by scanning the log.
             if let first = arrived.first {
                 if tx.cluster.isCatchingUp { stale.noteEverything() } else { scanLater(from: first.position) }
             }
@@ -58,16 +58,16 @@ extension Queues {
         if hasPostponedDeliveries { groupsDue = .earliest(groupsDue, tx.now.advanced(milliseconds: 1)) }
     }
 
-    /// Works off the groups in which something has happened. Returns their names.
+    /// Processes the groups in `touched`, and returns their names.
     private mutating func work(
         _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) -> Set<String> {
         let now = tx.now
         var worked: Set<String> = []
         var budget = Self.scannedPerTurn
-        // An event that is handed out to a consumer here may make room for more.
+        // Handing an event to a local consumer may free capacity for more.
         while !touched.isEmpty || !inbox.isEmpty {
-            // Acknowledged events are not handed out again.
+            // Receive first, so that acknowledged events are not handed out again.
             receiveMessages(&adapter, &tx)
             let names = touched.sorted()
             for name in names {
@@ -92,8 +92,8 @@ extension Queues {
         return worked
     }
 
-    /// Marks the start of work on a group for the `DecisionMarker`. Returns false in safe mode, and if the group is
-    /// quarantined; it is then worked on again when it is released.
+    /// Marks the start of work on a group for the `DecisionMarker`. Returns false in safe mode, or if the group is
+    /// quarantined. Work on a quarantined group resumes when it is released.
     private mutating func beginDeciding(_ name: String, _ tx: borrowing Transaction) -> Bool {
         guard !tx.settings.isSafeMode else { return false }
         guard !tx.cluster.isQuarantined(.group, Name(name)) else {
@@ -106,7 +106,7 @@ extension Queues {
 
     // MARK: - Messages
 
-    /// Sends a message to a node; one to this node is received in the same turn.
+    /// Sends a message to a node. A message to this node is received in the same loop iteration.
     mutating func send(_ message: GroupMessage, of group: String, to node: ReplicaID) {
         guard node != view.me else { return inbox.append((node, group, message)) }
         var frames = outbox.removeValue(forKey: node) ?? []
@@ -115,7 +115,7 @@ extension Queues {
         outbox[node] = frames
     }
 
-    /// A frame is about so large.
+    /// The approximate size limit of a frame.
     private static let frameBytes = 64 << 10
 
     private mutating func receiveMessages(
@@ -150,7 +150,7 @@ extension Queues {
         inbox.removeAll(keepingCapacity: true)
     }
 
-    /// Gives this node's part in coordinating a group an input, and carries out what follows.
+    /// Passes an input to the group's `GroupDecider`, and carries out the resulting effects.
     mutating func decide(
         _ name: String, _ input: GroupDecider.Input, _ tx: inout Transaction
     ) {
@@ -185,7 +185,7 @@ extension Queues {
         }
     }
 
-    /// Changes the consumers of a group that are connected here, and carries out what follows.
+    /// Updates a group's local consumers, and carries out the resulting effects.
     mutating func update(
         _ name: String, _ tx: inout Transaction,
         _ body: (inout LocalConsumers, inout [LocalConsumers.Effect]) -> Void
@@ -218,7 +218,7 @@ extension Queues {
 
     // MARK: - Delivering
 
-    /// Sends events to the consumers here that they were assigned to. Events that were not read here yet have to wait.
+    /// Sends assigned events to their local consumers. Events that this node has not read yet stay queued.
     private mutating func deliver(
         _ name: String, _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
@@ -245,8 +245,8 @@ extension Queues {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 0, into: &$1) }
                 continue
             }
-            // The consumer's grants cover the filter that the group had when it joined, but not every dead letter, and
-            // not another filter that the group gets when a partition heals.
+            // The consumer's grants cover the group's filter at the time it joined. They may not cover every dead
+            // letter, or a different filter that the group gets when a partition heals.
             guard tx.events.isReadable(position, for: tx.clients.caller(of: delivery.session)) else {
                 update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
                 continue
@@ -278,16 +278,16 @@ extension Queues {
         hasPostponedDeliveries = true
     }
 
-    /// Says whether a client's connection takes more events.
+    /// Sets whether a client's connection is applying backpressure.
     package mutating func setFull(
         _ session: SessionID, _ isFull: Bool, _ tx: inout Transaction
     ) {
         update(session, &tx) { $0.setFull(session, isFull, into: &$1) }
     }
 
-    // MARK: - Looking through the log
+    // MARK: - Scanning the log
 
-    /// Offers events that were just read to the groups that want them.
+    /// Offers newly read events to the groups whose filters match them.
     private mutating func offerArrived(
         _ adapter: inout some ConsumerAdapter, _ tx: inout Transaction
     ) {
@@ -303,8 +303,8 @@ extension Queues {
                 tx.events.read(at: event.position, for: .node) { index.match(event.view, $0, into: &names) } ?? 0
             for name in names {
                 guard groups[name]?.backlog == nil, !tx.meter.isOver(offering), beginDeciding(name, tx) else {
-                    // The group finds this event and later ones by scanning the log. A scan that was requested in this
-                    // turn may begin after the event.
+                    // The group finds this event and later ones by scanning the log. A scan requested earlier in this
+                    // iteration may start after the event.
                     groups[name]?.scan(from: event.position)
                     touch(name)
                     continue
@@ -316,7 +316,7 @@ extension Queues {
         arrived.removeAll(keepingCapacity: true)
     }
 
-    /// Lets all groups find the events from a position on by scanning the log.
+    /// Schedules a scan from this log position for all groups.
     private mutating func scanLater(from position: Int) {
         for name in groups.keys.sorted() {
             groups[name]?.scan(from: position)
@@ -324,7 +324,7 @@ extension Queues {
         }
     }
 
-    /// A log may hold events that were not handed out, from this entry on.
+    /// Schedules a scan from this entry, because its log may hold events that were not handed out.
     private mutating func lookAgain(
         from key: EntryKey, _ name: String, _ tx: inout Transaction
     ) {
@@ -354,8 +354,8 @@ extension Queues {
         groups[name]?.backlog = nil
     }
 
-    /// Gives a group the event at a position, if this node coordinates it and the group wants it. `known` is an event
-    /// that the group's filter matches.
+    /// Passes the event at a position to a group, if this node coordinates it and it belongs to the group. `known` is
+    /// the event's view if it is already known to match the group's filter.
     private mutating func look(
         at position: Int, _ known: EventView?, _ name: String, _ adapter: inout some ConsumerAdapter,
         _ tx: inout Transaction

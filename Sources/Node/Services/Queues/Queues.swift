@@ -5,17 +5,17 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// A queue group, by name: its options, since when it exists, and the progress of each node.
+    /// A queue group, by name: its options, its starting point in the logs, and the progress of each node.
     static let group = DocumentKind(rawValue: "group")
 }
 
-/// Queue groups: each event that a group wants goes to one of its consumers in the whole cluster, until one
-/// acknowledges it.
+/// Queue groups: each event that matches a group's filter is delivered to one of the group's consumers in the cluster
+/// at a time, until one acknowledges it.
 ///
-/// `apply` and `notice` only collect what has happened; `advance` does all the work.
+/// `apply` and `notice` only record changes; `advance` does all the work.
 package struct Queues: Service {
     package static let declarations = Declarations(reportedFields: [.group: .only(["options"])])
-    /// The most groups. Two sides of a partition may together have made more: then the newest count.
+    /// If the two sides of a partition together create more groups than this, only the newest are used.
     package static let maximumGroups = 1_024
 
     struct Counters: Sendable {
@@ -25,19 +25,19 @@ package struct Queues: Service {
         var progressWrites = 0
         var progressBytes = 0
         var ignored = 0
-        /// Of groups that were deleted.
+        /// The totals of deleted groups.
         var past = GroupDecider.Counters()
     }
 
-    /// By name, which is valid (`GroupName`).
+    /// Keyed by valid names (`GroupName`).
     var groups: [String: QueueGroup] = [:]
     /// Groups that were skipped because they are quarantined.
     var quarantined: Set<String> = []
-    /// Finds the groups that want an event.
+    /// Finds the groups whose filters match an event.
     var index = FilterIndex<String>()
     package internal(set) var followedEvents: EventKinds = []
     /// Groups named `PREFIX AGENT/…` belong to that agent, and are deleted after an hour without a consumer. An adapter
-    /// creates them for clients that come and go. It sets this in `configure`.
+    /// creates them for short-lived clients, and sets this prefix in `configure`.
     package var temporaryPrefix: String?
     /// An adapter calls `advance`, so the core's own call does nothing.
     var hasAdapter = false
@@ -55,42 +55,42 @@ package struct Queues: Service {
     var inbox: [(from: ReplicaID, group: String, message: GroupMessage)] = []
     var outbox: [ReplicaID: [[UInt8]]] = [:]
 
-    /// Groups in which something has happened since the last `advance`.
+    /// Groups with activity since the last `advance`.
     var touched: Set<String> = []
-    /// Groups with undelivered events, and how long the log was when delivering was last tried.
+    /// Groups with undelivered events, and the end of the log at the last delivery attempt.
     var undelivered: Set<String> = []
     var undeliveredEnd = 0
-    /// The work that delivering, scanning and dead letters may take in this turn.
+    /// The budget of this loop iteration for delivering, scanning and dead letters.
     var slice = Meter.Slice.empty
-    /// Some deliveries were left for the next turn.
+    /// Some deliveries were postponed to the next loop iteration.
     var hasPostponedDeliveries = false
     /// No group is due before this moment.
     var groupsDue: Instant?
-    /// Something has happened outside of `advance`.
+    /// State has changed outside of `advance`.
     var isDue = true
-    /// This node is catching up or stale, so it may not know which events are done, and hands none out.
+    /// This node is catching up or stale. It may not know which events are settled, so it hands none out.
     var isPaused = false
 
     private static let noNode = ReplicaID(0)
     var view = ClusterView(me: noNode)
-    /// Since when the writers of logs are not present, by this node's own clock.
+    /// For each log with an absent writer: the start of the absence, by this node's clock.
     var absentSince: [ReplicaID: Instant] = [:]
-    /// When the next of them has been absent for long enough.
+    /// The time at which the next of these logs becomes an orphan.
     var nextOrphan: Instant?
-    /// What `view` was made from.
+    /// The change counts of members and logs at the time `view` was computed.
     var seenMembers = -1
     var seenLogs = -1
     var counters = Counters()
 
     package init() { stale.noteEverything() }
 
-    /// Starts afresh when this node has a new id, which includes its first one.
+    /// Resets the state when this node gets a new id, including its first one.
     mutating func followNodeID(_ tx: borrowing Transaction) {
         guard view.me != tx.cluster.me else { return }
         let earlier = exchange(&self, with: Queues())
         (view.me, temporaryPrefix, hasAdapter) = (tx.cluster.me, earlier.temporaryPrefix, earlier.hasAdapter)
         (counters, expiredCount, dropCount) = (earlier.counters, earlier.expiredCount, earlier.dropCount + 1)
-        // The first id changes nothing that has arrived so far.
+        // Messages that arrived before the first id remain valid.
         if earlier.view.me == Self.noNode { (inbox, dropCount) = (earlier.inbox, 0) }
     }
 
@@ -109,7 +109,7 @@ package struct Queues: Service {
 
     func isTemporary(_ name: String) -> Bool { temporaryPrefix.map { name.utf8.starts(with: $0.utf8) } ?? false }
 
-    /// Refuses a client that names the temporary group of another agent.
+    /// Throws if the group is a temporary group of another agent.
     func checkOwner(of name: String, _ tx: borrowing Transaction) throws(NodeError) {
         guard let rest = temporaryPrefix.flatMap(name.dropping(prefix:)) else { return }
         let agent = String(rest[..<(rest.lastIndex(of: "/") ?? rest.endIndex)])
@@ -122,8 +122,8 @@ package struct Queues: Service {
         return group
     }
 
-    /// Refuses a caller who may not settle a group's events or delete the group. Both take events away from consumers, so
-    /// they need the same grants as joining.
+    /// Throws unless the caller may settle the group's events or delete the group. Both take events away from
+    /// consumers, so they need the same grants as joining.
     func checkMayChange(_ name: String, _ tx: borrowing Transaction) throws(NodeError) {
         try tx.check(.write, .group, Name(name))
         if let group = groups[name] { try tx.events.checkMayRead(all: group.filter) }
@@ -151,7 +151,7 @@ package struct Queues: Service {
         case .emptied(let session): update(session, &tx) { $0.emptied(session, into: &$1) }
         case .overran(let session): update(session, &tx) { $0.overran(session, into: &$1) }
         case .stopping:
-            // The nodes that take over have to know what is done: progress is written now.
+            // Write progress now, so that the nodes that take over know which events are settled.
             for name in groups.keys.sorted() {
                 groups[name]?.mayWrite = tx.now
                 touched.insert(name)

@@ -5,16 +5,16 @@ import Gossip
 import JSON
 import Kit
 
-/// Request and reply over the bus. A client publishes an event, and waits for the first event with its correlation id on
-/// the topic that it names for replies, whichever node accepts that event.
+/// Request and reply over the bus. A client publishes an event, and waits for the first event with the same correlation
+/// id on its reply topic. Any node may accept the reply.
 ///
-/// Thousands of requests can share a correlation id, and each is itself an event with that id. So a request waits for
-/// its topic, correlation id and type together, and is told the position of the event instead of searching the log.
+/// Thousands of requests can share a correlation id, and each is itself an event with that id. So a request waits on
+/// the combination of topic, correlation id and type, and receives the reply's position instead of searching the log.
 package struct Replies: Service {
     private static let timeouts = JSONType<Int>.integer(1...600_000)
     private static let sweepMs: UInt64 = 1_000
 
-    /// Shared by the requests that wait for the same reply, and released with the last of them, however it ends.
+    /// Shared by the requests that wait for the same reply. Deallocated when the last of them ends for any reason.
     private final class Arrival: @unchecked Sendable {
         var event: AppliedEvent?
     }
@@ -25,7 +25,7 @@ package struct Replies: Service {
 
     /// By `Pending.key`.
     private var expected: [Name: Expected] = [:]
-    /// When released arrivals are removed next.
+    /// The time of the next sweep of deallocated arrivals.
     package private(set) var wake: Instant?
 
     private struct Options: JSONRecord {
@@ -38,7 +38,7 @@ package struct Replies: Service {
     /// A request whose event has been published. It is also the response if no reply comes.
     private struct Pending: JSONView {
         let id: UUID, topic: Name, correlation: Name, type: Name?, timeoutMs: Int
-        /// The reply topic was made for this request alone, so the client needs no grant to read the reply.
+        /// The reply topic was generated for this request alone, so the client needs no grant to read the reply.
         var hasOwnTopic = false
         var message = ""
 
@@ -60,7 +60,7 @@ package struct Replies: Service {
 
     private typealias Answer = Response<Encoded<BusEvent>>
 
-    /// A request that waits writes nothing more, so only `ask` checks that the node can write.
+    /// A waiting request writes nothing more, so only `ask` checks that the node can write.
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/api/request", "Publish a bus event, and wait for its reply",
@@ -92,7 +92,7 @@ package struct Replies: Service {
 
     package init() {}
 
-    // MARK: - Asking
+    // MARK: - Requesting
 
     private mutating func ask(_ body: RawSpan, _ options: Options, _ tx: inout Transaction) throws(NodeError) -> Answer
     {
@@ -114,7 +114,7 @@ package struct Replies: Service {
                 request.hasOwnTopic = true
             }
         }
-        // If the client asks again with the same id, the reply may have come already.
+        // If the client repeats a request with the same id, the reply may have arrived already.
         if try tx.posting.post(event.encoded().span.bytes).status == 200 {
             let candidates = tx.events.index.candidates(trace: request.correlation.canonical.span.bytes)
             let replies = try Self.replies(to: request, among: candidates, tx)
@@ -126,7 +126,7 @@ package struct Replies: Service {
 
     private static func ownTopic(_ request: UUID) -> Name { "reply.\(request.text)" }
 
-    /// The event with an id and with the address of its reply, if the client has left these out.
+    /// Adds an id, a correlation id and a reply topic to the event where the client omitted them.
     private static func addressed(_ event: JSONValue, _ id: UUID) -> JSONValue {
         guard case .object(var fields) = event else { return event }
         for (key, text) in [("id", id.text), ("correlation_id", id.text), ("response_topic", ownTopic(id).text)] {
@@ -136,19 +136,19 @@ package struct Replies: Service {
         return .object(fields)
     }
 
-    /// Whether an event that precedes a request has the same reply topic and correlation id. The client chooses the id of
-    /// its request, so it could otherwise claim the topic on which another client waits.
+    /// Whether an event that precedes a request has the same reply topic and correlation id. The client chooses the id
+    /// of its request, so it could otherwise claim the topic on which another client waits.
     private static func isTopicUsed(_ request: Pending, _ tx: borrowing Transaction) -> Bool {
         var since: HybridTimestamp?
         if let position = tx.events.position(of: request.id) {
-            // Without the stored request, a repetition cannot be told from the request of another client.
+            // Without the stored request, a retry cannot be distinguished from another client's request.
             guard tx.events.holds(position) else { return true }
             since = tx.events.stamp(at: position)
         }
         let wanted = request.topic.canonical
         for position in tx.events.index.candidates(trace: request.correlation.canonical.span.bytes) {
             if let since, tx.events.stamp(at: position) >= since { continue }
-            // An unfinished search proves nothing.
+            // If the search cannot finish, assume that the topic is in use.
             guard !tx.meter.isExhausted else { return true }
             let isMatch: Bool? = tx.events.read(at: position, for: .node) { json in
                 guard let view = EventView(json), view.id != request.id,
@@ -183,7 +183,7 @@ package struct Replies: Service {
         }
     }
 
-    /// The first reply from an event on, which has the request's key.
+    /// The first reply at or after `event`, which matches the request's key.
     private static func answer(
         _ request: Pending, from event: AppliedEvent, _ tx: borrowing Transaction
     ) throws(NodeError) -> Answer? {
@@ -197,7 +197,7 @@ package struct Replies: Service {
         tx.events.read(at: position, for: request.hasOwnTopic ? .node : tx.caller) { .ok(Encoded(bytes: $0.array)) }
     }
 
-    /// The positions that hold a reply which the client may read.
+    /// The positions of the replies that the client may read.
     private static func replies(
         to request: Pending, among positions: [Int], _ tx: borrowing Transaction
     ) throws(NodeError) -> [Int] {
@@ -213,12 +213,12 @@ package struct Replies: Service {
         return found
     }
 
-    /// Joins canonical texts, which contain no line break. An empty type stands for any.
+    /// Joins canonical texts, which never contain a line break. An empty type matches any type.
     private static func key(_ topic: [UInt8], _ correlation: [UInt8], _ type: [UInt8]) -> Name {
         Name(bytes: Array([topic, correlation, type].joined(separator: [0x0a])))
     }
 
-    /// The keys of the requests that an event can answer.
+    /// The keys of the requests to which an event could be the reply.
     private static func keys(of event: EventView, _ json: RawSpan) -> [Name] {
         let (topic, correlation) = (json.extracting(event.address).array, json.extracting(event.correlation).array)
         return [key(topic, correlation, []), key(topic, correlation, json.extracting(event.typeText).array)]

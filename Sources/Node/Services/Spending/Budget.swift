@@ -3,18 +3,18 @@ import Engine
 import JSON
 
 extension DocumentKind {
-    /// What models were asked on a day.
+    /// The model usage of one day.
     static let spend = DocumentKind(rawValue: "spend")
-    /// What an agent may spend in a time, `AGENT@TIME`: for each unit and node a slot of a `BoundedCounter`.
+    /// An agent's budget for one period, by `AGENT@TIME`: one `BoundedCounter` slot per unit and node.
     static let budget = DocumentKind(rawValue: "budget")
 }
 
-/// What an agent may spend: the shared context `budgets/AGENT`.
+/// An agent's spending limits, stored in the shared context `budgets/AGENT`.
 struct Budget: Equatable, Sendable {
     enum Period: String, CaseIterable, Sendable {
         case day, month, total
 
-        /// The time that it is now, as it stands in the document's name; `offset` days later.
+        /// The period's name, as used in document names, for the day that is `offset` days after `nowMs`.
         func name(_ nowMs: UInt64, days offset: UInt64 = 0) -> String {
             let text = ISOTime.text(milliseconds: nowMs + offset * 86_400_000)
             return switch self {
@@ -31,7 +31,8 @@ struct Budget: Equatable, Sendable {
     let agent: Name
     let period: Period
     let limits: [Unit: UInt64]
-    /// The node that wrote it makes the first share of each period: if two could, twice as much would be spent.
+    /// The node that wrote the budget. Only it creates each period's initial shares: two creators would double the
+    /// budget.
     let owner: ReplicaID
 
     init?(_ agent: Name, _ documents: borrowing DocumentMap) {
@@ -47,7 +48,7 @@ struct Budget: Equatable, Sendable {
         self.limits = limits
     }
 
-    /// The budget that a document is a time of; nil for any other document.
+    /// The budget that a period's document belongs to; nil for any other document.
     init?(of document: String, _ documents: borrowing DocumentMap) {
         guard let key = document.dropping(prefix: DocumentKind.budget.prefix)?.utf8,
             let end = key.lastIndex(of: UInt8(ascii: "@"))

@@ -4,18 +4,18 @@ import Gossip
 import JSON
 import Kit
 
-/// What models were asked and what that cost, counted by agent, model and day.
+/// Model calls and their costs, counted by agent, model and day.
 extension Spending {
     private static let maximumSpendFields = 1_000
 
-    /// What models cost: the context `prices`, `{input, output}` in dollars for a million tokens.
+    /// Reads model prices from the context `prices`: `{input, output}` in dollars per million tokens.
     package static func prices(_ tx: borrowing Transaction) -> Prices {
         var prices = Prices()
         for field in tx.documents.fields(of: "context/prices", prefix: "key/") {
             guard let value = (try? JSONValue(field.value))?["value"], let input = value["input"]?.double else {
                 continue
             }
-            // A client has written them: with any other number, a cost could not be counted in whole millionths.
+            // Clients write the prices. Clamp them so that every cost can be counted in whole microdollars.
             func price(_ value: Double) -> Double { min(max(0, value), 1_000_000) }
             prices.byModel[Name(field.name.dropping(bytes: 4))] = (
                 price(input), price(value["output"]?.double ?? input)
@@ -24,7 +24,7 @@ extension Spending {
         return prices
     }
 
-    /// Adds questions to the counts of the day. `isFirst`: they are the first of an execution.
+    /// Adds model calls to today's counts. `isFirst` means that they are the first calls of an execution.
     package static func count(
         _ usages: [Usage], by asker: Name, isFirst: Bool, _ tx: inout Transaction
     ) throws(NodeError) {

@@ -4,16 +4,16 @@ import Gossip
 import JSON
 import Kit
 
-/// Prices, what was spent, and budgets that hold although nodes cannot see each other (docs/guides/models.md).
+/// Model prices, usage, and budgets that hold during partitions (docs/guides/models.md).
 ///
-/// A budget is a `BoundedCounter`: each node has a share of it and spends only that. When its share is too small, it asks the node
-/// with the largest one for more.
+/// A budget is a `BoundedCounter`: each node spends only its own share. If that is too small, the node requests more
+/// from the node with the largest share.
 package struct Spending: Service {
     /// The topic on which nodes publish each model call that a gateway reports.
     package static let topic = "ModelCalls"
 
     private static let maximumReservations = 10_000
-    /// How long it may take to say what a question took, in milliseconds.
+    /// An unsettled reservation may be evicted after this long, if there are more than `maximumReservations`.
     private static let settleMs: UInt64 = 3_600_000
 
     private struct Reservation: Sendable {
@@ -81,8 +81,8 @@ package struct Spending: Service {
         return "\(tx.cluster.me):\(number)"
     }
 
-    /// Makes the first shares of this period and the next one, if this node has to. Half is for it, and half for all others, who
-    /// may be cut off later.
+    /// Creates the initial shares for the current and the next period, if this node owns the budget. It keeps half and
+    /// divides the rest among its peers, which may be partitioned away later.
     private func open(_ budget: Budget, _ tx: inout Transaction) throws(NodeError) {
         guard tx.cluster.node(of: budget.owner) == tx.cluster.me else { return }
         let nowMs = tx.nowMs
@@ -155,7 +155,7 @@ package struct Spending: Service {
 
     // MARK: - Settling
 
-    /// Gives back what was put aside and not needed. Only the node that has put it aside can, and only once.
+    /// Refunds the unused part of a reservation. Only the node that made the reservation can settle it, and only once.
     package mutating func settle(
         _ id: String, _ usage: Usage?, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -171,7 +171,7 @@ package struct Spending: Service {
             if used <= amount {
                 counter.add(amount - used, by: tx.cluster.me)
             } else {
-                // The provider has given more than was asked for.
+                // The call used more than was reserved.
                 _ = counter.spend(min(used - amount, counter.share(of: tx.cluster.me)), by: tx.cluster.me)
             }
             changes.append(counter.change(unit.rawValue, in: reservation.document, tx))

@@ -9,7 +9,6 @@ package struct Usage: Equatable, JSONView {
     package static let reportable = 0...1 << 40
     /// The largest count. The sum of two is still exact as a JSON number.
     static let maximum = 1 << 52
-    /// The most calls in one report.
     private static let maximumCalls = 1_000
     private static let maximumModelBytes = 256
     /// The field names that providers use.
@@ -80,11 +79,11 @@ package struct Usage: Equatable, JSONView {
     ]
 }
 
-/// What models cost, in dollars for a million tokens.
+/// Model prices, in dollars per million tokens.
 package struct Prices: Sendable {
     var byModel: [Name: (input: Double, output: Double)] = [:]
 
-    /// What a question cost, in dollars; nil for a model without a price.
+    /// The cost of a call, in dollars; nil for a model without a price.
     package func cost(of usage: Usage) -> Double? {
         byModel[usage.model].map {
             (Double(usage.promptTokens) * $0.input + Double(usage.completionTokens) * $0.output) / 1_000_000
@@ -95,8 +94,8 @@ package struct Prices: Sendable {
     func microdollars(for usage: Usage) -> UInt64? { cost(of: usage).map { UInt64(min($0 * 1_000_000, 1e18)) } }
 }
 
-/// One field of the document `spend/<day>`: what one node has counted for one agent and one model on that day. Only that node writes it, so
-/// the sums are exact after any partition.
+/// One field of the document `spend/<day>`: one node's counts for one agent and model on that day. Only that node
+/// writes the field, so the sums are exact after any partition.
 struct SpendCount: JSONRecord {
     var model: Name = "", agent: Name = ""
     var calls = 0, promptTokens = 0, completionTokens = 0

@@ -8,7 +8,7 @@ extension DocumentKind {
     static let vote = DocumentKind(rawValue: "vote")
 }
 
-/// The terms that a client states in their final form.
+/// The terms of a vote that are stored exactly as the client gave them.
 struct Motion: JSONRecord {
     var question = "", options: [Name] = [], chat: Name?, voters: [Name] = [], quorum = 1
 
@@ -39,7 +39,7 @@ typealias Ballot = (key: Name, value: Int)
 
 /// The ballots that one node has counted at the end of a vote.
 struct VoteResult: JSONRecord {
-    /// It is stored in the name of the field.
+    /// Stored in the field name.
     var log = ReplicaID(0)
     var ballots: [Ballot] = [], atMs: UInt64 = 0
 
@@ -48,23 +48,23 @@ struct VoteResult: JSONRecord {
     ]
 }
 
-/// The document `vote/<id>`. Whatever the order in which a node reads its fields, it finds the same result in them.
+/// The document `vote/<id>`. The result does not depend on the order in which a node receives the fields.
 struct VoteState: JSONView {
     static let termsField = Stored(.vote, "terms", VoteTerms.jsonType)
     /// The agent or node that has cancelled the vote.
     static let cancelledField = Stored(.vote, "cancelled", .anyName)
     /// The counts that were published last, in the order of the options.
     static let publishedField = Stored<[Int]>(.vote, "told", .list(of: .count))
-    /// The option that each agent has chosen last.
+    /// Each agent's latest choice.
     static let ballotTable = Table(.vote, "ballot", .anyName)
-    /// The result of each node that has counted, by its log.
+    /// The result from each node that counted the ballots, by log.
     static let resultTable = Table(.vote, "result", VoteResult.jsonType)
     /// How long a vote is kept after its end, in milliseconds: a week.
     static let keptMs: UInt64 = 7 * 86_400_000
 
-    /// All names of those who have voted have to fit into a result, also if both sides of a partition take some.
+    /// The names of all voters must fit into a result, even if both sides of a partition accept ballots.
     static let maximumBallotBytes = 512 << 10
-    /// The size of these names as JSON, where an escape takes up to six bytes.
+    /// The size of the voters' names as JSON, where an escape takes up to six bytes.
     var ballotBytes: Int { ballots.reduce(0) { $0 + $1.key.canonical.count } }
 
     enum Status: String, CaseIterable, Sendable { case open, decided, undecided, cancelled }
@@ -72,7 +72,7 @@ struct VoteState: JSONView {
     let terms: VoteTerms
     let created: HybridTimestamp
     private let createdMs: UInt64
-    /// By agent.
+    /// Sorted by agent.
     private(set) var ballots: [Ballot] = []
     private(set) var results: [VoteResult] = []
     private var cancelledMs: UInt64?
@@ -102,15 +102,17 @@ struct VoteState: JSONView {
         }
     }
 
-    /// The result that counts. Both sides of a partition may have one: that with more votes counts, else the earlier one.
+    /// The winning result. If both sides of a partition have one, the result with more ballots wins, then the earlier
+    /// one.
     var result: VoteResult? {
         results.min { a, b in
             (-a.ballots.count, a.atMs, a.log) < (-b.ballots.count, b.atMs, b.log)
         }
     }
 
-    /// The ballots that count. A vote that ended because everybody had voted keeps the ballots of that moment. A deadline
-    /// excludes none: nodes accept ballots only before it, so one that arrives later from another node was cast in time.
+    /// The ballots that count. A vote that ended early, because all voters had voted, keeps the ballots of that moment.
+    /// A deadline excludes none: nodes accept ballots only before it, so a ballot that replicates later was cast in
+    /// time.
     private var counted: [Ballot] {
         guard let result else { return ballots }
         guard result.atMs >= terms.deadlineMs else { return result.ballots }
@@ -118,7 +120,7 @@ struct VoteState: JSONView {
         let known = Set(ballots.map(\.key))
         return ballots + result.ballots.filter { !known.contains($0.key) }
     }
-    /// Who has voted on another side of a partition after the vote had ended early.
+    /// Agents whose ballots, cast on another side of a partition, missed the early end of the vote.
     var late: [Name] {
         let counted = Set(counted.map(\.key))
         return ballots.map(\.key).filter { !counted.contains($0) }
@@ -130,7 +132,7 @@ struct VoteState: JSONView {
         return counts
     }
 
-    /// The option with the most votes; nil where several have as many, or too few have voted.
+    /// The option with the most votes; nil for a tie, or if the quorum was not reached.
     var outcome: Name? {
         guard result != nil, cancelledMs == nil, counted.count >= terms.motion.quorum else { return nil }
         let most = counts.map(\.value).max() ?? 0
@@ -143,7 +145,7 @@ struct VoteState: JSONView {
         return result == nil ? .open : outcome == nil ? .undecided : .decided
     }
 
-    /// When something is to be done, in milliseconds since the Unix epoch.
+    /// When the vote must be closed or, if it has ended, deleted. In milliseconds since the Unix epoch.
     var dueMs: UInt64 {
         status == .open ? terms.deadlineMs : (result?.atMs ?? cancelledMs ?? terms.deadlineMs) + Self.keptMs
     }

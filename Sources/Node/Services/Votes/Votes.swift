@@ -7,8 +7,9 @@ import Kit
 
 /// Votes (docs/guides/votes.md), among the members of a chat or all agents of the cluster.
 ///
-/// A vote is a document with a field for each agent, so each has one vote, however many sides of a partition it votes on. When the time
-/// is over, the coordinator closes it. Ballots that were cast in time on another side of a partition count when they arrive.
+/// A vote is a document with one field per agent, so each agent has one ballot even if it votes on several sides of a
+/// partition. The coordinator closes the vote at the deadline. Ballots cast in time on another side of a partition
+/// count when they arrive.
 package struct Votes: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .cluster, .fixed("votes"))])
     package static let reconcilers: [Reconciler<Self>] = [
@@ -16,10 +17,10 @@ package struct Votes: Service {
     ]
 
     private static let topic = "VoteEvents"
-    /// The most votes that there may be.
+    /// The maximum number of stored votes.
     private static let maximum = 100_000
 
-    /// What lists have to know of a vote.
+    /// The fields needed to filter and sort lists of votes.
     private struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: VoteState.Status
@@ -162,8 +163,8 @@ package struct Votes: Service {
         return .ok(try self.state(of: id, tx), stamp: stamp)
     }
 
-    /// Publishes a change of a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat has
-    /// only the id and the status.
+    /// Publishes a change to a vote. Agents outside a chat can read `ChatEvents`, so an event about a vote in a chat
+    /// has only the id and the status.
     private static func publish(_ type: String, _ state: VoteState, _ tx: inout Transaction) throws(NodeError) {
         let terms = state.terms
         var fields: [(key: String, value: JSONValue)] = [

@@ -1,8 +1,8 @@
 /// Records which document a node is deciding, in a place that survives the death of its process.
 ///
-/// A document whose decision crashes a node would crash each node that takes over, and each restart. The shell
+/// A document whose decision crashes a node would crash each node that takes over, and each restart. The server
 /// implements this protocol and reports a marker that was left set as a `Death` at the next start. The service
-/// `Quarantine` then sets the document aside.
+/// `Quarantine` then isolates the document.
 package protocol DecisionMarker: AnyObject, Sendable {
     /// Marks the start of a decision. It replaces the previous mark.
     func begin(_ kind: DocumentKind, key: [UInt8])
@@ -10,7 +10,7 @@ package protocol DecisionMarker: AnyObject, Sendable {
     func end()
 }
 
-/// The end of a process while it decided a document.
+/// A process crash that occurred while a document was being decided.
 package struct Death: Hashable, Sendable {
     /// A random number, so that a death counts once however often it is reported.
     package let id: UInt64
@@ -20,6 +20,6 @@ package struct Death: Hashable, Sendable {
 }
 
 extension DocumentKind {
-    /// The deaths of nodes while they decided one other document. The key is that document's name.
+    /// Records the crashes that occurred while another document was being decided. The key is that document's name.
     package static let quarantine = DocumentKind(rawValue: "quarantine")
 }

@@ -1,14 +1,14 @@
 import CRDT
 import JSON
 
-/// Documents as a service has read them last, so that it decodes each version of a document once.
+/// A cache that lets a service decode each version of a document only once.
 ///
-///     guard let version = engine.documents.version(of: name) else { throw … }
+///     guard let version = tx.documents.version(of: name) else { throw … }
 ///     if let known = decoded[name, version] { return known }
 package struct DecodedDocuments<Value: Sendable>: Sendable {
-    /// The most documents. When there are more, all are forgotten: those in use are soon back.
+    /// The capacity. A full cache is cleared, and the documents in use are soon cached again.
     private static var maximum: Int { 4_096 }
-    /// Of larger documents only the last one is kept, which limits the memory.
+    /// Only the most recent document above this size is cached, which limits memory use.
     private static var maximumBytes: Int { 32 << 10 }
 
     private var known: [String: (version: UInt64, value: Value)] = [:]

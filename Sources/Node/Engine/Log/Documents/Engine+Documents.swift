@@ -4,20 +4,21 @@ import Gossip
 
 /// Writing documents.
 extension Engine {
-    /// Writes a put and applies it; says under which stamp. All of it has that one stamp, so of several changes of one field
-    /// only the last is written.
+    /// Writes and applies a put, and returns its stamp. All changes share that stamp, so only the last change of each
+    /// field is written.
     @discardableResult
     mutating func put(
         _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
-        // Peers would refuse the put, and names are made of what clients say: ids of some length, with those of others.
+        // Peers would refuse the put. A name can get this long because it combines several ids from clients.
         guard document.utf8.count <= DocumentMap.maximumNameBytes else {
             throw .invalid(
                 "\(document.shown)… has \(document.utf8.count) bytes, tenants and the like included, and may have "
                     + "\(DocumentMap.maximumNameBytes); use shorter ids")
         }
         let changes = changes.lastOfEachField
-        // Each side of a partition keeps to the bounds of a document, and both together may have made more than one write takes.
+        // Each side of a partition respects a document's limits, but the merged document may exceed the limit of one
+        // write.
         guard changes.count <= DocumentMap.maximumChanges else {
             throw NodeError(
                 status: 413,
@@ -35,7 +36,7 @@ extension Engine {
         if changes.contains(where: { if case .set = $0 { true } else { false } }) {
             try checkRoom(forPut: scratch.count)
         }
-        // A patch merged into what is there may be longer than any body.
+        // A patch merged with the existing value may be larger than any request body.
         guard scratch.count <= LogEntry.maximumBodyBytes else {
             throw NodeError(
                 status: 413,
@@ -69,13 +70,14 @@ extension Engine {
         return (try? scanner.value(value)) == nil && scanner.isAtMaximumDepth
     }
 
-    /// Lets a document exist that does not, with these changes and nothing of what somebody wrote to one of that name who
-    /// had not read of its removal.
+    /// Creates a document that does not exist, with these changes. Discards fields left over from writes that were
+    /// concurrent with the removal of an earlier document of the same name.
     @discardableResult
     package mutating func create(
         _ document: String, _ changes: [DocumentMap.Change], _ reaction: inout Reaction
     ) throws(NodeError) -> HybridTimestamp {
-        // While a snapshot is merged, fields may be here before the creation of their document. A removal would lose them everywhere.
+        // During a snapshot merge, fields can arrive before their document's creation. A removal would delete them on
+        // all nodes.
         if !isCatchingUp, documents.hasLeftovers(document) { try put(document, [.remove], &reaction) }
         return try put(document, [.create] + changes, &reaction)
     }
@@ -91,8 +93,8 @@ extension Engine {
 
     /// Refuses changes that would make a document grow beyond `limit` bytes of field names and values.
     ///
-    /// For documents that each request reads or shows whole, and that clients can extend field by field. A document above the
-    /// limit, which the two sides of a partition can produce, may still shrink. `subject` names it in the error message.
+    /// Use it for documents that requests read whole and that clients can extend field by field. A document above the
+    /// limit, which a partition can produce, may still shrink. `subject` names it in the error message.
     func checkSize(
         of document: String, after changes: [DocumentMap.Change], atMost limit: Int, _ subject: String
     ) throws(NodeError) {
@@ -115,7 +117,7 @@ extension Engine {
             message: "\(subject) may have \(limit) bytes, and would have \(size); keep large data in shared context")
     }
 
-    /// Lists the document that was written by a put.
+    /// Notifies the services about the document that a put has changed.
     mutating func note(put: RawSpan) {
         var cursor = ByteCursor(put)
         guard let range = try? cursor.block(put, limit: DocumentMap.maximumNameBytes),
@@ -145,7 +147,7 @@ extension DocumentMap.Change {
 }
 
 extension [DocumentMap.Change] {
-    /// Without what a later change of the same field makes void.
+    /// The changes, without those that a later change of the same field overrides.
     fileprivate var lastOfEachField: [DocumentMap.Change] {
         guard count > 1 else { return self }
         var seen: Set<[UInt8]> = []

@@ -2,14 +2,15 @@ import CRDT
 import Gossip
 import JSON
 
-/// Trying the writes of a request before any of them is written.
+/// Dry runs, which validate all writes of a request before any of them is written.
 ///
-/// In a rehearsal, `put`, `create`, `post` and `publish` refuse what they would refuse, and later writes see the documents
-/// as earlier ones leave them. Nothing goes into the log. Afterwards the documents are as they were. The copy of the
-/// documents shares its memory with the original, so a rehearsal costs only what it changes.
+/// In a dry run, `put`, `create`, `post` and `publish` perform their usual checks, and later writes see the document
+/// changes of earlier ones. Nothing is appended to the log, and the documents are restored afterwards. They are
+/// copy-on-write, so the cost depends only on the changes.
 ///
-/// A transaction is a rehearsal that stages its writes. Committing appends exactly those to the log. It runs no check again and
-/// cannot throw, so a request that has passed is written whole, whatever its own writes do to the disk's backlog or the log.
+/// A transaction is a dry run that stages its writes. Committing appends exactly those to the log. It repeats no check
+/// and cannot throw, so a validated request is written completely, regardless of how its own writes affect the disk
+/// backlog or the log.
 extension Engine {
     /// A write of a transaction that has passed all checks.
     enum StagedWrite: Sendable {
@@ -19,7 +20,7 @@ extension Engine {
     }
 
     struct Rehearsal: Sendable {
-        /// The documents and the metrics as they were before.
+        /// The documents and metrics to restore afterwards.
         let documents: DocumentMap
         let counters: Counters
         /// The bytes of log entries that would be written.
@@ -32,33 +33,33 @@ extension Engine {
         var staged: [StagedWrite]?
     }
 
-    /// The most bytes of log entries that one request may write: what fits into a frame (`Cluster.maximumRequestBytes`)
-    /// even if the first entry depends on every log that a vector can name.
+    /// The limit on the log bytes of one request. They must fit into a frame (`Cluster.maximumRequestBytes`) even if
+    /// the first entry depends on every log that a vector can name.
     private static let maximumRequestBytes = Cluster.maximumRequestBytes - (2 << 20)
-    /// What an entry takes besides its body, dependencies aside, and the members that a node adds to an event.
+    /// An allowance for an entry's header, excluding dependencies, and for the fields that a node adds to an event.
     private static let entryOverheadBytes = 512
 
-    /// From now on writes are only tried.
+    /// Starts a dry run.
     mutating func beginRehearsal() { rehearsal = Rehearsal(documents: documents, counters: counters) }
 
-    /// Takes back what was tried.
+    /// Ends a dry run and discards its changes.
     mutating func endRehearsal() {
         guard let tried = rehearsal.take() else { return }
         (documents, counters) = (tried.documents, tried.counters)
-        // The first stamp of a rehearsal may have begun a log with a lead.
+        // The first stamp of a dry run may have started a log with a clock lead.
         documents.leads = cluster.log.leads
     }
 
-    /// From now on writes are staged. Call `commitTransaction` to write them, or `endRehearsal` to discard them.
+    /// Starts staging writes. Call `commitTransaction` to write them, or `endRehearsal` to discard them.
     mutating func beginTransaction() {
         beginRehearsal()
         rehearsal?.staged = []
     }
 
-    /// Writes all that was staged. Returns the final stamp for each provisional stamp of a put.
+    /// Appends the staged writes. Returns the final stamp for each provisional stamp of a put.
     mutating func commitTransaction(_ reaction: inout Reaction) -> [HybridTimestamp: HybridTimestamp] {
         let staged = rehearsal?.staged ?? []
-        // The counters stay, as they have counted these writes.
+        // Keep the counters, which already include these writes.
         let counted = counters
         endRehearsal()
         counters = counted
@@ -87,7 +88,7 @@ extension Engine {
                 + "\(Self.maximumRequestBytes); send this write and those behind it in another request")
     }
 
-    /// Notes an event that would be written, and the id that its client gave it.
+    /// Counts an event that would be written. Throws if the client has used its id twice in this request.
     mutating func rehearse(_ event: UUID?, bytes: Int) throws(NodeError) {
         if let event, rehearsal?.events.insert(event).inserted == false {
             throw .conflict("event \(event.text) stands in this request twice; give each event an id of its own")

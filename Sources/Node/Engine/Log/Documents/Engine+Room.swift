@@ -8,18 +8,19 @@ import JSON
 /// and after a restart. Signals have no single writer: each node estimates how much they grew by the events that it
 /// accepted from a caller.
 extension Engine {
-    /// The part of `--documents-bytes` that a caller may fill unless its role sets `documents_bytes`.
+    /// By default, a caller may fill `--documents-bytes` divided by this number. A role's `documents_bytes` overrides
+    /// it.
     private static let defaultShare = 4
-    /// The part of it that only operators may fill, so that they can always act.
+    /// The divisor for the part that is reserved for operators, so that they can always act.
     private static let operatorsReserve = 16
     /// Writes up to this size always succeed if they end something, such as a task or a token.
     private static let smallWriteBytes = 1_024
 
-    /// Refuses a request that would add to documents or signals which have no room.
+    /// Refuses a request that would add documents or signals when a memory limit is reached.
     ///
     /// - Throws: 507.
     package func checkRoom() throws(NodeError) {
-        // A request that had room for its first write may finish.
+        // A request whose first write was accepted may finish.
         guard currentRequest.isAnswering, !cluster.hasWrittenInRequest else { return }
         try checkRoom(for: currentRequest.caller, isEnding: false)
     }
@@ -56,7 +57,7 @@ extension Engine {
                 + "some of its data, or ask an operator for a role with a greater limits.documents_bytes")
     }
 
-    /// The account that the current caller's writes to a document count for; nil if they count for none.
+    /// The account that is charged for the current caller's writes to a document; nil if none is.
     func owner(of document: String) -> DocumentMap.Owner? {
         guard let owner = Self.owner(currentRequest.caller) else { return nil }
         return declarations.selfLimitedKinds.contains { document.utf8.starts(with: $0.prefix.utf8) } ? nil : owner
@@ -68,8 +69,8 @@ extension Engine {
     }
 }
 
-/// The bytes by which each caller's events have enlarged the signals at this node. An untouched signal is deleted within
-/// 90 minutes, so growth counts for the current window of that length and the previous one.
+/// The bytes by which each caller's events have enlarged the signals at this node. An untouched signal is deleted
+/// within 90 minutes, so growth counts for the current window of that length and the previous one.
 struct SignalGrowth: Sendable {
     private static let windowMs: UInt64 = 90 * 60_000
     private var current: [DocumentMap.Owner: Int] = [:]

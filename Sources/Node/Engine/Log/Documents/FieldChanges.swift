@@ -1,9 +1,8 @@
 import CRDT
 
-/// What is to be written to the fields of one document in one put. All of a put has one stamp, so of several writes to a
-/// field only the last may go into it.
+/// Collects the field changes for one put. A put has a single stamp, so only the last write to each field is kept.
 package struct FieldChanges: Sendable {
-    /// By the bytes of the field's name; nil removes it.
+    /// Keyed by the bytes of the field name. A nil value removes the field.
     private var values: [[UInt8]: [UInt8]?] = [:]
     /// In the order in which they were first written.
     private var fields: [String] = []
@@ -14,7 +13,7 @@ package struct FieldChanges: Sendable {
         if values.updateValue(value, forKey: Array(field.utf8)) == nil { fields.append(field) }
     }
 
-    /// The changes; a field that is not there need not be removed.
+    /// The changes, without removals of fields that do not exist.
     package func changes(of document: String, in documents: DocumentMap) -> [DocumentMap.Change] {
         fields.compactMap { field in
             if let value = values[Array(field.utf8)] ?? nil { return .set(field: field, value: value) }

@@ -1,27 +1,26 @@
 import JSON
 import CRDT
 
-/// The scopes and topics of the events that are held, each once. With the index's chains they make an index by address, so
-/// that whoever resumes with a pattern reads only what matches.
+/// The distinct scopes and topics of the held events. Together with `ChainIndex` they form an index by address, so a
+/// client that resumes with a pattern reads only matching events.
 struct Addresses: Sendable {
     /// One scope or topic.
     struct Address: Sendable {
-        /// Of the kind of event and the text.
+        /// The hash of `kind` and `text`.
         let hash: UInt64
         let kind: EventKind
         let text: [UInt8]
     }
 
     private var known: [UInt64: Address] = [:]
-    /// Hashes of addresses that are surely known, each at the place that its lowest bits name: most events are on an address
-    /// that was used shortly before.
+    /// A direct-mapped cache of known hashes, indexed by their low bits. Most events use a recent address.
     private var recent = ContiguousArray<UInt64>(repeating: 0, count: 1_024)
     private var sweepAt = 4_096
 
-    /// How many there are, some of which may have no event left.
+    /// The number of addresses, including those that have no events left.
     var count: Int { known.count }
 
-    /// Notes an event.
+    /// Records the address of an event.
     mutating func note(_ hash: UInt64, _ kind: EventKind, _ text: RawSpan) {
         let place = Int(truncatingIfNeeded: hash) & (recent.count - 1)
         guard recent[place] != hash else { return }
@@ -30,9 +29,8 @@ struct Addresses: Sendable {
         known[hash] = Address(hash: hash, kind: kind, text: text.withUnsafeBytes { Array($0) })
     }
 
-    /// Whether it is worth looking at all of them for those on which no event is held any more.
+    /// Whether there are enough addresses to justify a sweep for those without events.
     var isSweepDue: Bool { known.count >= sweepAt }
-    /// All of them.
     var all: some Collection<Address> { known.values }
 
     /// Forgets all but these.
@@ -42,7 +40,7 @@ struct Addresses: Sendable {
         sweepAt = max(4_096, known.count * 2)
     }
 
-    /// Those that some filter wants.
+    /// The addresses that match at least one filter.
     func matching(_ filters: [Filter]) -> [Address] {
         known.values.filter { address in
             filters.contains {

@@ -1,10 +1,10 @@
 import CRDT
 import JSON
 
-/// The members of a bus event.
+/// The fields of a bus event.
 package enum BusField: Int, FieldName {
     case id, topic, type, source, correlationID, responseEvent, responseTopic, data
-    // Ours from here on.
+    // The node sets the remaining fields.
     case timestamp, origin, replica, seq, stamp
 
     package static let subject: StaticString = "an event"
@@ -30,10 +30,10 @@ package enum BusField: Int, FieldName {
     }
 }
 
-/// Where the fields of one bus event lie in its JSON.
+/// The ranges of a bus event's fields in its JSON.
 package typealias BusFields = NamedFields<BusField>
 
-/// Which bus events have to fit a schema.
+/// Selects the bus events that must match a schema.
 package struct PayloadRule: Hashable, Sendable {
     let topic: [UInt8]
     let type: [UInt8]
@@ -45,7 +45,7 @@ package struct PayloadRule: Hashable, Sendable {
 }
 
 extension BusDraft {
-    /// Refuses an event whose data do not fit what its type promises.
+    /// Refuses an event whose data does not match the schema for its topic and type.
     func check(_ rules: [PayloadRule: PayloadSchema], _ bytes: RawSpan, _ meter: Meter) throws(NodeError) {
         let type = JSONText.canonical(self.type, bytes)
         guard let schema = rules[PayloadRule(JSONText.canonical(topic, bytes), type)] else { return }
@@ -85,7 +85,7 @@ package struct BusDraft: EventDraft {
         id = try JSONText.id(fields[.id], bytes)
     }
 
-    /// A topic is an address, not a pattern: nobody could ask for one event on `a.*` alone.
+    /// Refuses wildcards in a topic, because no filter could select only the events on a literal `a.*`.
     private static func checkTopic(
         _ topic: JSONScanner.Value, _ field: StaticString, _ bytes: RawSpan
     ) throws(NodeError) {
@@ -99,8 +99,6 @@ package struct BusDraft: EventDraft {
         (.topic, JSONText.canonical(topic, bytes), JSONText.canonical(source, bytes))
     }
 
-    /// Writes the event as this node accepts it into an empty buffer, and says where its parts lie, just as reading it
-    /// would. What the client said stands together and first, so that two copies of an event can be compared as bytes.
     package func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
         var view = EventView(id: id, kind: .bus)
         out.appendEvent(&view, from: bytes, accepted) { out, view in

@@ -1,10 +1,11 @@
 import Gossip
 
-/// Three hash tables over the positions of the log: by id, by address and by trace. Each position holds the distance back to
-/// the previous one in its bucket. So positions dropped at the front need no unlinking: a link to below the floor ends the chain.
+/// Three hash tables over log positions: by id, by address and by trace. Each position holds the distance to the
+/// previous one in its bucket. Positions dropped at the front need no unlinking, because a link below the floor ends
+/// the chain.
 ///
-/// A bucket holds the low half of its last position. After four billion positions an untouched bucket seems to point at a recent
-/// one. That costs a look and nothing else, because callers compare what they find.
+/// A bucket holds the low 32 bits of its last position. After four billion positions, an untouched bucket appears to
+/// point at a recent one. That only costs an extra lookup, because callers verify each match.
 struct ChainIndex: Sendable {
     enum Chain { case id, address, trace }
 
@@ -23,13 +24,13 @@ struct ChainIndex: Sendable {
         }
     }
 
-    /// The number of positions that it is made for, a power of two. Chains get longer beyond it.
+    /// The intended number of positions, a power of two. Chains get longer beyond it.
     let capacity: Int
-    /// The buckets of all three tables. Ids have the most: each event of a peer is looked up there, and no two share one.
+    /// The buckets of all three tables. The id table is the largest: ids are unique, and each peer event is looked up.
     private var buckets: ContiguousArray<UInt32> = []
     private var links: ChunkedQueue<Triple>
 
-    /// An index whose first position is `start`. It is used once `clear` has returned true.
+    /// Creates an index whose first position is `start`. It is usable once `clear` has returned true.
     init(capacity: Int, start: Int) {
         self.capacity = capacity
         links = ChunkedQueue(start: start)
@@ -49,7 +50,8 @@ struct ChainIndex: Sendable {
         }
     }
 
-    /// Sets up so many more buckets, and returns whether all are there. Millions at once would hold up the node.
+    /// Initializes up to `count` more buckets, and returns whether all are ready. Millions at once would stall the
+    /// node.
     @discardableResult mutating func clear(atMost count: Int = .max) -> Bool {
         let missing = bucketCount - buckets.count
         if missing > 0 { buckets.append(contentsOf: repeatElement(.max, count: min(missing, count))) }
@@ -61,7 +63,7 @@ struct ChainIndex: Sendable {
         let (start, capacity) = (links.end, capacity)
         withUnsafeTemporaryAllocation(of: Triple?.self, capacity: end - start) { batch in
             for at in 0..<end - start { batch.initializeElement(at: at, to: hashes(start &+ at)) }
-            // Buckets are seldom in the cache. In a loop that does nothing else, the processor waits for many of them at once.
+            // Buckets are rarely cached. A tight loop lets the processor overlap the cache misses.
             buckets.withUnsafeMutableBufferPointer { buckets in
                 for at in 0..<end - start {
                     guard let hashes = batch[at] else { continue }

@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 
 extension Engine {
-    /// The other copies of an event: other nodes have accepted the same id within ten minutes.
+    /// The duplicates of an event: copies of the same id that other nodes accepted within ten minutes.
     func copies(of position: Int) -> [Int] {
         guard let id = index.id(at: position) else { return [] }
         let copies = index.positions(of: id)

@@ -53,7 +53,7 @@ extension Engine {
         return mayRead(enclosed: event, in: data, with: grants)
     }
 
-    /// Whether grants show the event that a dead letter encloses.
+    /// Whether the grants allow reading the event that a dead letter encloses.
     func mayRead(contentOfDeadLetter json: RawSpan, with grants: Grants) -> Bool {
         meter.charge(bytes: 6 * json.byteCount)
         guard let fields = try? BusFields(json, isStored: true) else { return false }

@@ -4,20 +4,20 @@ import JSON
 
 /// Accepting several events with one request.
 extension Engine {
-    /// The most events of one list.
     static let maximumListedEvents = 1_000
 
-    /// Events as a client sent them. Each kind has an array of its own, because copying an enum of drafts costs as much as reading one.
+    /// The parsed events of a request. Each kind has its own array, because copying an enum of drafts costs as much as
+    /// parsing one.
     private struct Drafts {
         var semp: [SEMPDraft] = []
         var bus: [BusDraft] = []
         /// For each event in order: its array, its index there, and its range in the request.
         var order: [(isBus: Bool, index: Int, range: Range<Int>)] = []
-        /// Some event has an id, which may be known with another content.
+        /// Whether an event has a client-supplied id, which may conflict with a stored event.
         var hasIDs = false
-        /// Some reward or penalty takes the signals of its parents or its scope, which may make it too large.
+        /// Whether a reward or penalty inherits the signals of its parents or its scope, which may make it too large.
         var takesSignals = false
-        /// There may be signals to take.
+        /// Whether there may be signals to inherit.
         var findsSignals = false
     }
 
@@ -25,7 +25,7 @@ extension Engine {
     mutating func postList(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
         try checkWritable()
         let drafts = try readList(bytes)
-        // What may still be refused is tried first.
+        // Do a dry run first if an event could still be refused.
         if !currentRequest.caller.isOperator || drafts.hasIDs || drafts.takesSignals && drafts.findsSignals {
             beginRehearsal()
             defer { endRehearsal() }
@@ -47,7 +47,7 @@ extension Engine {
         return out
     }
 
-    /// Accepts the events on the lines of the bytes, each on its own. Returns a JSON array with the result of each.
+    /// Accepts one event per line, each independently. Returns a JSON array with the result of each.
     mutating func postLines(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> [UInt8] {
         try checkWritable()
         var out = [UInt8(ascii: "[")]
@@ -96,7 +96,7 @@ extension Engine {
         return at
     }
 
-    /// Reads the events of an array that the bytes must be.
+    /// Parses a JSON array of events.
     private func readList(_ bytes: RawSpan) throws(NodeError) -> Drafts {
         func scan<R>(_ step: () throws(JSONError) -> R) throws(NodeError) -> R {
             do throws(JSONError) { return try step() } catch { throw .invalid(error, in: bytes) }
@@ -114,7 +114,7 @@ extension Engine {
                     message: "a list has at most \(Self.maximumListedEvents) events; split it into several requests")
             }
             let start = scanner.at
-            // Where the fields lie is counted from the event's own start.
+            // Field ranges are relative to the start of the event.
             let rest = bytes.extracting(start..<bytes.byteCount)
             var inner = JSONScanner(rest)
             var fields = SEMPFields()
@@ -138,7 +138,7 @@ extension Engine {
         return drafts
     }
 
-    /// Checks an event whose fields lie in a range of the bytes.
+    /// Validates the event in a range of the bytes, and adds it to `drafts`.
     private func add(_ fields: borrowing SEMPFields, _ bytes: RawSpan, _ range: Range<Int>, to drafts: inout Drafts)
         throws(NodeError)
     {
@@ -176,7 +176,7 @@ extension Engine {
         out.append(atMost: 64) { out in
             Self.beginResult(status, &out)
             out.append(UInt8(ascii: ","))
-            // The member `id`, without the brace before it.
+            // The field `id`, without the opening brace.
             out.append(copying: scratch.span.bytes.extracting(1..<EventView.contentStart))
             out.append(UInt8(ascii: "}"))
         }

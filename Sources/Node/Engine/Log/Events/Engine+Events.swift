@@ -2,13 +2,13 @@ import CRDT
 import Gossip
 import JSON
 
-/// The events that a search has found, the newest first.
+/// One page of search results, newest first.
 package struct EventPage {
-    /// The most steps of one search. The rest of a request's work is left for the response.
+    /// The step limit of one search. The rest of the request's budget is left for the response.
     static let searchSteps = Meter.stepsPerUnit * 3 / 4
 
     package var positions: [Int] = []
-    /// If the search stopped before it was complete: the stamp before which it continues.
+    /// If the search stopped early: the stamp to pass as `before` to continue it.
     package var next: HybridTimestamp?
 
     package init() {}
@@ -18,8 +18,8 @@ package struct EventPage {
 extension Engine {
     // MARK: - Accepting
 
-    /// Accepts one SEMP or bus event: returns 201 and where its JSON lies in the reaction's bytes, or 200 and the event as
-    /// first stored if its id is known.
+    /// Accepts one SEMP or bus event. Returns 201 and the range of its JSON in the reaction's bytes, or 200 and the
+    /// stored event if its id is known.
     mutating func postEvent(
         _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
@@ -71,7 +71,7 @@ extension Engine {
         return draft
     }
 
-    /// The same as `postEvent`, for an event that was read. Returns the status. Unless this is a rehearsal, `scratch` then
+    /// Like `postEvent`, for an event that is already parsed. Returns the status. Except in a dry run, `scratch` then
     /// begins with the event's id.
     mutating func accept(_ draft: SEMPDraft, _ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> UInt16 {
         if try isRepeated(draft, bytes, &reaction) { return 200 }
@@ -85,7 +85,7 @@ extension Engine {
         return 201
     }
 
-    /// Whether the event is here already, for an answer that does not show it.
+    /// Whether the event is already stored. Unlike `repeated`, it adds no JSON to the reaction's bytes.
     private mutating func isRepeated(
         _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
@@ -94,7 +94,7 @@ extension Engine {
         return true
     }
 
-    /// Writes an event that a client has sent, and counts it. Returns false in a rehearsal.
+    /// Writes and counts a client's event. Returns false in a dry run.
     @discardableResult private mutating func add(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> Bool {
@@ -107,7 +107,7 @@ extension Engine {
         return position != nil
     }
 
-    /// Accepts one event of any kind, or answers its repetition.
+    /// Accepts one event of any kind, or returns the stored event if its id is known.
     package mutating func post(
         _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
@@ -115,7 +115,7 @@ extension Engine {
         return (201, try write(draft, bytes, [], &reaction))
     }
 
-    /// The same as `add`, for an answer that shows the event. Returns where its JSON lies in the reaction's bytes.
+    /// Like `add`, for a response that includes the event. Returns the range of its JSON in the reaction's bytes.
     private mutating func write(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> Range<Int> {
@@ -125,7 +125,7 @@ extension Engine {
         return start..<reaction.bytes.count
     }
 
-    /// Writes an event into the own log and applies it. Returns its position; nil in a rehearsal.
+    /// Appends an event to the local log and applies it. Returns its position; nil in a dry run.
     @discardableResult
     mutating func writeEvent(
         _ draft: some EventDraft, _ bytes: RawSpan, id: UUID, patterns: [[UInt8]] = [], _ reaction: inout Reaction
@@ -168,7 +168,7 @@ extension Engine {
         return (view, acceptance.stamp)
     }
 
-    /// What this node adds to the event that it writes next, into `scratch`.
+    /// Clears `scratch` and returns the metadata for the next local event.
     private mutating func nextAcceptance(signals patterns: [[UInt8]], _ reaction: borrowing Reaction) -> Acceptance {
         scratch.removeAll(keepingCapacity: true)
         let stamp = nextStamp(now: reaction.now)
@@ -178,7 +178,7 @@ extension Engine {
         return Acceptance(stamp: stamp, sequence: ownHead + 1, opening: opening!, signals: patterns)
     }
 
-    /// `isNew` says that the id was made just now, so that no copy of it can be here.
+    /// `isNew` means that the id was just generated, so the search for duplicates can be skipped.
     private mutating func write(
         _ view: EventView, isNew: Bool, at stamp: HybridTimestamp, _ reaction: inout Reaction
     ) -> Int {
@@ -198,8 +198,8 @@ extension Engine {
         return position
     }
 
-    /// Where the JSON of an event lies in the reaction's bytes whose id is known; nil if it is new. Throws if the caller may not
-    /// send it, or sent another event under that id.
+    /// If the event's id is known, appends the stored JSON to the reaction's bytes and returns its range; nil for a new
+    /// event. Throws if the caller may not send the event, or if a different event has that id.
     private mutating func repeated(
         _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> Range<Int>? {
@@ -208,7 +208,7 @@ extension Engine {
         let isHeld = cluster.log.holds(known)
         let stamp = cluster.log.stamp(at: known)
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
-        // Of an event that retention has dropped, this is all that can still be said.
+        // If retention has dropped the stored event, this reconstruction is the only available copy.
         scratch.removeAll(keepingCapacity: true)
         _ = draft.render(
             bytes, id: id,
@@ -232,17 +232,18 @@ extension Engine {
         return start..<reaction.bytes.count
     }
 
-    /// Whether two copies say the same, whatever the nodes that accepted them added.
+    /// Whether two copies have the same content, ignoring the fields that the accepting nodes added.
     private static func isSameEvent(_ a: RawSpan, _ b: RawSpan) -> Bool {
         guard let left = EventView(a), let right = EventView(b) else { return false }
         let same = a.extracting(left.content).withUnsafeBytes { mine in
             b.extracting(right.content).withUnsafeBytes { mine.elementsEqual($0) }
         }
         if same { return true }
-        // Another spelling is at most six times as long. So a small request cannot make the node parse a large event.
+        // An equivalent encoding is at most six times as long, so a small request need not make the node parse a large
+        // event.
         let sizes = (left.content.count, right.content.count)
         guard max(sizes.0, sizes.1) <= 8 * min(sizes.0, sizes.1) else { return false }
-        // Bytes differ: a client may have written the members in another order or a number in another way.
+        // The bytes differ, but the client may only have reordered fields or formatted a number differently.
         func said(_ bytes: RawSpan) -> JSONValue? {
             guard case .object(let members)? = try? JSONValue(bytes) else { return nil }
             let ours = ["timestamp", "origin", "replica", "seq", "stamp", "signals", "alpha"]
@@ -254,8 +255,8 @@ extension Engine {
 
     // MARK: - Which signals an event touches
 
-    /// Decided once, by the node that accepts the event, and stored in it: `docs/guides/signals.md`. A rehearsal finds as
-    /// many as there may be.
+    /// The patterns of the signals that an event touches. The accepting node chooses them once and stores them in the
+    /// event (`docs/guides/signals.md`). A dry run returns an upper bound.
     private mutating func patterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
         let found = draft.ownPatterns(bytes) ?? otherPatterns(for: draft, bytes, now: now)
         rehearsal?.patterns.formUnion(found)
@@ -269,30 +270,30 @@ extension Engine {
             return rehearsal != nil && inherited.isEmpty ? Self.mostPatterns : inherited
         }
         let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
-            // The answer names them.
+            // The response reveals the patterns, so the caller must be allowed to read the scope.
             guard currentRequest.caller.may(.read, .scope, scope) else { return [] }
             meter.charge(steps: signals.count(scope: scope))
             return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.stampMs(now)).map(\.pattern)
         }
         guard let tried = rehearsal?.patterns else { return strongest }
-        // Earlier events of the request may add signals to the scope, and weaken some so that others come up.
+        // Earlier events of the request may add signals to the scope, or weaken some so that others rank higher.
         let possible = tried.union(strongest)
         return possible.count < Self.maximumPatterns ? Array(possible) : Self.mostPatterns
     }
 
-    /// The most patterns that one event touches.
+    /// The maximum number of patterns that one event touches.
     private static let maximumPatterns = 256
-    /// As much as the patterns of one event can be.
+    /// The largest possible pattern list, as an upper bound for dry runs.
     private static let mostPatterns = (0..<maximumPatterns).map { number in
         [UInt8(number)] + Array(repeating: UInt8(ascii: "a"), count: Name.maximumBytes - 1)
     }
-    /// The most ancestors that are asked for theirs.
+    /// The maximum number of ancestors that are searched for patterns.
     private static let maximumAncestors = 64
     /// The search for ancestors ends once their entries add up to this many bytes.
     private static let maximumAncestorBytes = 2 << 20
 
-    /// Breadth first over the parents in order, each event once: the patterns of the nearest generation that has any.
-    /// One that is unknown here could be nearer than all others, so it decides that there are none.
+    /// The patterns of the nearest generation of ancestors that has any. The search is breadth-first, in parent order,
+    /// and visits each event once. An unknown ancestor could be the nearest match, so it makes the result empty.
     private func patterns(ofAncestors parents: [UUID?]) -> [[UInt8]] {
         var generation = parents
         var seen: Set<UUID> = []
@@ -334,7 +335,7 @@ extension Engine {
         apply(view, at: position, outcome, &reaction)
     }
 
-    /// Applies an indexed event to the signals, shows it to subscribers, and lists it for services.
+    /// Applies an indexed event to the signals, delivers it to subscribers, and lists it for services.
     private mutating func apply(
         _ view: EventView, at position: Int, _ outcome: EventIndex.Outcome?, _ reaction: inout Reaction
     ) {
@@ -351,8 +352,8 @@ extension Engine {
         if partitions.isWatching, view.kind == .bus { noteHealed(position, view) }
     }
 
-    /// Indexes an event whose effect is in the state already, which came as a snapshot. Of the copies of an id only the
-    /// event is in there, as far as the sender knew; this node may know of others.
+    /// Indexes an event whose effect a snapshot has already added to the state. The snapshot reflects only the copy
+    /// that its sender considered canonical; this node may know other copies.
     mutating func indexOnly(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
@@ -363,14 +364,14 @@ extension Engine {
         if !index.isCanonical(position) { retract(position, mayBeAbsent: true) }
     }
 
-    /// Indexes an event and lets it act, without showing it to clients.
+    /// Indexes an event and applies it to the signals, without delivering it to clients.
     mutating func indexAndFold(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         if let outcome { settle(outcome, with: position) } else { fold(position, view) }
     }
 
-    /// Enters an event of the log into the index; nil if the entry holds no event.
+    /// Adds an event from the log to the index. Returns nil if the entry holds no valid event.
     private mutating func insert(
         _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
@@ -379,7 +380,7 @@ extension Engine {
         return found
     }
 
-    /// Apart from the engine, so that the log is lent and not copied.
+    /// Static, so that the log is borrowed instead of copied.
     private static func insert(
         _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, into index: inout EventIndex,
         of log: ReplicatedLog
@@ -394,7 +395,7 @@ extension Engine {
         }
     }
 
-    /// Lets the event at a position act on its signals.
+    /// Applies the event at a position to its signals.
     private mutating func fold(_ position: Int, _ known: EventView? = nil) {
         guard known?.signals.count ?? 3 > 2 else { return }
         guard cluster.log.holds(position) else { return counters.unresolvedCopies += 1 }
@@ -411,16 +412,16 @@ extension Engine {
         }
     }
 
-    /// Another copy of an id came: the one with the lowest stamp is the event, so the signals may have to change.
+    /// Updates the signals after a duplicate has arrived, because the copy with the lowest stamp is canonical.
     private mutating func settle(_ outcome: EventIndex.Outcome, with copy: Int) {
         listCopies(of: copy)
         for position in outcome.demoted { retract(position, mayBeAbsent: position == copy) }
         for position in outcome.promoted { fold(position) }
-        // A peer's state may have brought what it did before the copy itself.
+        // A peer's snapshot may have delivered the copy's effect before the copy itself.
         if !index.isCanonical(copy) { retract(copy, mayBeAbsent: true) }
     }
 
-    /// There are several copies of an id: services that keep messages learn which of them counts.
+    /// Lists the other copies of a private event again, so that services that store messages learn which is canonical.
     private mutating func listCopies(of position: Int) {
         guard index.kind(at: position).isPrivate, let id = index.id(at: position) else { return }
         for copy in index.positions(of: id) where copy != position && cluster.log.holds(copy) {
@@ -429,10 +430,10 @@ extension Engine {
         }
     }
 
-    /// Takes back what a copy did that is not the event.
+    /// Undoes the effect of a non-canonical copy on the signals.
     private mutating func retract(_ position: Int, mayBeAbsent: Bool) {
         let stamp = cluster.log.stamp(at: position)
-        // Which signals it touched is not remembered.
+        // If the entry was dropped, its signals are unknown, so remove its operations by stamp.
         guard cluster.log.holds(position) else {
             let found = signals.remove(at: [stamp])
             if found == 0, !mayBeAbsent, stamp.time <= signals.foldedThrough { counters.unresolvedCopies += 1 }
@@ -449,13 +450,13 @@ extension Engine {
         }
     }
 
-    /// Takes back what copies did that are not the event: they may have come back with a peer's state.
+    /// Undoes the effects of all non-canonical copies, which a peer's snapshot may have reintroduced.
     mutating func retractCopies() {
         let log = cluster.log
         signals.remove(at: Set(index.copies().map { log.stamp(at: $0) }))
     }
 
-    /// Two copies of one id should say the same.
+    /// Counts and logs a conflict if two copies of one id differ.
     private mutating func compare(_ position: Int, _ sibling: Int, _ id: UUID, _ reaction: inout Reaction) {
         guard cluster.log.holds(sibling) else { return }
         let same = readEvent(at: position) { a in readEvent(at: sibling) { b in Self.isSameEvent(a, b) } }
@@ -467,7 +468,7 @@ extension Engine {
 
     // MARK: - Reading
 
-    /// Lends the JSON of a held event without checking any grant. Services use `readEvent(at:for:_:)`.
+    /// Lends the JSON of a held event without checking any grant. Services use `LogReader.read`, which checks grants.
     func readEvent<R>(at position: Int, _ body: (RawSpan) -> R) -> R {
         let offset = index.jsonOffset(at: position) ?? 0
         return cluster.log.read(position) { body($0.extracting(offset..<$0.byteCount)) }
@@ -476,15 +477,15 @@ extension Engine {
     /// The positions of all held events of a kind, copies included, in the order of the log.
     func positions(of kind: EventKind) -> [Int] { index.positions(of: kind) }
 
-    /// Where the event of an id stands in the logs.
+    /// The log and sequence number of the event with this id.
     package func entry(of event: UUID) -> (log: ReplicaID, sequence: UInt64)? {
         guard let position = index.newest(event, log: cluster.log) else { return nil }
         let record = cluster.log.record(at: position)
         return (cluster.log.replica(in: Int(record.slot)), record.sequence)
     }
 
-    /// The newest of the candidates that match and that the caller may see, by stamp. Candidates can fail to match, because
-    /// they may only share a hash with the wanted text.
+    /// The newest candidates, by stamp, that match and that the caller may see. A candidate may fail to match because
+    /// of a hash collision.
     package func page(
         _ candidates: [Int], before: HybridTimestamp?, most: Int, where matches: (EventView, RawSpan) -> Bool
     ) -> EventPage {
@@ -506,7 +507,7 @@ extension Engine {
                 }
             }
             guard batch.count == size else { break }
-            // Each round looks at all candidates, so the rounds have to be few.
+            // Each round scans all candidates, so grow the batch quickly to keep the rounds few.
             (end, size) = (batch.last?.stamp, size * 8)
         }
         return found
@@ -519,7 +520,7 @@ extension Engine {
         page(candidates, before: before, most: most, where: matches).positions
     }
 
-    /// The highest stamps of the candidates, without sorting all of them for a page of few.
+    /// The candidates with the highest stamps. Avoids sorting all candidates for a small page.
     private func highest(_ candidates: [Int], before: HybridTimestamp?, most: Int) -> [StampOrder.Key] {
         var found: [StampOrder.Key] = []
         var lowest: HybridTimestamp?
@@ -552,7 +553,7 @@ extension Engine {
 }
 
 extension HybridTimestamp {
-    /// Reads a stamp, or an ISO 8601 time: then the first stamp of that millisecond.
+    /// Parses a stamp or an ISO 8601 time. A time yields the first stamp of that millisecond.
     package init?(stampOrTime text: String, _ leads: Leads) {
         if let stamp = HybridTimestamp(text: text) {
             self = stamp

@@ -3,9 +3,11 @@ import Gossip
 import JSON
 
 extension Engine {
-    /// Publishes a bus event of this node's own, which tells everybody that something has happened. `source` is the agent
-    /// that did it. `data` holds `eventType`, these fields and `timestamp`. Events with one `correlation` are found together;
-    /// `replies` is the topic on which this node waits for an answer; `subject` is described at `Report.Subject.field`.
+    /// Publishes a notification from this node as a bus event.
+    ///
+    /// `source` is the agent that caused it. The event's `data` holds `eventType`, `fields` and `timestamp`.
+    /// `correlation` groups related events, `replies` is the topic on which this node expects a response, and `subject`
+    /// is described at `Report.Subject.field`.
     mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
         id: UUID? = nil, subject: String? = nil,
@@ -28,7 +30,7 @@ extension Engine {
         counters.announced += 1
     }
 
-    /// Strengthens a signal, or weakens it by an amount below zero, as this node's own judgement. `trace` is what led to it.
+    /// Writes a reward from this node for a signal, or a penalty if `amount` is negative. `trace` identifies the cause.
     mutating func judge(
         _ pattern: String, in scope: String, by amount: Double, trace: String, _ reaction: inout Reaction
     ) throws(NodeError) {

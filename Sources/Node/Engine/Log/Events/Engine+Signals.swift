@@ -20,11 +20,12 @@ extension Engine {
         }
     }
 
-    /// Appends a signal as clients see it. One without a reading has faded: its strength is 0 since `atMs`.
+    /// Appends a signal as JSON for clients. A signal without a reading has faded, and is shown with strength 0 at
+    /// `atMs`.
     package func append(
         signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading?, atMs: UInt64, into out: inout [UInt8]
     ) {
-        // Computed from what the signal is about, so every node gives it the same id.
+        // The id is derived from the scope and pattern, so it is the same on every node.
         let scopeHash = XXH64.hash(scope.span.bytes)
         let id = UUID(
             computed: XXH64.hash(pattern.span.bytes, seed: scopeHash),

@@ -1,7 +1,7 @@
 import CRDT
 import Gossip
 
-/// An entry of a log, as nodes name it to each other.
+/// The cluster-wide identifier of a log entry.
 package struct EntryName: Hashable, Sendable {
     package let log: ReplicaID
     package let sequence: UInt64

@@ -3,16 +3,15 @@ import JSON
 
 /// An event as a client sent it: validated, not yet accepted.
 package protocol EventDraft: Sendable {
-    /// What kind of event it is.
     static var kind: EventKind { get }
     /// The id that the client gave it.
     var id: UUID? { get }
-    /// The kind and name of what it is written to, and the agent that it says it is from; names as canonical text.
+    /// The kind and name of its destination, and the agent named as its sender. Names are canonical text.
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8])
-    /// The factor that its signal has for rewards, where the event names none.
+    /// The reward factor configured on its signal, if the event specifies none.
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double?
-    /// Writes the event as this node accepts it into an empty buffer, and returns where its parts lie, just as reading it
-    /// would. What the client said stands together and first, so that two copies of an event can be compared as bytes.
+    /// Writes the stored form of the event into an empty buffer, and returns the view that parsing it would produce.
+    /// The client's fields come first and are contiguous, so that two copies can be compared as bytes.
     func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView
 }
 
@@ -21,8 +20,8 @@ extension EventDraft {
 }
 
 extension [UInt8] {
-    /// Writes a whole event: its id, what `members` writes, and what the node adds. `members` has room for all members of the
-    /// request, and for an empty list of parents.
+    /// Writes a whole event: its id, the fields that `members` writes, and the node's metadata. `members` has space for
+    /// all fields of the request and an empty list of parents.
     @inline(__always) mutating func appendEvent(
         _ view: inout EventView, from request: RawSpan, _ accepted: borrowing Acceptance,
         _ members: (inout ByteRoom, inout EventView) -> Void
@@ -40,17 +39,17 @@ extension [UInt8] {
     }
 }
 
-/// What the accepting node adds to an event.
+/// The metadata that the accepting node adds to an event.
 package struct Acceptance {
     package let stamp: HybridTimestamp
     package let sequence: UInt64
     package let opening: Opening
     /// The patterns of the signals that a SEMP event touches, as canonical JSON texts.
     package let signals: [[UInt8]]
-    /// The factor for a reward that names none, if its signal has one of its own.
+    /// The reward factor configured on the signal, for a reward that specifies none.
     package var alpha: Double?
 
-    /// The members that all events of one node and one millisecond share.
+    /// The encoded fields that all events of one node and one millisecond share.
     package struct Opening: Sendable {
         let milliseconds: UInt64
         let replica: ReplicaID
@@ -75,15 +74,16 @@ package struct Acceptance {
         (self.stamp, self.sequence, self.opening, self.signals) = (stamp, sequence, opening, signals)
     }
 
-    /// The most bytes that `finish` appends. The names of members, the number, the stamp and `alpha` take less than 128.
+    /// An upper bound on the bytes that `finish` appends. The field names, sequence number, stamp and `alpha` take less
+    /// than 128.
     var maximumBytes: Int { signals.reduce(opening.text.count + 128) { $0 + $1.count + 3 } }
 
-    /// Appends the members that the node adds to an event of this kind, and the closing brace.
+    /// Appends the node's fields for an event of this kind, and the closing brace.
     package func finish(_ kind: EventKind, into out: inout [UInt8]) {
         out.append(atMost: maximumBytes) { _ = finish(kind, into: &$0) }
     }
 
-    /// The same. Returns where the array of signals lies; an empty range for kinds without.
+    /// Also returns the range of the `signals` array, which is empty for kinds without signals.
     @inline(__always) fileprivate func finish(_ kind: EventKind, into out: inout ByteRoom) -> Range<Int> {
         out.append(copying: opening.text.span.bytes)
         out.append(json: sequence)

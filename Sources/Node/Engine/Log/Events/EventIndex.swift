@@ -2,10 +2,10 @@ import CRDT
 import JSON
 import Gossip
 
-/// Finds events by id, scope, trace and stamp, and decides which of several copies of an id is the event.
+/// Finds events by id, scope, trace and stamp, and decides which of several copies of an id is canonical.
 ///
-/// One record per position of the log, for what is not an event too. Which copy counts is a function of the copies
-/// alone, so nodes that hold the same copies agree, in whatever order they came.
+/// There is one record per log position, including entries that are not events. The canonical copy depends only on the
+/// set of copies, so nodes that hold the same copies agree regardless of arrival order.
 package struct EventIndex: Sendable {
     /// Copies stamped within this many milliseconds of the lowest stamp are one event.
     static let sameEventMs: UInt64 = 600_000
@@ -15,16 +15,14 @@ package struct EventIndex: Sendable {
         var idLow: UInt64 = 0
         var scopeHash: UInt32 = 0
         var traceHash: UInt32 = 0
-        /// Where the JSON starts in the entry; zero for what is not an event.
+        /// The offset of the JSON in the entry; zero if the entry is not an event.
         var json: UInt32 = 0
-        /// Whether this copy is the event.
         var isCanonical = false
-        /// Where it belongs.
         var kind = EventKind.semp
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
 
-        /// Whether it stands for an event whose JSON was read here.
+        /// Whether this is an event whose JSON this node has received.
         var isEvent: Bool { json != 0 && json != EventIndex.notHeld }
 
         var hashes: ChainIndex.Triple? {
@@ -35,12 +33,11 @@ package struct EventIndex: Sendable {
     private var records: ChunkedQueue<Record>
     /// Covers all records but the last few, which wait for their batch.
     private var chains: ChainIndex
-    /// A larger index that is being filled to take over.
+    /// A larger index that is being built to replace `chains`.
     private var larger: ChainIndex?
     private var order = StampOrder()
-    /// Which scopes and topics there are.
     private var addresses = Addresses()
-    /// How many positions hold the event itself, later copies not counted.
+    /// The number of held canonical events.
     private(set) var eventCount = 0
     /// Before this position entries are only remembered, not held.
     private var heldStart: Int
@@ -56,17 +53,18 @@ package struct EventIndex: Sendable {
     /// One past the last position indexed.
     package var end: Int { records.end }
 
-    /// What another copy of a known id changes.
+    /// The changes that a duplicate of a known id causes.
     package struct Outcome {
-        /// Copies that were the event and no longer are.
+        /// Copies that are no longer canonical.
         var demoted: [Int] = []
-        /// Copies that now are the event.
+        /// Copies that have become canonical.
         var promoted: [Int] = []
-        /// Another copy of the same event that was read here. A peer's state may tell of one that is still to come.
+        /// Another copy of the same event that this node has read. A copy known only from a peer's snapshot may still
+        /// be in transit, and does not count.
         var sibling: Int?
     }
 
-    /// Stands for the place of the JSON of an event that is only remembered.
+    /// The JSON offset of an event that is only remembered.
     private static let notHeld = UInt32.max
 
     /// Notes an event of which only the id and the stamp are known, at the next position.
@@ -96,7 +94,8 @@ package struct EventIndex: Sendable {
         return others.isEmpty ? nil : settle(others + [position], new: position, log: log)
     }
 
-    /// Notes an event at the next position without looking for other copies of its id. `entry` is its record in the log.
+    /// Notes an event at the next position without looking for other copies of its id. `entry` is its record in the
+    /// log.
     mutating func append(
         _ event: EventView, _ json: RawSpan, jsonOffset: Int, _ entry: ReplicatedLog.Record, isFirstCopy: Bool = true
     ) {
@@ -113,8 +112,8 @@ package struct EventIndex: Sendable {
                 json: UInt32(jsonOffset), isCanonical: isFirstCopy, kind: event.kind))
     }
 
-    /// The other copies of an id. One with the same stamp is the entry itself, of which a peer's state told: now that it
-    /// is here, what was remembered of it is forgotten.
+    /// The other copies of an id. A record with the same stamp is a placeholder for this entry from a peer's snapshot,
+    /// and is cleared now that the entry has arrived.
     private mutating func copies(of id: UUID, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog) -> [Int] {
         link()
         var others: [Int] = []
@@ -129,7 +128,7 @@ package struct EventIndex: Sendable {
         return others
     }
 
-    /// The copies in stamp order fall into events: each is opened by its lowest stamp and takes ten minutes.
+    /// Groups the copies into events by stamp. Each group starts at its canonical copy and spans ten minutes.
     private mutating func settle(_ copies: [Int], new: Int, log: borrowing ReplicatedLog) -> Outcome {
         var outcome = Outcome()
         let sorted = copies.map { StampOrder.Key(stamp: log.stamp(at: $0), position: $0) }.sorted()
@@ -185,17 +184,16 @@ package struct EventIndex: Sendable {
 
     // MARK: - Finding
 
-    /// Where the JSON of an event starts in its entry; nil for what is not one.
+    /// The offset of an event's JSON in its entry; nil if the entry is not an event.
     package func jsonOffset(at position: Int) -> Int? {
         let offset = Int(records[position].json)
         return offset == 0 ? nil : offset
     }
 
-    /// Where the event at a position belongs.
     package func kind(at position: Int) -> EventKind { records[position].kind }
 
-    /// Held events from `start` on, copies included, on the addresses that some filter wants, in order. Looks at those
-    /// and at the names of all addresses, or at every record where there are fewer of these.
+    /// Candidates for the filters among the held events from `start` on, including duplicates, in log order. Uses the
+    /// address index, unless it is cheaper to scan the records and filter only by kind.
     package func positions(from start: Int, wanting filters: [Filter]) -> [Int] {
         let start = max(start, heldStart, records.start)
         guard records.end - start > max(Self.fewRecords, addresses.count) else {
@@ -246,10 +244,10 @@ package struct EventIndex: Sendable {
         walk(.address, hash, from: heldStart) { $1.kind != kind || !$1.isCanonical || body($0) }
     }
 
-    /// So many records are looked at one by one rather than by address.
+    /// Up to this many records are scanned directly instead of through the address index.
     private static let fewRecords = 1_024
 
-    /// The positions of all held events of a kind, copies included. Looks at every record.
+    /// The positions of all held events of a kind, including duplicates. Scans every record.
     package func positions(of kind: EventKind) -> [Int] {
         (max(heldStart, records.start)..<records.end).filter { position in
             let record = records[position]
@@ -257,10 +255,10 @@ package struct EventIndex: Sendable {
         }
     }
 
-    /// Whether the copy at a position is the event.
+    /// Whether the copy at a position is the one that counts among its duplicates.
     package func isCanonical(_ position: Int) -> Bool { records[position].isCanonical }
 
-    /// Every copy that is not the event. Looks at every record.
+    /// The positions of all non-canonical copies. Scans every record.
     package func copies() -> [Int] {
         (records.start..<records.end).filter { records[$0].json != 0 && !records[$0].isCanonical }
     }
@@ -295,8 +293,8 @@ package struct EventIndex: Sendable {
         return events(in: .address, hash, most: .max)
     }
 
-    /// Positions whose trace has this hash, the newest in the log first and at most so many; of bus events and messages,
-    /// whose correlation id.
+    /// Up to `most` positions whose trace id has the same hash as `trace`, the newest in the log first. Bus events and
+    /// messages use their correlation id instead.
     package func candidates(trace: RawSpan, most: Int = .max) -> [Int] {
         events(in: .trace, Self.hash(trace), most: most)
     }
@@ -338,9 +336,9 @@ package struct EventIndex: Sendable {
 
     // MARK: - Linking
 
-    /// So many records are linked together.
+    /// The number of records that are linked at once.
     private static let batch = 32
-    /// How many batches move to a larger index for each one that is added: enough to arrive long before it is full.
+    /// The number of batches migrated to a larger index per added batch: enough to finish long before it is full.
     private static let movesPerBatch = 8
 
     private mutating func add(_ record: Record) {
@@ -354,7 +352,7 @@ package struct EventIndex: Sendable {
         chains.link(upTo: records.end) { records[$0].hashes }
     }
 
-    /// Fills a larger index beside the full one, a little at a time, so that no single event pays for the growth.
+    /// Builds a larger index incrementally, so that no single event pays for the growth.
     private mutating func grow() {
         var next = larger.take() ?? ChainIndex(capacity: chains.capacity * 4, start: records.start)
         if next.clear(atMost: 16 << 10) {

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 import Gossip
 
-/// What kind of event an entry is. Lists, streams and filters show events of one kind only.
+/// The kind of an event. Lists, streams and filters show events of one kind only.
 package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
     /// SEMP events, on scopes. They touch signals.
     case semp
@@ -23,7 +23,7 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
         }
     }
 
-    /// The events that entries of this kind hold; nil for entries that are no events.
+    /// The kind of event that entries of this kind hold; nil for entries that are not events.
     package init?(_ kind: EntryKind) {
         switch kind {
         case .sempEvent: self = .semp
@@ -34,10 +34,10 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
         }
     }
 
-    /// Its service decides who may see such an event, and shows it on the channels of those. Others are found by filters.
+    /// Whether the service selects the recipients and delivers the event on their channels. Other kinds use filters.
     package var isForMembers: Bool { self == .chat }
 
-    /// Only some agents may see such events: their services show them.
+    /// Whether only some agents may see such events. Their services deliver them.
     package var isPrivate: Bool {
         switch self {
         case .semp, .bus: false
@@ -50,7 +50,7 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
         (try? LogEntry(entry)).flatMap { EventKind($0.kind) }?.isPrivate ?? false
     }
 
-    /// The kind of an event as a node wrote it: the member behind the id tells.
+    /// Detects the kind of a stored event from the field that follows the id.
     package init(of json: RawSpan) {
         self =
             Self.begins(json, "\"topic\"")

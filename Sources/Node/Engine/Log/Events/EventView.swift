@@ -1,38 +1,38 @@
 import CRDT
 import JSON
 
-/// What this node needs to know of an event in the form in which it is stored, of whichever kind. Ranges point into
-/// that JSON; they are empty for what an event of its kind does not have.
+/// The parsed metadata of a stored event of any kind. Ranges point into its JSON, and are empty for fields that the
+/// event's kind does not have.
 package struct EventView: Equatable {
     package let id: UUID
     package let kind: EventKind
-    /// What kind of SEMP event it is; nil for an event of another kind.
+    /// Nil unless this is a SEMP event.
     package let type: SEMPType?
     /// The type's canonical text.
     @Narrow package var typeText: Range<Int>
-    /// The canonical text of its scope or topic; of a direct message, of its receiver, of a message in a chat of its chat.
+    /// The canonical text of the scope, the topic, the receiver of a direct message, or the chat id.
     @Narrow package var address: Range<Int>
-    /// The trace id's canonical text, of a SEMP event.
+    /// The canonical text of a SEMP event's trace id.
     @Narrow package var trace: Range<Int>
-    /// The agent id's canonical text: of a bus event its source, of messages their sender.
+    /// The canonical text of the agent id, a bus event's source, or a message's sender.
     @Narrow package var agent: Range<Int>
-    /// The correlation id's canonical text, of a bus event or message that has one.
+    /// The canonical text of the correlation id, if a bus event or message has one.
     @Narrow package var correlation: Range<Int>
-    /// To whom a message in a chat is addressed, as canonical text, if to somebody in particular.
+    /// The canonical text of a chat message's recipient, if it has one.
     @Narrow package var receiver: Range<Int>
-    /// Of a message in a chat, whether nobody but its sender and its receiver may see it.
+    /// Whether a chat message is visible only to its sender and recipient.
     package let isPrivate: Bool
-    /// What the client said: two copies of one event are equal there.
+    /// The fields that the client supplied, which are compared to detect conflicting duplicates.
     @Narrow package var content: Range<Int>
-    /// The array of patterns, of a SEMP event.
+    /// A SEMP event's array of patterns.
     @Narrow package var signals: Range<Int>
-    /// What it does to each of them, if there are any.
+    /// The operation that it applies to each of these signals.
     package let operation: SignalOperation
 
-    /// Where `content` begins: behind `{"id":"…"`.
+    /// The offset of `content`, after `{"id":"…"`.
     static let contentStart = 44
 
-    /// A range in 32 bits each, which halves what is copied with every event.
+    /// A range with 32-bit bounds, which halves the bytes copied with every event.
     @propertyWrapper package struct Narrow: Equatable, Sendable {
         private let start: UInt32
         private let end: UInt32
@@ -47,7 +47,7 @@ package struct EventView: Equatable {
         }
     }
 
-    /// What rendering an event knows without reading it again.
+    /// Creates a view from known values, so that a newly rendered event need not be parsed.
     package init(
         id: UUID, kind: EventKind, type: SEMPType? = nil, typeText: Range<Int> = 0..<0, address: Range<Int> = 0..<0,
         trace: Range<Int> = 0..<0, agent: Range<Int> = 0..<0, correlation: Range<Int> = 0..<0,
@@ -69,7 +69,7 @@ package struct EventView: Equatable {
         self.operation = operation
     }
 
-    /// Reads an event that a node wrote. Nil for what no node writes: a peer's mistake.
+    /// Parses a stored event. Returns nil for a malformed one, which only a faulty peer can write.
     package init?(_ json: RawSpan) {
         switch EventKind(of: json) {
         case .semp: self.init(semp: json)
@@ -138,7 +138,7 @@ package struct EventView: Equatable {
     }
 }
 
-/// The members of direct messages and of messages in chats that the engine reads.
+/// The fields of direct messages and chat messages that the engine reads.
 private enum MessageField: Int, FieldName {
     case id, sender, receiver, chatID, from, to, messageType, isPrivate, correlationID, timestamp
 
@@ -166,7 +166,7 @@ private enum MessageField: Int, FieldName {
 private typealias MessageFields = NamedFields<MessageField>
 
 extension MessageFields {
-    /// A name has at most so many bytes as canonical text, in which a byte may take six.
+    /// The maximum length of a name as canonical text, where escaping can turn one byte into six.
     private static let maximumNameBytes = 6 * JSONText.maximumNameBytes
 
     fileprivate func id(_ json: RawSpan) -> UUID? {
@@ -174,7 +174,7 @@ extension MessageFields {
         return UUID(json.extracting(value.inner))
     }
 
-    /// Where the canonical text of a name lies; nil if there is none.
+    /// The range of a name's canonical text; nil if the name is missing or invalid.
     fileprivate func name(_ field: MessageField) -> Range<Int>? {
         guard let value = self[field], value.kind == .string, (1...Self.maximumNameBytes).contains(value.inner.count)
         else { return nil }

@@ -4,12 +4,12 @@ import JSON
 /// A SEMP event as a client sent it. Holds no arrays, so a copy needs no reference counting.
 struct SEMPDraft: EventDraft {
     static let kind = EventKind.semp
-    /// The most entries of `parent_ids`.
+    /// The maximum length of `parent_ids`.
     static let maximumParents = 1_024
 
     /// The list `parent_ids`, unless it is empty.
     let parents: JSONScanner.Value?
-    /// Whether it has members that nobody here knows.
+    /// Whether it has unknown fields.
     let hasExtras: Bool
     let details: SEMPFields.Payload
     let id: UUID?
@@ -68,7 +68,8 @@ struct SEMPDraft: EventDraft {
         throw .invalid(field: "type", "expected \(expected), found \"\(JSONText.text(value, bytes).prefix(64))\"")
     }
 
-    /// What may name a signal. A payload is the client's own: what is no name there, as null or an object, names none.
+    /// Validates a value as a signal name. The payload is free-form, so anything but a non-empty string yields nil
+    /// instead of an error.
     @inline(__always) private static func name(
         _ value: JSONScanner.Value?, _ field: StaticString
     ) throws(NodeError) -> JSONScanner.Value? {
@@ -89,7 +90,7 @@ struct SEMPDraft: EventDraft {
         }
     }
 
-    /// The signals that the event itself names; nil if it names none and is to take those of others.
+    /// The signals that the event itself names; nil if it inherits them from its ancestors or its scope.
     func ownPatterns(_ bytes: RawSpan) -> [[UInt8]]? {
         if let pattern { return [JSONText.canonical(pattern, bytes)] }
         return type == .reward || type == .penalty ? nil : []
@@ -106,8 +107,6 @@ struct SEMPDraft: EventDraft {
         (.scope, JSONText.canonical(scope, bytes), JSONText.canonical(agent, bytes))
     }
 
-    /// Writes the event as this node accepts it into an empty buffer, and says where its parts lie, just as reading it
-    /// would. What the client said stands together and first, so that two copies of an event can be compared as bytes.
     func render(
         _ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]
     ) -> EventView {
@@ -142,7 +141,7 @@ struct SEMPDraft: EventDraft {
         }
     }
 
-    /// Scans the event again. Few events have such members, and keeping them in the draft would cost all others.
+    /// Scans the event again. Few events have unknown fields, and storing them in the draft would slow down all others.
     @inline(never) private static func appendExtras(_ bytes: RawSpan, to out: inout ByteRoom) {
         if let fields = try? SEMPFields(bytes) { out.append(extras: fields.extras, bytes) }
     }

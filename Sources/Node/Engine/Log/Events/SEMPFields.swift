@@ -1,11 +1,11 @@
 import CRDT
 import JSON
 
-/// What kind of SEMP event it is.
+/// The type of a SEMP event.
 package enum SEMPType: UInt8, CaseIterable {
     case proposal, ready, test, reward, penalty
 
-    /// The word on the wire.
+    /// The name on the wire.
     package var word: StaticString {
         switch self {
         case .proposal: "proposal"
@@ -16,7 +16,7 @@ package enum SEMPType: UInt8, CaseIterable {
         }
     }
 
-    /// Whether it raises or lowers signals, those of others if it names none.
+    /// Whether it raises or lowers signals. Such an event inherits signals if it names none.
     var isJudgement: Bool { self == .reward || self == .penalty }
 
     /// The type that a scanned string names.
@@ -37,13 +37,13 @@ package enum SEMPType: UInt8, CaseIterable {
     }
 }
 
-/// Where the fields of one event lie in its JSON: the one scan that accepting, replicating and reading an event share.
+/// The ranges of a SEMP event's fields in its JSON. Accepting, replicating and reading all use this scanner.
 struct SEMPFields: ~Copyable {
     enum Name: Int, CaseIterable {
         case id, type, scope, traceID, agentID, parentIDs, payload
-        // Ours from here on: what a client sends under these names is replaced.
+        // The node sets the remaining fields, replacing any values from the client.
         case timestamp, origin, replica, seq, stamp, signals
-        /// The factor of the signal's own, where a reward names none.
+        /// The reward factor configured on the signal, if a reward specifies none.
         case alpha
 
         @inline(__always) var word: StaticString {
@@ -66,12 +66,12 @@ struct SEMPFields: ~Copyable {
         }
     }
 
-    /// What signals need to know of the payload.
+    /// The payload fields that affect signals.
     struct Payload: Sendable {
         var pattern: JSONScanner.Value?
         var action: JSONScanner.Value?
         var value: JSONScanner.Value?
-        /// The Greek letter is the field's name; the Latin spelling is accepted where it is not given.
+        /// The field is named `α`; the spelling `alpha` is accepted as a fallback.
         var greekAlpha: JSONScanner.Value?
         var latinAlpha: JSONScanner.Value?
         var lambda: JSONScanner.Value?
@@ -79,7 +79,7 @@ struct SEMPFields: ~Copyable {
         var alpha: JSONScanner.Value? { greekAlpha ?? latinAlpha }
         var alphaName: StaticString { greekAlpha == nil ? "payload.alpha" : "payload.α" }
 
-        /// The rates that a signal is given, if any; nil where one of them is none.
+        /// The rates that the payload sets for a signal; nil if one of them is out of range.
         func rates(_ bytes: RawSpan) -> SignalRates? {
             func number(_ value: JSONScanner.Value?) -> Double? {
                 value.flatMap { $0.kind == .number ? JSONText.double(bytes, $0.range) : nil }
@@ -91,7 +91,8 @@ struct SEMPFields: ~Copyable {
             return SignalRates(alpha: alpha, lambda: lambda)
         }
 
-        /// What an event of this type does to each signal that it touches. `own` is the factor of the signal's own.
+        /// The operation that an event of this type applies to each signal. `own` is the signal's configured reward
+        /// factor.
         func operation(of type: SEMPType, _ bytes: RawSpan, own: Double?) -> SignalOperation {
             func number(_ value: JSONScanner.Value?) -> Double? {
                 value.flatMap { $0.kind == .number ? JSONText.double(bytes, $0.range) : nil }
@@ -106,42 +107,41 @@ struct SEMPFields: ~Copyable {
     }
 
     private var known: InlineArray<14, JSONScanner.Value?> = .init(repeating: nil)
-    /// Where the key `timestamp` starts: the end of what the client said, in an event that this node wrote.
+    /// The offset of the key `timestamp`, which ends the client's fields in a stored event.
     private(set) var timestampKey = 0
     private(set) var payload = Payload()
-    /// The entries of `parent_ids`, and whether one of them is no string of 1 to 256 bytes.
+    /// The length of `parent_ids`, and whether any entry is not a string of 1 to 256 bytes.
     private(set) var parentCount = 0
     private(set) var hasBadParent = false
-    /// Members that are kept though nobody here knows them.
+    /// Unknown fields, which are preserved.
     private(set) var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
 
     subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
 
-    /// Scans the one object that `bytes` must be.
+    /// Scans `bytes`, which must be a single JSON object.
     init(_ bytes: RawSpan) throws(NodeError) { try read(bytes) }
 
-    /// No fields yet.
     init() {}
 
     /// The list `parent_ids`; nil if it is missing or empty.
     var parents: JSONScanner.Value? { parentCount > 0 ? self[.parentIDs] : nil }
 
-    /// The ids in a list of parents, with nil for each string that is no id.
+    /// The ids in a list of parents, with nil for each string that is not a valid id.
     static func ids(in parents: JSONScanner.Value, _ bytes: RawSpan) -> [UUID?] {
         var ids: [UUID?] = []
         JSONScanner.eachString(in: parents.range, bytes) { ids.append(UUID(bytes.extracting($0.inner))) }
         return ids
     }
 
-    // Apart from the initialiser, where a closure would work on a copy.
+    // Separate from the initializer, where a closure would work on a copy.
     private mutating func read(_ bytes: RawSpan) throws(NodeError) {
         try JSONScanner.oneObject(bytes, "an event") { (scanner) throws(JSONError) in try read(&scanner, bytes) }
     }
 
-    /// Scans the object at which the scanner stands.
+    /// Scans the object at the scanner's position.
     @inline(never) mutating func read(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError) {
         try scanner.enterObject(bytes)
-        // Nodes write the members in this order, and so do most clients. Expecting a key is cheaper than looking it up.
+        // Nodes write the fields in this order, and so do most clients. Expecting a key is cheaper than looking it up.
         try expect(.id, &scanner, bytes)
         try expect(.type, &scanner, bytes)
         try expect(.scope, &scanner, bytes)
@@ -168,7 +168,7 @@ struct SEMPFields: ~Copyable {
         if extras.count > 1 { try JSONText.checkDistinct(extras, bytes) }
     }
 
-    /// Scans the next member if it has this name. Transparent, because the compiler has to see the name as a constant.
+    /// Scans the next field if it has this name. Transparent, because the compiler has to see the name as a constant.
     @_transparent private mutating func expect(
         _ name: Name, _ scanner: inout JSONScanner, _ bytes: RawSpan
     ) throws(JSONError) {
@@ -247,7 +247,7 @@ struct SEMPFields: ~Copyable {
 
     @inline(__always) private static func name(_ key: JSONScanner.Value, _ bytes: RawSpan) -> Name? {
         guard !key.isLoose else { return name(escaped: key, bytes) }
-        // With each word in its place, the compiler compares numbers.
+        // Literal keys let the compiler use integer comparisons.
         switch key.inner.count {
         case 2: return JSONText.matches(key, "id", bytes) ? .id : nil
         case 3: return JSONText.matches(key, "seq", bytes) ? .seq : nil

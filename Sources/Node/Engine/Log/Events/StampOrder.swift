@@ -1,7 +1,7 @@
 import CRDT
 import Gossip
 
-/// Positions in stamp order. The stamps of one log rise, so each log has a queue that is only appended to, and reading merges
+/// Log positions in stamp order. Stamps increase within a log, so each log has an append-only queue, and reading merges
 /// the queues.
 struct StampOrder: Sendable {
     /// A position and the stamp it sorts by.
@@ -37,7 +37,7 @@ struct StampOrder: Sendable {
     /// Calls `body` with the positions stamped before `limit` (nil: all), the newest first, until it returns false.
     func descending(before limit: HybridTimestamp?, stamp: (Int) -> HybridTimestamp, _ body: (Int) -> Bool) {
         let queues = logs.map(\.queue) + ended
-        // The newest unvisited position of each queue, by rising stamp.
+        // The newest unvisited position of each queue, by ascending stamp.
         var heads: [(stamp: HybridTimestamp, queue: Int, index: Int)] = []
         for queue in queues.indices {
             let end = limit.map { limit in queues[queue].firstIndex { stamp($0) >= limit } } ?? queues[queue].end
@@ -53,6 +53,6 @@ struct StampOrder: Sendable {
 }
 
 extension ChunkedQueue<Int> {
-    /// The first index whose position `isPast`, if all that follow it are.
+    /// The first index whose position satisfies `isPast`, which must also hold for all later ones.
     fileprivate func firstIndex(_ isPast: (Int) -> Bool) -> Int { (start..<end).partitionPoint { isPast(self[$0]) } }
 }

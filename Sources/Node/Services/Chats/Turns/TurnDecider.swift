@@ -3,48 +3,47 @@ import Engine
 import JSON
 import Kit
 
-/// Decides who has the turn in one chat, as a value: in goes what the document says and what happens, out comes what is
-/// to be written and published.
+/// A pure state machine that decides which agent has the turn in one chat. It takes the document's state and an input,
+/// and returns the fields to write and the events to publish.
 ///
-/// A node writes only its own field, and the grant with the highest token counts, or its `Ending`. So the decisions of
-/// both sides of a partition can be merged. A turn that is still held under a lower token then is revoked by the node
-/// that granted it, or by the coordinator if that node is gone.
+/// A node writes only its own field, and the grant with the highest token wins, or its `Ending`. Decisions from both
+/// sides of a partition can therefore be merged. A turn that is still held under a lower token is then revoked by the
+/// node that granted it, or by the coordinator if that node is gone.
 struct TurnDecider: Sendable {
-    /// What happens.
     enum Input: Sendable {
-        /// The document, or the members of the chat or of the cluster may have changed. `gone` are the agents that have
-        /// the turn or wait for it, and are no members of the chat any more.
+        /// The document, the chat's members or the cluster's members may have changed. `gone` lists the agents that
+        /// hold or await the turn but are no longer members of the chat.
         case look(gone: [Name])
-        /// A time in the document has come (`TurnState.dueMs`), on this node's monotonic clock.
+        /// The deadline `TurnState.dueMs` has passed on this node's monotonic clock.
         case due(UInt64)
-        /// The agent that has the turn has sent so many messages.
+        /// The holder of the turn has sent this many messages.
         case spoke(Int)
-        /// A majority has stored the proposal, or the chat is not strict any more.
+        /// A majority has stored the proposal, or the chat is no longer strict.
         case confirm
-        /// An agent wants to speak.
+        /// An agent requests the turn.
         case ask(Name, priority: Int)
-        /// Somebody grants the turn to an agent; nil for the next agent in the queue.
+        /// Grants the turn to an agent; nil means the next agent in the queue.
         case grant(Name?, by: Name)
-        /// An agent gives the turn back, or stops waiting for it; nil for the agent that has it.
+        /// An agent releases the turn or leaves the queue; nil means the current holder.
         case release(Name?, FencingToken?)
-        /// Somebody takes the turn from the agent that has it.
+        /// Takes the turn from its holder.
         case revoke(by: Name)
         case setRules(TurnRules, by: Name)
     }
 
-    /// What is to be done, in order.
+    /// An action for the caller to perform. Effects must be applied in order.
     enum Effect: Equatable, Sendable {
         case set(field: String, JSONValue)
         case unset(field: String)
         case publish(Announcement)
     }
 
-    /// An event about the turns.
+    /// An event to publish.
     struct Announcement: Equatable, Sendable {
         let change: String
-        /// The agent whose turn it is about.
+        /// The agent whose turn is affected.
         let agent: Name?
-        /// Who did it; nil for the node.
+        /// The actor; nil if the node made the change itself.
         let by: Name?
         let grant: TurnGrant?
         let reason: String?
@@ -61,7 +60,7 @@ struct TurnDecider: Sendable {
     /// Whether the chat is strict and this node has no majority. Then no turn expires here.
     var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
 
-    /// The only way in.
+    /// The only entry point.
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
         switch input {
         case .look(let gone): look(gone, into: &effects)
@@ -111,7 +110,7 @@ struct TurnDecider: Sendable {
                 "\(state.queue.count) agents wait for the turn in chat \(chat.shown) already, which is the most; ask "
                     + "again when some have had it")
         }
-        // Two may ask within one millisecond, and the first one comes first all the same.
+        // Keep the arrival order even if two agents request the turn in the same millisecond.
         let sinceMs = known?.sinceMs ?? max(cluster.nowMs, (state.queue.map(\.sinceMs).max() ?? 0) + 1)
         enqueue(TurnState.Waiting(agent: agent, sinceMs: sinceMs, priority: priority), into: &effects)
         if known == nil { publish("speaker_requested", agent, by: agent, into: &effects) }
@@ -165,7 +164,7 @@ struct TurnDecider: Sendable {
         throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to give back: \(Self.whose(highest))")
     }
 
-    /// Which agent had the turn last, and how it ended, in words.
+    /// Describes the last holder of the turn and how the turn ended, for error messages.
     static func whose(_ grant: TurnGrant?) -> String {
         guard let grant else { return "nobody has had it yet" }
         switch grant.state {
@@ -189,8 +188,8 @@ struct TurnDecider: Sendable {
         advance(into: &effects)
     }
 
-    /// Revokes turns that are held under a lower token: those that this node granted, and at the coordinator also those
-    /// of nodes that are gone.
+    /// Revokes turns that are held under a lower token: this node's own grants and, at the coordinator, the grants of
+    /// absent nodes.
     private mutating func revokeSuperseded(into effects: inout [Effect]) {
         for var grant in state.grants.superseded(at: cluster.nowMs) {
             let isMine = grant.node == cluster.me
@@ -203,12 +202,12 @@ struct TurnDecider: Sendable {
         }
     }
 
-    /// Whether a turn that one side of a partition granted does not count any more and is still to be revoked. The node
-    /// that has to do it may be unable to write now, or may be gone before it does.
+    /// Whether a turn granted during a partition is superseded but not yet revoked. The responsible node may be unable
+    /// to write now, or may disappear before it does.
     var awaitsRevocation: Bool { !state.grants.superseded(at: cluster.nowMs).isEmpty }
 
-    /// The turns that both sides of a partition granted. Every node finds the same in the document: what is superseded
-    /// now, and what was revoked for that since a moment.
+    /// The turns that both sides of a partition granted: grants that are superseded now, or were revoked as superseded
+    /// since `sinceMs`. Every node derives the same list from the document.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
         guard let highest = state.highest else { return [] }
         let superseded = Set(state.grants.superseded(at: cluster.nowMs).map(\.node))
@@ -255,7 +254,7 @@ struct TurnDecider: Sendable {
         publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)
     }
 
-    /// Ends the turn that runs.
+    /// Ends the current turn.
     private mutating func end(
         _ how: TurnGrant.State, by: Name?, _ reason: String? = nil, into effects: inout [Effect]
     ) {
@@ -294,7 +293,7 @@ struct TurnDecider: Sendable {
 }
 
 extension NodeError {
-    /// Another agent has the turn.
+    /// The error for an agent that acts while another agent has the turn.
     static func notYourTurn(_ agent: Name, in chat: Name, _ grant: TurnGrant) -> NodeError {
         .conflict(
             "not your turn: \(grant.agent.shown) has the turn in chat \(chat.shown) until \(grant.lease.text); "

@@ -4,7 +4,7 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// Who may speak in a chat, by chat id.
+    /// The speaker turns of a chat, by chat id.
     static let turn = DocumentKind(rawValue: "turn")
 }
 
@@ -31,22 +31,22 @@ struct TurnRules: JSONRecord, Equatable {
     ]
 }
 
-/// What one node last decided about the turn. A node writes only its own decision.
+/// One node's latest decision about the turn. A node writes only its own decision.
 struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     enum State: String, CaseIterable, Sendable {
         /// The agent has the turn.
         case granted
-        /// The agent gave it back.
+        /// The agent released the turn.
         case released
-        /// Somebody took it from the agent.
+        /// The turn was taken from the agent.
         case revoked
-        /// Its time was over.
+        /// The lease ran out.
         case expired
-        /// The other side of a partition had granted it under a higher token.
+        /// The other side of a partition granted the turn under a higher token.
         case superseded
     }
 
-    /// It is stored in the name of the field.
+    /// Stored in the field name.
     var node = ReplicaID(0)
     var agent: Name = ""
     var token = FencingToken.lowest
@@ -54,11 +54,11 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     var state = State.granted
     var seen = SeenTokens()
     var isProposal = false
-    /// For a proposal: the moderator or operator who has made it.
+    /// For a proposal: the moderator or operator that made it.
     var proposer: Name?
     var ending: Ending?
     var confirmed: GrantVersion?
-    /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
+    /// The time of the write, in milliseconds since the Unix epoch; 0 if not yet written.
     var writtenMs: UInt64 = 0
 
     /// The proposer, or `true` for a proposal without one.
@@ -86,7 +86,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
 
 /// The document `turn/<chat>`.
 struct TurnState: Equatable, Sendable {
-    /// An agent that waits for the turn. Its name is stored in the name of the field.
+    /// An agent that waits for the turn. Its name is stored in the field name.
     struct Waiting: JSONRecord, Equatable {
         var agent: Name = "", sinceMs: UInt64 = 0, priority = TurnState.defaultPriority
 
@@ -99,18 +99,17 @@ struct TurnState: Equatable, Sendable {
     static let queueTable = Table(.turn, "queue", Waiting.jsonType)
     /// The last decision of each node, by `<node>[/<log>]`.
     static let grantTable = Table(.turn, "grant", TurnGrant.jsonType)
-    /// 16 hexadecimal digits without quotes: the coordinator while that node is present.
+    /// The node that is coordinator while it is present, as 16 hexadecimal digits without quotes.
     static let coordinatorField = "owner"
-    /// The most agents that wait in one chat.
     static let maximumQueue = 1_000
     static let priorities = 0...10
     static let defaultPriority = 5
 
     var rules = TurnRules()
     var coordinator: ReplicaID?
-    /// In the order in which they get the turn.
+    /// Waiting agents, in the order in which they get the turn.
     private(set) var queue: [Waiting] = []
-    /// By node.
+    /// Sorted by node.
     private(set) var grants: [TurnGrant] = []
     /// When the document was last written, in milliseconds since the Unix epoch; 0 for never.
     var updatedMs: UInt64 = 0
@@ -138,16 +137,16 @@ struct TurnState: Equatable, Sendable {
         sortQueue()
     }
 
-    /// The decision that counts.
+    /// The winning decision.
     var highest: TurnGrant? { grants.highest }
-    /// The grant of the turn. Only the coordinator ends it when its time is over.
+    /// The current grant, even if its lease has run out: only the coordinator expires it.
     var granted: TurnGrant? { highest.flatMap { $0.state == .granted ? $0 : nil } }
     var proposal: TurnGrant? { granted.flatMap { $0.isProposal ? $0 : nil } }
-    /// The grant, if it is confirmed and its time is not over.
+    /// The current grant, if it is confirmed and its lease has not run out.
     func holder(at nowMs: UInt64) -> TurnGrant? {
         granted.flatMap { !$0.isProposal && $0.lease.runs(at: nowMs) ? $0 : nil }
     }
-    /// When something is due at the coordinator, in milliseconds since the Unix epoch.
+    /// When the coordinator must expire the turn, in milliseconds since the Unix epoch.
     var dueMs: UInt64? { proposal == nil ? granted?.lease.untilMs : nil }
     /// The agents that have the turn or wait for it.
     var agents: [Name] { (granted.map { [$0.agent] } ?? []) + queue.map(\.agent) }

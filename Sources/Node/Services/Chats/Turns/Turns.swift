@@ -4,9 +4,10 @@ import Gossip
 import JSON
 import Kit
 
-/// Speaker turns (docs/guides/turns.md): an agent asks for the turn in a chat, speaks alone for a while, and gives it back.
+/// Speaker turns (docs/guides/turns.md): an agent requests the turn in a chat, is the only speaker for a limited time,
+/// and releases the turn.
 ///
-/// The turns of a chat are a document. Its coordinator decides who has the turn (`TurnDecider`).
+/// The turns of a chat are stored in one document, whose coordinator decides which agent has the turn (`TurnDecider`).
 package struct Turns: Service {
     private static let grantPrefix = TurnState.grantTable.prefix
 
@@ -16,13 +17,13 @@ package struct Turns: Service {
     package static let reconcilers: [Reconciler<Self>] = [Reconciler(\.documents) { try $0.reconcile($1, $2, &$3) }]
 
     private var documents = ReconcileQueue(.turn)
-    /// By agent, the chats in which it has the turn or waits for it.
+    /// For each agent, the chats in which it holds or awaits the turn.
     private var chats: [Name: Set<Name>] = [:]
-    /// By chat, these agents.
+    /// The inverse of `chats`.
     private var agents: [Name: Set<Name>] = [:]
-    /// Chats where a turn ends after so many messages.
+    /// Chats whose current turn has a message limit.
     private var counted: Set<Name> = []
-    /// For these chats: the messages of the current turn that were counted, and the position up to which the log was read.
+    /// For each chat in `counted`: the current turn's message count, and the log position up to which it was counted.
     private var tallies: [Name: (agent: Name, sinceMs: UInt64, count: Int, end: Int)] = [:]
     /// How many changes of each kind this node has published.
     private var published: [String: Int] = [:]
@@ -37,11 +38,11 @@ package struct Turns: Service {
         return .ok(speaker(state, in: path.id, state.holder(at: tx.nowMs), tx))
     }
 
-    /// Refuses a message out of turn, as far as this node has read. `token` is the one that the message names.
+    /// Rejects a message sent out of turn, according to this node's state. `token` is the message's fencing token.
     static func checkTurn(
         _ agent: Name, _ role: ChatRole, in chat: Name, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        // Without the queue, which may be long.
+        // Skip the queue, which may be long.
         var state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat), prefix: grantPrefix))
         state.rules = try TurnState.rulesField.value(of: chat, tx) ?? state.rules
         if let proposal = state.proposal {
@@ -109,7 +110,7 @@ package struct Turns: Service {
 
     static func locate(_ request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
         let state = try TurnState(of: request.chat, tx)
-        // A request that no node could carry out is refused here.
+        // Reject a request that would fail at every node before forwarding it.
         _ = try input(of: request, state.rules, tx)
         return Coordinator(
             coordinator(of: request.chat, state, tx), of: "the turns of chat \(request.chat.shown)",
@@ -133,7 +134,7 @@ package struct Turns: Service {
         let state = try TurnState(of: request.chat, tx)
         var speaker = speaker(state, in: request.chat, state.proposal == nil ? state.granted : nil, tx)
         switch try input(of: request, state.rules, tx) {
-        // Only a strict request can wait. New rules that make a chat strict are not one.
+        // Only a strict request can wait, and a request that makes a chat strict is not itself strict.
         case .setRules: return speaker
         case .ask(let agent, _): speaker.asker = agent
         default: break
@@ -141,7 +142,7 @@ package struct Turns: Service {
         return state.proposal == nil ? speaker : nil
     }
 
-    /// Refuses what the caller has no right to (docs/guides/turns.md has the table), and agents that are no members.
+    /// Rejects requests that the caller has no permission for (see docs/guides/turns.md) or that name a non-member.
     private static func check(
         _ input: TurnDecider.Input, in id: Name, _ rules: TurnRules, _ tx: borrowing Transaction
     ) throws(NodeError) {
@@ -171,12 +172,12 @@ package struct Turns: Service {
         case .setRules(let new, _):
             try checkLeads("change how turns are taken")
             if let moderator = new.moderator, moderator != rules.moderator { _ = try role(of: moderator) }
-        // An agent that is no member any more may still give back its turn.
+        // A former member may still release its turn.
         case .release, .look, .due, .spoke, .confirm: break
         }
     }
 
-    /// Writes and publishes what was decided. Returns the stamp of the write.
+    /// Applies the decider's effects. Returns the stamp of the write.
     private mutating func carryOut(
         _ effects: [TurnDecider.Effect], of decider: TurnDecider, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
@@ -214,7 +215,7 @@ package struct Turns: Service {
             try Chats.publishUpdate(
                 of: decider.chat, event.change, event.agent, by: event.by ?? Name(tx.settings.name), more, &tx)
             published[event.change, default: 0] += 1
-            // The agent may have released the turn in time on another side, and a mark cannot be taken back.
+            // The agent may have released the turn in time across a partition, and a penalty cannot be undone.
             let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
             let merit: Merit? =
                 event.change == "speaker_released" && event.grant != nil
@@ -228,9 +229,9 @@ package struct Turns: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        // Its members may have changed, or it is gone.
+        // The chat's members may have changed, or the chat was deleted.
         case .document(.chat, let chat): if agents[chat] != nil { documents.recheck(chat) }
-        // It may have retired.
+        // The agent may have retired.
         case .document(.agent, let agent): for chat in chats[agent] ?? [] { documents.recheck(chat) }
         case .everything: (chats, agents, tallies) = ([:], [:], [:])
         case .event(let event):
@@ -245,7 +246,7 @@ package struct Turns: Service {
 
     package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }
 
-    /// Reads the turns of a chat, and decides what has become due.
+    /// Loads the turns of a chat and makes the decisions that are due.
     private mutating func reconcile(_ chat: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
         -> NextCheck
     {
@@ -285,14 +286,14 @@ package struct Turns: Service {
             _ = try tx.atomically { try carryOut(effects, of: decider, &$0) }
         }
         note(chat, decider.state)
-        // A timer that has ended without a majority is set again when that is back.
+        // A timer that fired without a majority is set again when the majority returns.
         let isTimed = decides && (dueMs == nil || !decider.lacksMajority)
         return NextCheck(
             atMs: isTimed ? decider.state.dueMs : nil, isLive: !decider.state.agents.isEmpty || decider.awaitsRevocation
         )
     }
 
-    /// How many messages an agent has sent in a chat since it has the turn. Private ones need none.
+    /// Counts the messages that an agent has sent during its turn. Private messages need no turn and do not count.
     private mutating func messages(of agent: Name, sinceMs: UInt64, in chat: Name, _ tx: borrowing Transaction)
         -> Int
     {
@@ -317,7 +318,7 @@ package struct Turns: Service {
         return count
     }
 
-    /// Notes the agents that have the turn in a chat or wait for it, and whether its messages are counted.
+    /// Updates the indexes of agents that hold or await the turn, and of chats with a message limit.
     private mutating func note(_ chat: Name, _ state: TurnState) {
         if state.rules.messages != nil, state.granted != nil {
             counted.insert(chat)
