@@ -36,7 +36,9 @@ extension APIReference {
         case .integer(let range): return .number("\(range.map { max(1, $0.lowerBound) } ?? 1)")
         case .number(let range): return .number("\(range?.upperBound ?? 0.25)")
         case .boolean: return .bool(true)
-        case .array(let element, _): return .array([shown(element, name, depth: depth + 1)])
+        case .array(let element, let length):
+            let count = max(1, length?.lowerBound ?? 1)
+            return .array((1...count).map { shown(element, count == 1 ? name : "\(name)-\($0)", depth: depth + 1) })
         case .object(let properties, _):
             return .object(
                 properties.filter(\.isRequired).map { ($0.name, shown($0.schema, $0.name, depth: depth + 1)) })
