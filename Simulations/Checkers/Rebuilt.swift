@@ -71,6 +71,8 @@ extension Cluster {
         guard case .service = endpoint.target, operation.method == .get, operation.traits.kind == .read else {
             return nil
         }
+        // A queue group reports `has_more` until it has scanned the logs again, which takes time. This check lets none pass.
+        guard !operation.path.hasPrefix("/api/groups") else { return nil }
         let known = [("/api/chats", Society.chats[0]), ("/api/tasks", "task-1"), ("/api/context", SocialAct.namespace)]
         let name = known.first { operation.path.hasPrefix($0.0) }?.1 ?? SocialAct.name(0)
         let path = operation.path.split(separator: "/").map { $0.first == "{" ? name : String($0) }.joined(

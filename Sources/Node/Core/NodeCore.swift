@@ -375,7 +375,11 @@ package struct NodeCore: ~Copyable, Sendable {
             engine.currentRequest.isAnswering = !traits.frees
             defer { engine.currentRequest.isAnswering = false }
             do throws(NodeError) {
-                try run(request, for: .request(id), bytes, &reaction)
+                if let handler = request.directHandler {
+                    try services.run(direct: handler, request.parameters, bytes, for: .request(id), &engine, &reaction)
+                } else {
+                    try run(request, for: .request(id), bytes, &reaction)
+                }
             } catch {
                 throw services.denied(error, engine, reaction)
             }
@@ -397,7 +401,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Hands a request to the code that its route names.
-    private mutating func run(
+    @inline(never) private mutating func run(
         _ request: Request, for client: Call.Client, _ body: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) {
         var call = Call(client: client, startedAt: reaction.now)

@@ -17,9 +17,9 @@ extension ServiceSet {
         _ claim: Claim, _ request: Request, bodyBytes: Int?, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
         // A request that the router has refused learns nothing about the node.
-        guard let endpoint = request.endpoint, !endpoint.operation.skipsAuthentication else { return }
+        guard request.needsAuthentication else { return }
         try identify(claim, &engine, reaction)
-        guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys,
+        guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys, let endpoint = request.endpoint,
             endpoint.operation.tag.label != "health"
         else {
             return

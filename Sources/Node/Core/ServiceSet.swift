@@ -51,12 +51,15 @@ struct ServiceSet: Sendable {
             }
             return try dispatcher.start(Job(source, call, body: body), body, &engine, &reaction)
         }
-        // No service changes, so events that none follows need not be listed for them.
-        engine.news.followed = due?.events ?? .all
-        defer { engine.news.followed = .all }
-        try engine.withTransaction(directory, call: call, &reaction) { (tx) throws(NodeError) in
-            try handler(parameters, body, &tx)
-        }
+        try run(direct: handler, parameters, body, for: call.client, &engine, &reaction)
+    }
+
+    /// No service changes, so events that none follows need not be listed for them.
+    @inline(__always) func run(
+        direct handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
+        _ engine: inout Engine, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        try engine.run(handler, parameters, body, for: client, directory, followed: due?.events ?? .all, &reaction)
     }
 
     // MARK: - Following the log

@@ -47,6 +47,11 @@ package final class Request: Sendable, CustomStringConvertible {
     }
 
     package let route: Result<Endpoint, Unroutable>
+    /// Nil for a request that the router has refused.
+    package let endpoint: Endpoint?
+    /// These two repeat parts of `endpoint`, which are too expensive to copy for every posted event.
+    let directHandler: DirectHandler?
+    let needsAuthentication: Bool
     package let parameters: RequestParameters
     package let traits: RequestTraits
     /// See `Operation.attachment`.
@@ -60,12 +65,16 @@ package final class Request: Sendable, CustomStringConvertible {
         attachment: (any Sendable)? = nil
     ) {
         (self.route, self.parameters, self.description, self.attachment) = (route, parameters, description, attachment)
-        let operation = try? route.get().operation
+        endpoint = try? route.get()
+        if case .service(.direct(let handler), _)? = endpoint?.target {
+            directHandler = handler
+        } else {
+            directHandler = nil
+        }
+        let operation = endpoint?.operation
+        needsAuthentication = operation?.skipsAuthentication == false
         (traits, needsAttachment) = (operation?.traits ?? .status, operation?.attachment != nil)
     }
-
-    /// Nil for a request that the router has refused.
-    package var endpoint: Endpoint? { if case .success(let endpoint) = route { endpoint } else { nil } }
 
     /// The same request with a value that only the server has.
     package func attaching(_ value: any Sendable) -> Request {

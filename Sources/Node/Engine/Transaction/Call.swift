@@ -24,7 +24,18 @@ package struct Call: Sendable {
     package var hasRoomToWait = true
     /// A value that accompanies the request: one that only the server has (`Operation.attachment`), or the `JSONValue`
     /// of a `Coordinator`.
-    package var attachment: (any Sendable)?
+    package var attachment: (any Sendable)? {
+        get { box?.value }
+        set { box = newValue.map(Box.init) }
+    }
+    private var box: Box?
+
+    /// An existential in place would make every copy of a call a library call.
+    private final class Box: Sendable {
+        let value: any Sendable
+
+        init(_ value: any Sendable) { self.value = value }
+    }
 
     package init(client: Client, startedAt: Instant) { (self.client, self.startedAt) = (client, startedAt) }
 

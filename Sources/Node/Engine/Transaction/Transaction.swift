@@ -222,7 +222,24 @@ extension EngineView where Self: ~Copyable {
     }
 }
 
+/// A handler on the hot path. It responds itself, and uses no service.
+package typealias DirectHandler =
+    @Sendable (RequestParameters, _ body: RawSpan, inout Transaction) throws(NodeError) -> Void
+
 extension Engine {
+    /// Runs a handler on the hot path. Unlike `withTransaction` it is not generic, which saves 500 instructions in another
+    /// module. New events are listed for the services only if they are of a `followed` kind.
+    package mutating func run(
+        _ handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
+        _ services: ServiceDirectory, followed: EventKinds, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        news.followed = followed
+        defer { news.followed = .all }
+        try withTransaction(services, call: Call(client: client, startedAt: reaction.now), &reaction) {
+            (tx) throws(NodeError) in try handler(parameters, body, &tx)
+        }
+    }
+
     /// Lends the engine to a service.
     @inline(__always) package mutating func withTransaction<Result, Failure>(
         _ services: ServiceDirectory, call: Call? = nil, _ reaction: inout Reaction,

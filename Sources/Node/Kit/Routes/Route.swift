@@ -53,7 +53,7 @@ package struct Route<Owner: Service>: Sendable {
     /// A route on the hot path, for which nothing is allocated. Its handler responds itself, and uses no service.
     package init(
         _ operation: Operation,
-        direct handler: @escaping @Sendable (RequestParameters, RawSpan, inout Transaction) throws(NodeError) -> Void
+        direct handler: @escaping DirectHandler
     ) { (self.operation, self.handler) = (operation, .direct(handler)) }
 
     /// Changes the rarely used properties of the operation.
@@ -122,7 +122,7 @@ package struct Command<Owner: Service>: Sendable {
     /// A command on the hot path. Its handler responds itself, and uses no service.
     package init(
         _ type: StaticString,
-        direct handler: @escaping @Sendable (RequestParameters, RawSpan, inout Transaction) throws(NodeError) -> Void
+        direct handler: @escaping DirectHandler
     ) {
         let traits = RequestTraits(.write, needsWritable: false)
         signature = CommandSignature(type: type, selector: nil, reply: .silent, needs: [], traits: traits)
@@ -204,7 +204,7 @@ package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepre
 package enum Handler: Sendable {
     /// Reads the input of a request.
     case parsed(@Sendable (RequestParameters, _ body: RawSpan) throws(NodeError) -> any Invocation)
-    case direct(@Sendable (RequestParameters, _ body: RawSpan, inout Transaction) throws(NodeError) -> Void)
+    case direct(DirectHandler)
 }
 
 /// A handler with the input of one request.
