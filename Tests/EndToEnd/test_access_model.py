@@ -91,7 +91,7 @@ def websocket_commands(operator: Operator) -> set[str]:
         assert connection.upgrade(operator.token, commands=[{"type": "unknown", "ref": 1}])
         while (reply := connection.next_message()).get("ref") != 1:
             pass
-    return set(re.split(r", | or ", re.search(r"expected (.*), found", reply["message"])[1]))
+    return set(re.search(r"expected one of (.*), found", reply["message"])[1].split(", "))
 
 
 def play(run: Run, operator: Operator) -> set[str]:

@@ -54,8 +54,7 @@ def websocket_message(t):
     assert socket.ask(sized(MIB, message))["type"] == "published"
     assert socket.ask(message(0) | {"ref": "r" * 254})["type"] == "published"
     assert socket.ask(message(0) | {"ref": "r" * 255})["type"] == "error"
-    assert "64" not in socket.ask(message(0) | fields(61)).get("message", "")
-    assert "64" in socket.ask(message(0) | fields(62))["message"]
+    assert "unknown field" in socket.ask(message(0) | fields(62))["message"]
     assert socket.text(encode(sized(MIB + 1, message))).closed_with() == 1009
 
 

@@ -137,9 +137,8 @@ extension Response {
             do { value = try element(item) } catch { throw NodeError(error) }
             guard let value else { continue }
             if out.count > 1 { out.append(UInt8(ascii: ",")) }
-            let start = out.count
             type.write(value, into: &out)
-            meter.charge(steps: 4, bytes: 2 * (out.count - start))
+            meter.charge(steps: 4)
         }
         return Self(outcome: .reply(head, body: out + [UInt8(ascii: "]")]))
     }

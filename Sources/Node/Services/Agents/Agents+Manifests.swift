@@ -6,7 +6,7 @@ import Kit
 /// The input of `PUT` and `PATCH` on a manifest. In a double optional, the outer nil means that the field is absent,
 /// and the inner nil that it is null.
 struct ManifestDraft: JSONRecord {
-    var path = AgentPath(), named: Name?, status: String??
+    var path = AgentPath(), status: String??
     var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentView.Member]??
     var profile: AgentChanges.Fields??, extra: AgentChanges.Fields = [], ignored: JSONValue?
 
@@ -14,7 +14,7 @@ struct ManifestDraft: JSONRecord {
         .nullable(.distinct(.name, count: 0...AgentChanges.maximumSetMembers)))
     static let fields: [JSONField<Self>] =
         [
-            .inline(\.path), .field("agent_id", \.named, .optional(.name), "Must be the agent of the path."),
+            .inline(\.path),
             .field(
                 "status", \.status, .optional(.nullable(.shortText)),
                 "Any text; `active` by default. A patch cannot remove it."),
@@ -24,8 +24,11 @@ struct ManifestDraft: JSONRecord {
             .field("public_profile", \.profile, .optional(.nullable(.freeFields))), .rest(\.extra),
         ] + JSONField.readOnly(\.ignored)
 
-    func validate() throws(NodeError) {
-        guard let named, named != path.agent else { return }
+    /// `agent_id` may repeat the path. It is not declared, because a schema cannot express that.
+    mutating func validate() throws(NodeError) {
+        guard let index = extra.firstIndex(where: { $0.key == "agent_id" }) else { return }
+        let named = extra.remove(at: index).value
+        guard named != .null, named != .name(path.agent) else { return }
         throw .invalid(field: "agent_id", "the path names \(path.agent.shown); leave it out, or name the same agent")
     }
 }

@@ -92,7 +92,7 @@ package struct Graph: Service {
             }
             return (id, Reply(status: 200, stamp: created))
         }
-        let fields = new.data.map { set($0, to: $1, tx) }
+        let fields = new.data.map { set($0, to: $1) }
         // Keep edges that a peer added before it learned of a removal, because they were confirmed to its client.
         let stamp = try tx.put(name, [.create, .set(field: typeField, value: new.type.canonical)] + fields)
         return (id, Reply(status: 201, stamp: stamp))
@@ -136,8 +136,8 @@ package struct Graph: Service {
                 try tx.meter.require(for: "merging this patch")
                 var whole = JSONValue.null
                 if let old { whole = try value(of: old, tx) }
-                changes.append(set(key, to: whole.merging(new), tx))
-            default: changes.append(set(key, to: new, tx))
+                changes.append(set(key, to: whole.merging(new)))
+            default: changes.append(set(key, to: new))
             }
             count += 1
         }
@@ -147,9 +147,8 @@ package struct Graph: Service {
         return changes
     }
 
-    private static func set(_ key: Name, to value: JSONValue, _ tx: borrowing Transaction) -> DocumentMap.Change {
-        tx.meter.charge(steps: value.valueCount)
-        return .set(field: dataPrefix + key.text, value: value.encoded())
+    private static func set(_ key: Name, to value: JSONValue) -> DocumentMap.Change {
+        .set(field: dataPrefix + key.text, value: value.encoded())
     }
 
     private static func value(of field: DocumentMap.Field, _ tx: borrowing Transaction) throws(NodeError) -> JSONValue {
