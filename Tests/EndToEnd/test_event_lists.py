@@ -81,4 +81,4 @@ def test_lines_stay_lines_when_a_request_head_repeats(one):
         assert reply.status_code == 200, reply.text
     assert len(one.get(f"/api/events?topic={topic}").json()) == 10
     both = one.get(f"/api/events?topic={topic}&scope=a")
-    assert both.status_code == 400 and both.json()["message"].startswith("topic: ")
+    assert both.status_code == 400 and both.json()["message"].startswith("Validation error: topic: ")
