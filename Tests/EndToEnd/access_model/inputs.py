@@ -20,6 +20,8 @@ WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
 # These fields are never set. Most would only hide results, and the others have operations of their own.
 OMITTED = {"before", "after", "since", "at", "offset", "startdate", "enddate", "limit", "minstrength", "ack", "ticket",
            "apikey", "deadline", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms"}
+# The fields of the different ways to write a workflow.
+WORKFLOW_FORMS = {"steps", "entryPoint", "agents", "mode", "decide", "tasks"}
 
 
 def patterns_for(name: str) -> list[str]:
@@ -207,8 +209,15 @@ class Inputs:
         return field not in OMITTED and self.chance(self.optional * (1 if field in self.fields else 2))
 
     def fields_of(self, schema: dict) -> dict:
-        return {field: self.value(one, field) for field, one in schema["properties"].items()
-                if self.is_set(field, field in schema.get("required", ()))}
+        properties, required = schema["properties"], set(schema.get("required", ()))
+        if properties.keys() >= WORKFLOW_FORMS:
+            # A workflow is given in one form only. An execution may name a stored one instead.
+            form = self.pick("steps", "steps", "agents", *properties.keys() & {"workflow"})
+            properties = {field: one for field, one in properties.items()
+                          if field == form or field not in WORKFLOW_FORMS | {"workflow"}}
+            required |= {form} if form == "workflow" else {form, "name"}
+        return {field: self.value(one, field) for field, one in properties.items()
+                if self.is_set(field, field in required)}
 
     def path_value(self, resource: str, parameter: str) -> str:
         """The value of a path parameter. `resource` is the segment before it."""
