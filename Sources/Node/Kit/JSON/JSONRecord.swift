@@ -61,7 +61,16 @@ extension JSONView {
 
     package static var fieldNames: [String] { parts.filter(\.role.isNamed).map(\.name) }
 
-    static var parts: [JSONField<Self>.Part] { fields.flatMap(\.parts) }
+    /// A key path or a `Sequence` algorithm here would look up generic metadata for every record that is read.
+    static var parts: [JSONField<Self>.Part] {
+        let fields = fields
+        var parts: [JSONField<Self>.Part] = []
+        parts.reserveCapacity(fields.count)
+        for index in 0..<fields.count {
+            for inner in 0..<fields[index].parts.count { parts.append(fields[index].parts[inner]) }
+        }
+        return parts
+    }
 
     fileprivate static var responseSchema: Schema {
         @Sendable func object() -> Schema { .object(parts.compactMap(\.responseProperty), isOpen: true) }
@@ -111,27 +120,28 @@ extension JSONRecord {
     ) throws(NodeError) {
         let json = strictness == .stored ? json : try Self.normalized(json)
         guard case .object(let given) = json else { throw .expected("an object", found: json) }
-        let known = parts.filter { $0.read != nil && $0.role.isNamed }
-        var (isSeen, isSet) = (known.map { _ in false }, known.map { _ in false })
+        let known = (0..<parts.count).filter { parts[$0].read != nil && parts[$0].role.isNamed }
+        var isSeen = [Bool](repeating: false, count: parts.count)
+        var isSet = isSeen
         var others: [(key: String, value: JSONValue)] = []
         for (key, value) in given {
-            guard let index = known.firstIndex(where: { $0.name.isSame(as: key) }) else {
+            guard let index = known.first(where: { parts[$0].name.isSame(as: key) }) else {
                 if !ignored.contains(key) { others.append((key, value)) }
                 continue
             }
             guard !isSeen[index] else { throw .duplicate(field: key) }
             isSeen[index] = true
-            if case .null = value, !known[index].acceptsNull { continue }
+            if case .null = value, !parts[index].acceptsNull { continue }
             isSet[index] = true
-            do { try known[index].read?(value, strictness, &self) } catch { throw error.located(at: key) }
+            do { try parts[index].read?(value, strictness, &self) } catch { throw error.located(at: key) }
         }
-        if let rest = parts.first(where: { $0.role == .rest }) {
-            try rest.read?(.object(others), strictness, &self)
+        if let rest = (0..<parts.count).first(where: { parts[$0].role == .rest }) {
+            try parts[rest].read?(.object(others), strictness, &self)
         } else if strictness == .strict, let unknown = others.first {
-            throw .unknown(field: unknown.key, known: known.map(\.name) + ignored)
+            throw .unknown(field: unknown.key, known: known.map { parts[$0].name } + ignored)
         }
-        for (part, isSet) in zip(known, isSet) where part.isRequired && !isSet {
-            throw .invalid("\(part.name): required, \(part.expected)")
+        if let missing = known.first(where: { !isSet[$0] && parts[$0].isRequired }) {
+            throw .invalid("\(parts[missing].name): required, \(parts[missing].expected)")
         }
     }
 

@@ -174,6 +174,7 @@ extension JSONType where Value: FixedWidthInteger {
 
     package static var integer: Self { .integer(Int.min...Int.max) }
 
+    /// A body may spell 1000 as `1000.0` or `1e3`, as JSON Schema allows. A query takes digits only.
     package static func integer(_ range: ClosedRange<Int>) -> Self {
         let (least, most) = (range.lowerBound, range.upperBound)
         let limits = least == .min ? "" : most == .max ? " from \(least) on" : " from \(least) to \(most)"
@@ -181,7 +182,7 @@ extension JSONType where Value: FixedWidthInteger {
             guard case .number(let text) = $0, let number = Int(text) ?? Double(text).flatMap({ Int(exactly: $0) })
             else { return nil }
             return range.contains(number) ? Value(exactly: number) : nil
-        }.readingText(JSONValue.init(numberOrText:))
+        }.readingText { Int($0) == nil ? .string($0) : JSONValue(numberOrText: $0) }
     }
 }
 
