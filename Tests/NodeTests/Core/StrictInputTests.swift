@@ -65,7 +65,7 @@ struct StrictInputTests {
         var world = NodeWorld()
         // The body of a chat message is read only after its chat was found.
         #expect(world.ask(0, .put("/api/manifests/ada"), "{}").status == 201)
-        #expect(world.ask(0, .post("/api/chats"), by: "ada", #"{"id":"id","name":"lab"}"#).status == 201)
+        #expect(world.ask(0, .post("/api/chats"), by: "ada", #"{"id":"id","chat_type":"group"}"#).status == 201)
         for endpoint in Self.endpoints {
             let operation = endpoint.operation
             for parameter in operation.parameters where parameter.place == .query && !parameter.isList {

@@ -355,7 +355,7 @@ struct AgentTests {
             (#"{"agent_id":"b"}"#, 400, "agent_id: the path names a"),
             (#"{"current_activities":"x"}"#, 400, "current_activities: expected an array"),
             (#"{"available_resources":[1]}"#, 400, "available_resources[0]: expected a string of 1 to 1024 bytes"),
-            (#"{"capabilities":[{"v":1}]}"#, 400, "capabilities[0]: expected a name of 1 to 1024 bytes"),
+            (#"{"capabilities":[{"v":1}]}"#, 400, "capabilities[0]: expected a string of 1 to 1024 bytes, or an"),
             (#"{"capabilities":{}}"#, 400, "capabilities: expected an array of at most 1000"),
             (#"{"public_profile":[]}"#, 400, "public_profile: expected an object, found an array"),
             (#"{"public_profile":{"":1}}"#, 400, "public_profile: expected keys of 1 to 1024 bytes"),

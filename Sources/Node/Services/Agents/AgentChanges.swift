@@ -141,18 +141,12 @@ package enum AgentCapability {
                 return all.filter { seen.insert($0.name).inserted }
             }, write: { $0 })
 
-    private static let element = JSONType<Either<Name, JSONValue>>.either(.name, .object).converting(
+    private static let element = JSONType<Either<Name, JSONValue>>.either(.name, .object(namedBy: nameKeys)).converting(
         read: { given -> AgentView.Member in
-            let value: JSONValue =
-                switch given {
-                case .first(let name): .name(name)
-                case .second(let description): description
-                }
-            guard let name = name(of: value), (1...Name.maximumBytes).contains(name.text.utf8.count) else {
-                throw NodeError.invalid(
-                    "expected a name of 1 to \(Name.maximumBytes) bytes in one of " + nameKeys.joined(separator: ", "))
+            switch given {
+            case .first(let name): (name, AgentView.isMember)
+            case .second(let description): (name(of: description) ?? "", description.encoded())
             }
-            return (name, stored(value))
         },
         write: { $0.value == AgentView.isMember ? .first($0.name) : .second(Encoded<JSONValue>(bytes: $0.value).json) })
 }
