@@ -6,18 +6,20 @@ import Kit
 /// The input of `PUT` and `PATCH` on a manifest. In a double optional, the outer nil means that the field is absent,
 /// and the inner nil that it is null.
 struct ManifestDraft: JSONRecord {
-    var path = AgentPath(), status: String??
+    var path = AgentPath(), status: String?
     var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentView.Member]??
     var profile: AgentChanges.Fields??, extra: AgentChanges.Fields = [], ignored: JSONValue?
 
+    private static let status = JSONType<String>.shortText.converting(
+        read: { Optional($0) }, write: { $0 ?? AgentView.defaultStatus })
     private static let names = JSONType<[Name]??>.optional(
         .nullable(.distinct(.name, count: 0...AgentChanges.maximumSetMembers)))
     static let fields: [JSONField<Self>] =
         [
             .inline(\.path),
             .field(
-                "status", \.status, .optional(.nullable(.shortText)),
-                "Any text; `active` by default. A patch cannot remove it."),
+                "status", \.status, status, "Any text. A patch cannot remove it."
+            ).refusingNull,
             .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
             .field("available_resources", \.resources, names),
             .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
@@ -55,12 +57,13 @@ extension Agents {
         try tx.caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         if isPatch, changes.view == nil { throw .unknownAgent(agent) }
-        if isPatch, draft.status == .some(nil) { throw .invalid(field: "status", "required, so null cannot remove it") }
         /// Nil if a patch leaves the field as it is.
         func value<Value>(_ given: Value??, or empty: Value) -> Value? {
             isPatch && given == nil ? nil : (given ?? nil) ?? empty
         }
-        if let status = value(draft.status, or: AgentView.defaultStatus) { changes.set(.status, .string(status)) }
+        if let status = draft.status ?? (isPatch ? nil : AgentView.defaultStatus) {
+            changes.set(.status, .string(status))
+        }
         if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
         let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }
         if let set = value(draft.rooms, or: []) {
