@@ -109,7 +109,7 @@ struct StrictAtTheCut: Scenario {
                 cluster.createTaskAndChat(id, isStrict: true, slotMs: 900_000, at: first) { _ in }
             }
             cluster.introduce("other", at: first)
-            cluster.send(.put("/api/chats/\(name)/members/other"), #"{"agent_id":"\#(name)"}"#, to: first)
+            cluster.send(.put("/api/chats/\(name)/members/other"), "{}", to: first)
             let step = #"{"id":"\#(name)","agent":"worker","strict":true,"timeout_ms":900000}"#
             cluster.send(
                 .post("/api/executions?wait_ms=0"), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
