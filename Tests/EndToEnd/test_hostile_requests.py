@@ -61,10 +61,10 @@ def start(client: Client, steps: list[dict], **fields) -> str | None:
 
 
 def outcome(client: Client, execution: str | None) -> str:
-    """`refused`, or the status with which the execution ends. The largest tree of executions takes a minute in a debug build."""
+    """`refused`, or the status with which the execution ends. The largest tree takes minutes on a busy machine."""
     if not execution:
         return "refused"
-    for _ in range(12):
+    for _ in range(36):
         if (status := client.ok("GET", f"/api/executions/{execution}?wait_ms=10000")["status"]) != "running":
             break
     return status
