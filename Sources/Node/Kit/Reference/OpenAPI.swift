@@ -59,7 +59,12 @@ extension APIReference {
         let parameters = endpoint.parameters.map(parameter) + common
         if !parameters.isEmpty { members.append(("parameters", .array(parameters))) }
         if let body = endpoint.body {
-            let content = JSONValue.object([("schema", body.schema.json)])
+            var schema = body.schema.json
+            if let length = endpoint.fieldNameLength, case .object(let keywords) = schema {
+                let names = Schema.text(length: length).json
+                schema = .object(keywords + [(key: "propertyNames", value: names)])
+            }
+            let content = JSONValue.object([("schema", schema)])
             let types = ["application/json"] + endpoint.otherTypes
             members.append(
                 (

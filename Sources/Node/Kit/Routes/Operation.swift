@@ -82,6 +82,8 @@ package struct Operation: Sendable {
     package let traits: RequestTraits
     package let parameters: [Parameter]
     package var body: Body?
+    /// The length of the names of free-form fields in the body, if the handler limits it.
+    package var fieldNameLength: ClosedRange<Int>?
     package var statuses: [Status]
     /// The names of `Reference.headers` that its responses have besides those of all routes of its kind.
     package var headers: [String] = []

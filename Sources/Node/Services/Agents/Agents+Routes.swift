@@ -39,7 +39,10 @@ extension Agents {
                 200: "The replaced manifest.", 201: "The manifest of a new agent.", 403: notYourself, 413: tooLarge,
                 507: full,
             ]
-        ) { try $0.write($1, isPatch: false, &$2) }.with { $0.body?.isRequired = true },
+        ) { try $0.write($1, isPatch: false, &$2) }.with {
+            $0.body?.isRequired = true
+            $0.fieldNameLength = 1...Name.maximumBytes
+        },
         Route(
             .get, "/api/manifests/{agent_id}", "Get an agent's manifest", tag: manifestTag,
             needs: [.read(.agent, "{agent_id}")], statuses: [404: unknown]
@@ -49,7 +52,10 @@ extension Agents {
             about: "A merge patch (RFC 7396): null removes a field, objects are merged, and an array replaces the set.",
             tag: manifestTag, needs: [.act(as: "{agent_id}")],
             statuses: [200: "The changed manifest.", 403: notYourself, 404: unknown, 413: tooLarge]
-        ) { try $0.write($1, isPatch: true, &$2) }.with { $0.body?.isRequired = true },
+        ) { try $0.write($1, isPatch: true, &$2) }.with {
+            $0.body?.isRequired = true
+            $0.fieldNameLength = 1...Name.maximumBytes
+        },
         Route(
             .delete, "/api/manifests/{agent_id}", "Retire an agent",
             about: """
