@@ -234,7 +234,7 @@ extension JSONType<JSONValue> {
         return type
     }()
 
-    /// An object with any fields that has a name in the first of `keys` that holds a string. The schema shows only the
+    /// A free-form object with a name in one of `keys`; the first string among them counts. The schema shows only the
     /// first key, which is the usual spelling.
     package static func object(namedBy keys: [String]) -> Self {
         let name = JSONType<Name>.name

@@ -306,7 +306,7 @@ extension Subjects {
     }
 }
 
-/// A message in the output buffer, in the form in which clients get it, written when somebody wants it.
+/// A message in its wire format. It is written to the output buffer when the first subscriber needs it.
 ///
 /// Two bytes say how long the part is that comes before the number of the subscription; then come that part and the rest.
 private struct WrittenMessage {

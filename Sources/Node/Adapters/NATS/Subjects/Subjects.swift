@@ -88,7 +88,7 @@ package struct Subjects: Service {
 
     // MARK: - Clients
 
-    /// Takes what clients of NATS do. `tx.caller` is the client.
+    /// Handles input from a NATS client, which is `tx.caller`.
     package mutating func take(
         _ input: SubjectInput, _ bytes: RawSpan, _ tx: inout Transaction
     ) {
@@ -138,7 +138,7 @@ package struct Subjects: Service {
     package func caller(of session: SessionID) -> Caller? { clients[session]?.caller }
     package var sessions: [SessionID] { clients.keys.sorted() }
 
-    /// What a client may do has changed: ends its subscriptions to what `tx.caller` may not see any more.
+    /// Ends the subscriptions that `tx.caller` may no longer read, after its grants have changed.
     package mutating func check(_ session: SessionID, _ tx: inout Transaction) {
         clients[session]?.caller = tx.caller
         for (_, id) in (clients[session]?.subscriptions ?? [:]).sorted(by: { $0.key < $1.key }) {

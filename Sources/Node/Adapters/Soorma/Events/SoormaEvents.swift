@@ -85,7 +85,7 @@ package struct SoormaEvents: Service {
         try tx.check([.act(as: Tenancy.agent(of: query.agent))] + (query.name.isEmpty ? [] : [.act(as: query.name)]))
         guard let request = tx.call.request else { throw .invalid("a stream needs an HTTP connection of its own") }
         try tx.clients.checkOpen()
-        // SDKs do not repeat what their handlers publish here, so it must not be refused.
+        // SDKs do not retry what their handlers publish, so a node that refuses writes opens no stream.
         try tx.cluster.checkWritable()
         let stream = Stream(
             name: query.name.isEmpty ? query.agent : query.name, topics: SoormaTopic.matching(query.patterns),
