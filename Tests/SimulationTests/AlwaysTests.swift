@@ -27,9 +27,9 @@ private struct Theatre {
     }
 }
 
-@Suite("Always: what no moment may break")
+@Suite("Invariants that are checked at every step")
 struct AlwaysTests {
-    @Test("Events in order, each once, break nothing")
+    @Test("Events in order, each once, violate nothing")
     func calm() {
         var theatre = Theatre()
         for place in 0..<3 {
@@ -63,7 +63,7 @@ struct AlwaysTests {
         #expect(theatre.show(1, sequence: 6, to: theatre.other) == nil)
     }
 
-    @Test("A stamp below what its node had seen is noticed")
+    @Test("A stamp below one that its node had seen is noticed")
     func stamps() {
         var theatre = Theatre()
         #expect(theatre.show(0, log: 2, sequence: 5, to: theatre.origin) == nil)
@@ -72,7 +72,7 @@ struct AlwaysTests {
         #expect(theatre.show(1, sequence: 6, to: theatre.origin) == nil)
     }
 
-    @Test("What is answered with 201 is new, in the node's own log")
+    @Test("An event accepted with 201 must be new and in the node's own log")
     func taken() {
         var theatre = Theatre()
         #expect(theatre.show(0, sequence: 3, to: theatre.origin) == nil)
@@ -85,7 +85,7 @@ struct AlwaysTests {
         #expect(!taken(log: 2, sequence: 3))
     }
 
-    @Test("Who came later, or asked for less, rightly misses a cause")
+    @Test("A late or filtered subscriber may miss a cause")
     func latecomers() {
         var theatre = Theatre()
         #expect(theatre.show(0, log: 2, sequence: 5, to: theatre.origin) == nil)
@@ -99,7 +99,7 @@ struct AlwaysTests {
         #expect(theatre.show(2, sequence: 6, to: early) == "causes come before effects")
     }
 
-    @Test("An event that the filter leaves out is noticed")
+    @Test("An event that the filter excludes is noticed")
     func filters() {
         var theatre = Theatre()
         let picky = Session(id: SessionID(3), node: 1, life: 1, filter: "api.>", openedAfter: 0)

@@ -3,7 +3,7 @@ import Testing
 @testable import Engine
 @testable import Simulate
 
-@Suite("Ancestry: which signals an event touches that names none")
+@Suite("Ancestry: the signals that an event without a pattern touches")
 struct AncestryTests {
     /// A proposal of p, a test that names nothing below it, and a reward below that, in the log of replica 1.
     private func violation(signals: String, known: [Int] = [0, 1, 2], copies: Int = 1) -> String? {
@@ -43,12 +43,12 @@ struct AncestryTests {
         #expect(violation(signals: #"["p","q"]"#) == broken)
     }
 
-    @Test("A parent that the node did not know decides that there are none")
+    @Test("A parent that the node did not know means that no signal is touched")
     func unknown() {
         #expect(violation(signals: "[]", known: [0, 2, 1]) == nil)
         #expect(violation(signals: #"["p"]"#, known: [0, 2, 1]) == broken)
     }
 
-    @Test("Where two nodes took an id as new, nothing is claimed")
+    @Test("Nothing is checked if two nodes accepted an id as new")
     func twins() { #expect(violation(signals: "[]", copies: 2) == nil) }
 }

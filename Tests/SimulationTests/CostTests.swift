@@ -3,9 +3,9 @@ import Testing
 
 @testable import Simulate
 
-@Suite("The light world of the cost table")
+@Suite("The lightweight simulation behind the cost table")
 struct CostTests {
-    @Test("One seed decides everything, and another one decides otherwise")
+    @Test("The same seed gives the same run, and another seed a different one")
     func determinism() {
         func hash(_ seed: UInt64) -> UInt64 {
             let world = CostMeasure.settled(5, seed: seed, restMs: 1_000)
@@ -19,7 +19,7 @@ struct CostTests {
         #expect(hash(7) != hash(8))
     }
 
-    @Test("A settled cluster is idle: a ping and an answer per peer and second, and silent links")
+    @Test("A settled cluster is idle: one ping and one ack per peer and second, and silent links")
     func idle() {
         let row = CostMeasure.idle(6, seconds: 50, seed: 3)
         #expect((590...610).contains(row.datagrams))
@@ -38,7 +38,7 @@ struct CostTests {
         #expect(world.run(limitMs: 3_000) { $0.isConverged })
     }
 
-    @Test("A silent death is known to all, and nobody else is called dead")
+    @Test("All peers detect a silent death, and no other peer is declared dead")
     func death() {
         let world = CostMeasure.settled(6, seed: 4, restMs: 1_000)
         world.kill(3)
@@ -49,7 +49,7 @@ struct CostTests {
         #expect(world.run(limitMs: 30_000) { $0.isUnanimous && $0.isMeshed })
     }
 
-    @Test("Two halves that hear nothing of each other call each other dead, and agree again once they do")
+    @Test("Two partitioned halves declare each other dead, and agree again after the heal")
     func halves() {
         let world = CostMeasure.settled(6, seed: 5, restMs: 1_000)
         world.cut(off: 3..<6)
@@ -65,7 +65,7 @@ struct CostTests {
         #expect(world.peers.allSatisfy { $0.entries == 2 })
     }
 
-    @Test("A repair sends what is missing, whatever the log holds")
+    @Test("A repair sends only the missing entries, regardless of the size of the log")
     func repair() {
         let rows = [200, 2_000].map { CostMeasure.repair(missing: 10, of: $0, seed: 6) }
         for row in rows { #expect(row.convergedMs != nil && row.ownBytes > 1_000) }
@@ -73,7 +73,7 @@ struct CostTests {
         #expect(rows[0].frameBytes < rows[0].ownBytes + 4_000)
     }
 
-    @Test("Everything due comes by its time, and by its turn where times are equal")
+    @Test("Events run in the order of their time, and in insertion order for equal times")
     func agenda() {
         var agenda = CostAgenda()
         let times: [UInt64] = [5, 1, 5, 3, 1, 9, 3, 5]

@@ -26,7 +26,7 @@ private func output(of binary: URL, _ arguments: [String]) throws -> (status: In
     return (process.terminationStatus, String(decoding: bytes, as: UTF8.self))
 }
 
-@Suite("One seed decides everything")
+@Suite("Runs are deterministic")
 struct DeterminismTests {
     @Test("The same seed in two processes gives the same trace hash, and another seed another")
     func processes() throws {
@@ -40,7 +40,7 @@ struct DeterminismTests {
         #expect(hashes[0].text == String(Outcome.of(SameIDAtTwoPeers.self, seed: 18).hash, radix: 16) + "\n")
     }
 
-    @Test("Writing the trace down changes nothing in it")
+    @Test("Recording the trace does not change it")
     func observing() {
         let quiet = Outcome.of(TwoPeers.self, seed: 5)
         let written = Outcome.of(TwoPeers.self, seed: 5, detail: .lastLines)
@@ -48,7 +48,7 @@ struct DeterminismTests {
         #expect(quiet.lines.isEmpty && !written.lines.isEmpty)
     }
 
-    @Test("A command that is not understood ends with status 2 and says what to do")
+    @Test("An invalid command exits with status 2 and gives advice")
     func misunderstood() throws {
         let binary = try #require(simulate, "`simulate` is built beside the tests: swift build --product simulate")
         for arguments in [
@@ -60,7 +60,7 @@ struct DeterminismTests {
         }
     }
 
-    @Test("A broken promise is reported with the seed, the promise, the last events and the way to see it again")
+    @Test("A violation is reported with the seed, the invariant, the last events and the command to reproduce it")
     func report() {
         let honest = Outcome.of(TwoPeers.self, seed: 5, detail: .lastLines)
         let broken = Outcome(
@@ -78,7 +78,7 @@ struct DeterminismTests {
 
     /// `simulate sweep` plays all stories, much faster than a build without optimisation.
     @Test(
-        "Some short stories keep their promises",
+        "Some short scenarios keep their invariants",
         arguments: [
             "two-peers", "partition-and-heal", "crash-restart", "graceful-leave", "same-id-at-two-peers", "thrown-out",
             "revoked-on-one-side",

@@ -60,9 +60,9 @@ extension DiskResult {
     }
 }
 
-@Suite("A disk keeps what was synced, and nothing else for certain")
+@Suite("A simulated disk guarantees only synced data")
 struct DiskTests {
-    @Test("What was synced is there after a power loss, to the byte, whatever was under way")
+    @Test("Synced data survives a power loss byte for byte, regardless of pending writes")
     func synced() {
         for seed in 1...200 as ClosedRange<UInt64> {
             let desk = Desk(seed: seed)
@@ -75,7 +75,7 @@ struct DiskTests {
         }
     }
 
-    @Test("Of what was not synced, any subset of the sectors survives: none, all and some are all seen")
+    @Test("Any subset of the unsynced sectors may survive: none, all and some all occur")
     func torn() {
         var seen: Set<String> = []
         for seed in 1...300 as ClosedRange<UInt64> {
@@ -99,7 +99,7 @@ struct DiskTests {
         #expect(seen == ["none", "all", "some", "hole"])
     }
 
-    @Test("After kill -9 the commit under way is there up to any byte, and nothing of what was waiting behind it")
+    @Test("After kill -9 any prefix of the running commit survives, and none of the commits queued after it")
     func killed() {
         var lengths: Set<Int> = []
         for seed in 1...300 as ClosedRange<UInt64> {
@@ -117,7 +117,7 @@ struct DiskTests {
         #expect(lengths.contains(0) && lengths.contains(40) && lengths.count > 30)
     }
 
-    @Test("What a killed process had written is only in the cache: a power loss before anybody starts takes it")
+    @Test("A killed process's writes are only in the cache, so a power loss before the next start loses them")
     func cache() {
         var survived = 0
         for seed in 1...100 as ClosedRange<UInt64> {
@@ -136,7 +136,7 @@ struct DiskTests {
         #expect(0 < survived && survived < 100)
     }
 
-    @Test("A segment that was not synced may be there or not; a snapshot is there whole or not at all")
+    @Test("An unsynced segment may or may not survive, and a snapshot survives entirely or not at all")
     func names() {
         var segments: Set<Bool> = []
         var snapshots: Set<Bool> = []
@@ -179,7 +179,7 @@ struct DiskTests {
         #expect(Set(seeds.map { isBack($0, synced: true) }) == [false])
     }
 
-    @Test("Zeros stand behind the end of a segment, and files are read in pieces")
+    @Test("Zeros follow the end of a segment, and files are read in pieces")
     func zeros() throws {
         let desk = Desk(seed: 5)
         desk.carryOut(.segment(7, bytes(7, 10)))
@@ -195,7 +195,7 @@ struct DiskTests {
         #expect(desk.disk.quarantined == [.segment(7)])
     }
 
-    @Test("A full disk says so while what is under way still fits, then takes nothing, and all again once it has room")
+    @Test("A full disk is reported while pending writes still fit, then refuses writes until it has space again")
     func full() {
         for seed in 1...20 as ClosedRange<UInt64> {
             let desk = Desk(seed: seed)
@@ -221,7 +221,7 @@ struct DiskTests {
         }
     }
 
-    @Test("A removed file gives its room back, and a dropped snapshot too")
+    @Test("A removed file and a dropped snapshot free their space")
     func room() {
         let desk = Desk(seed: 3)
         desk.carryOut(.segment(1, bytes(1, 100_000)), .segment(2, bytes(1, 100)))
@@ -233,7 +233,7 @@ struct DiskTests {
         #expect(desk.disk.usedBytes <= before - 150_000)
     }
 
-    @Test("A sync that fails is answered with that, once, and leaves what was synced before")
+    @Test("A failed sync is reported once, and keeps the data that was synced before")
     func failing() {
         for seed in 1...50 as ClosedRange<UInt64> {
             let desk = Desk(seed: seed)
@@ -247,7 +247,7 @@ struct DiskTests {
         }
     }
 
-    @Test("So many bits flip as are asked for, anywhere; a lost file is gone, and a wiped disk is empty")
+    @Test("The requested number of bits flip at any position; a lost file is gone, and a wiped disk is empty")
     func harm() throws {
         var places: Set<Int> = []
         for seed in 1...200 as ClosedRange<UInt64> {
@@ -269,7 +269,7 @@ struct DiskTests {
         #expect(places.count > 100)
     }
 
-    @Test("A copy holds what a power loss at that moment would have left, and goes its own way")
+    @Test("A copy holds the state after a power loss at that moment, and is independent of the original")
     func images() {
         let desk = Desk(seed: 9)
         desk.carryOut(.segment(1, bytes(1, 100)))
@@ -285,7 +285,7 @@ struct DiskTests {
         #expect(desk.read(.segment(2)) == nil)
     }
 
-    @Test("The same seed does the same")
+    @Test("The same seed gives the same result")
     func decided() {
         func story(_ seed: UInt64) -> [UInt8] {
             let desk = Desk(seed: seed)

@@ -43,7 +43,7 @@ private func promise(_ body: () throws(Violation) -> Void) -> String? {
     return nil
 }
 
-@Suite("Finally: what must hold when all is over")
+@Suite("Invariants that are checked at the end of a run")
 struct FinallyTests {
     /// 0.3, two ticks of decay, plus 0.2 × 1.5, less 0.1.
     let strength = 0.3 * 0.95 * 0.95 + 0.2 * 1.5 - 0.1
@@ -103,7 +103,7 @@ struct FinallyTests {
         #expect(check([0, 2], survives: true) == nil)
     }
 
-    @Test("An event that says something else than was posted is noticed")
+    @Test("An event that differs from the posted one is noticed")
     func changed() throws {
         let events = try Finally.events(testimony(0, [list(agent: "eve")]))
         #expect(
@@ -112,7 +112,7 @@ struct FinallyTests {
             } == "an event says what was posted")
     }
 
-    @Test("The oracle folds the seed's formulas, and a strength off by one bit is noticed")
+    @Test("The oracle applies the specified formulas, and a strength that is off by one bit is noticed")
     func oracle() throws {
         let events = try Finally.events(testimony(0, [list()]))
         func check(_ answer: String) -> String? {
@@ -127,7 +127,7 @@ struct FinallyTests {
         #expect(check(signal(strength).replacing(#""pattern":"p""#, with: #""pattern":"q""#)) == broken)
     }
 
-    @Test("A reading knows what had happened by then, fades, and is gone below 0.01")
+    @Test("A reading includes the operations up to its time, decays, and is gone below 0.01")
     func fading() throws {
         let oracle = try Oracle(try Finally.events(testimony(0, [list()])))
         let key = Oracle.Key(scope: "s", pattern: "p")
@@ -162,14 +162,14 @@ struct FinallyTests {
     }
 }
 
-@Suite("Eventually: what must come to hold")
+@Suite("Conditions that must eventually hold")
 struct EventuallyTests {
     func members(_ states: [String]) throws -> [Opinion] {
         let members = states.enumerated().map { #"{"name":"n\#($0)","replica":"\#($0)","state":"\#($1)","read":{}}"# }
         return try Eventually.opinions(Array(#"{"members":[\#(members.joined(separator: ","))]}"#.utf8))
     }
 
-    @Test("Trust is exactly in those who live")
+    @Test("Exactly the live members are trusted")
     func trust() throws {
         #expect(Eventually.distrust(try members(["alive", "alive"]), living: ["0", "1"], at: 0) == nil)
         #expect(Eventually.distrust(try members(["alive", "dead"]), living: ["0"], at: 0) == nil)
@@ -178,7 +178,7 @@ struct EventuallyTests {
         #expect(Eventually.distrust(try members(["alive"]), living: ["0", "1"], at: 0) != nil)
     }
 
-    @Test("An accusation of the living is noticed, of the dead not")
+    @Test("An accusation of a live member is noticed, and one of a dead member is not")
     func accusations() throws {
         let opinions = try members(["alive", "suspect", "dead"])
         #expect(Eventually.accusation(opinions, living: ["0"], at: 0) == nil)

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Simulate
 
-@Suite("What a cluster at rest gives up")
+@Suite("Garbage collection in an idle cluster")
 struct ForgettingTests {
     private func left(
         _ metrics: [String: Int], named: [String] = ["a"], removals: Bool = true, operations: Bool = true
@@ -11,13 +11,13 @@ struct ForgettingTests {
             metrics, named: named, living: ["a", "b"], removals: removals, operations: operations, at: 3)
     }
 
-    @Test("Nothing is left where all is forgotten, or need not be")
+    @Test("No leftover is reported if everything was collected, or does not have to be")
     func nothing() {
         #expect(left(["hypha_tombstones": 0, "hypha_operations": 0]) == nil)
         #expect(left(["hypha_tombstones": 2, "hypha_operations": 1], removals: false, operations: false) == nil)
     }
 
-    @Test("A log that nobody writes, a removal and an operation are named")
+    @Test("An unused log, a tombstone and an operation are reported as leftovers")
     func named() {
         #expect(left([:], named: ["a", "gone"])?.contains("names log gone") == true)
         #expect(left(["hypha_tombstones": 2])?.contains("2 removals") == true)

@@ -3,7 +3,7 @@ import Testing
 
 @testable import Simulate
 
-@Suite("Finally: the graph is what agents wrote")
+@Suite("At the end of a run the graph matches the agents' writes")
 struct GraphKeptTests {
     private let life = Acknowledgement(node: 0, history: 1)
     private let feeds = #"{"to":"b","type":"feeds"}"#
@@ -47,13 +47,13 @@ struct GraphKeptTests {
         return nil
     }
 
-    @Test("Everything there as written is fine; and so is nothing, when nobody survives that acknowledged it")
+    @Test("A graph as written passes, and so does an empty one if no acknowledging node survives")
     func whole() {
         #expect(broken([node("a", 0, edges: feeds), node("b", 1)]) == nil)
         #expect(broken([], survives: false) == nil)
     }
 
-    @Test("What is lost is noticed: a node, an edge, the type of an edge")
+    @Test("A lost node, edge or edge type is noticed")
     func lost() {
         let lostNode = "no graph node is lost that a survivor acknowledged"
         #expect(broken([node("a", 0, edges: feeds)]) == lostNode)
@@ -61,7 +61,7 @@ struct GraphKeptTests {
         #expect(broken([node("a", 0), node("b", 1)]) == "no edge is lost that a survivor acknowledged")
     }
 
-    @Test("What nobody wrote is noticed: a node, an edge, a field with another value, a copy")
+    @Test("A node, edge, field value or copy that no agent wrote is noticed")
     func strange() {
         let whole = [node("a", 0, edges: feeds), node("b", 1)]
         let says = "a graph node says what was written"
@@ -80,7 +80,7 @@ struct GraphKeptTests {
         ] { #expect(broken(list) == promise, "\(list)") }
     }
 
-    @Test("What was removed stays away, unless somebody wrote it again later")
+    @Test("A removed element stays removed, unless it was written again later")
     func removed() {
         let edge = GraphEdge(to: "b", type: "feeds")
         let whole = [node("a", 0, edges: feeds), node("b", 1)]
@@ -106,7 +106,7 @@ struct GraphKeptTests {
         )
     }
 
-    @Test("What only the dead had may be lost or there, and a node that is made again stays")
+    @Test("Data that only dead nodes held may be lost or present, and a re-created node stays")
     func uncertain() {
         let whole = [node("a", 0, edges: feeds), node("b", 1)]
         let gone = ledger([(.remove("a"), "a")], holder: Acknowledgement(node: 1, history: 1))
@@ -115,7 +115,7 @@ struct GraphKeptTests {
         #expect(broken([node("b", 1)], anew) == "no graph node is lost that a survivor acknowledged")
     }
 
-    @Test("Who has seen a write is shown that one or a later one")
+    @Test("A client that has seen a write reads that write or a later one")
     func seen() throws {
         func promise(_ place: Int, _ text: String?, of id: String, _ ledger: GraphLedger) throws -> String? {
             let answer = try text.map { try JSONReader.parse(Array($0.utf8)) }
@@ -134,7 +134,7 @@ struct GraphKeptTests {
         #expect(try promise(3, node("a", 0), of: "a", gone) == covers)
     }
 
-    @Test("An answer must be what was written")
+    @Test("A response must match the write")
     func answers() throws {
         let ledger = ledger([(.retype("a"), "a"), (.note("a"), "a"), (.unnote("a"), "a")])
         func promise(_ text: String, at place: Int) throws -> String? {

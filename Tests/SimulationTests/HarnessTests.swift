@@ -6,7 +6,7 @@ import Testing
 
 @Suite("The virtual world")
 struct HarnessTests {
-    @Test("What is due comes in the order of its time, and of its insertion within one moment")
+    @Test("Events run in the order of their time, and in insertion order for equal times")
     func agenda() {
         var agenda = Agenda()
         var dice = Dice(seed: 11)
@@ -27,7 +27,7 @@ struct HarnessTests {
         #expect(agenda.nextTime == nil)
     }
 
-    @Test("A drifting clock is read backwards to the first moment that shows it", arguments: [-200, -50, 0, 50, 200])
+    @Test("A drifting clock's reading maps to the first moment that shows it", arguments: [-200, -50, 0, 50, 200])
     func clocks(drift: Int64) {
         let node = Node(index: 0, skewMs: 0, driftPpm: drift, clockBase: 5_000_000)
         for world in [0, 1, 999, 1_000_003, 3_600_000_000] as [UInt64] {
@@ -74,13 +74,13 @@ struct HarnessTests {
     }
 
     @Test(
-        "What is no JSON is refused",
+        "Invalid JSON is refused",
         arguments: ["", "{", "[1,]", #"{"a" 1}"#, "nul", #""x"#, "1 2", #"{"a":1,"a":2}"#])
     func malformed(text: String) {
         #expect(throws: MalformedJSON.self) { try JSONReader.parse(Array(text.utf8)) }
     }
 
-    @Test("A subscriber's message is skimmed for what the checkers need")
+    @Test("A subscriber's message is scanned for the fields that the checkers need")
     func messages() {
         let id = "00000000-0000-4000-8000-000000000001"
         func message(_ text: String) -> Message? { Message(Array(text.utf8), 0..<text.utf8.count) }
@@ -102,7 +102,7 @@ struct HarnessTests {
     }
 
     @Test(
-        "A command line that cannot be followed says why",
+        "An invalid command line is refused with the reason",
         arguments: [
             (["run"], "which story? `simulate list` names them"), (["run", "x"], #"there is no story "x""#),
         ])

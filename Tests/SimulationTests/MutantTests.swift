@@ -11,11 +11,11 @@ private func text(of path: String) throws -> String {
     try String(contentsOf: root.appending(path: path), encoding: .utf8)
 }
 
-@Suite("Mutants: the node broken on purpose")
+@Suite("Mutants: deliberate bugs in the node")
 struct MutantTests {
     static let sample = "breaks: Nothing counts.\nfile: Sources/A.swift\n--- find\na += 1\n--- replace\na += 0\n"
 
-    @Test("Every mutant that is kept still fits the source, in exactly one place")
+    @Test("Every stored mutant still matches the source in exactly one place")
     func allFit() throws {
         let files = try FileManager.default.contentsOfDirectory(
             atPath: root.appending(path: Mutant.directory).path(percentEncoded: false))
@@ -48,7 +48,7 @@ struct MutantTests {
     }
 
     @Test(
-        "A place that is gone, or not the only one, is refused by the mutant's name", arguments: ["", "a += 1; a += 1"])
+        "A missing or ambiguous place is refused with the mutant's name", arguments: ["", "a += 1; a += 1"])
     func misfit(source: String) throws {
         let mutant = try Mutant(name: "lost", text: Self.sample)
         let problem = #expect(throws: Mutant.Problem.self) { try mutant.applied(to: source) }
@@ -56,7 +56,7 @@ struct MutantTests {
     }
 
     @Test(
-        "What is no mutant is refused",
+        "An invalid mutant is refused",
         arguments: [
             "", "breaks: x\nfile: y\n", "breaks: x\nfile: y\n--- find\n--- replace\nz\n",
             "breaks: x\nfile: y\n--- replace\na\n--- find\nb\n", "file: y\nbreaks: x\n--- find\na\n--- replace\nb\n",
@@ -65,20 +65,20 @@ struct MutantTests {
     func malformed(text: String) { #expect(throws: Mutant.Problem.self) { try Mutant(name: "m", text: text) } }
 
     @Test(
-        "What a sweep says to machines reads back",
+        "The machine-readable output of a sweep can be parsed",
         arguments: [
             Sweep.Line.passed(12),
             .broken(run: 3, story: "storm", seed: 9, promise: "all is well", detail: "it is not"),
         ])
     func line(line: Sweep.Line) { #expect(Sweep.Line(line.text) == line) }
 
-    @Test("A line of something else is none", arguments: ["", "passed", "passed\tx", "broken\t1", "Fatal error: no"])
+    @Test("Other lines are not results", arguments: ["", "passed", "passed\tx", "broken\t1", "Fatal error: no"])
     func noLine(text: String) { #expect(Sweep.Line(text) == nil) }
 }
 
-@Suite("Checkers for what repair hides")
+@Suite("Checkers for bugs that repair would hide")
 struct ThriftTests {
-    @Test("A repair or a duplicate in calm weather is waste")
+    @Test("A repair or a duplicate without any fault is reported as waste")
     func waste() {
         let calm = ["hypha_repairs_total": 2, "hypha_replicated_duplicates_total": 0]
         #expect(Thrift.waste(calm, calm, at: 0) == nil)
@@ -89,7 +89,7 @@ struct ThriftTests {
         }
     }
 
-    @Test("A list by scope that has more, less or another order is noticed")
+    @Test("A list by scope with extra, missing or reordered events is noticed")
     func parts() {
         func event(_ id: String, _ scope: String) -> JSON {
             .object(["id": .string(id), "scope": .string(scope)])
@@ -105,7 +105,7 @@ struct ThriftTests {
         #expect(!holds(events))
     }
 
-    @Test("A metric that is off is named")
+    @Test("A wrong metric is named")
     func metrics() {
         var testimony = Testimony(node: 0, life: 1)
         testimony.metrics = [
@@ -127,7 +127,7 @@ struct ThriftTests {
         #expect(broken(accepted: nil)?.contains("hypha_documents is 1") == true)
     }
 
-    @Test("An answer must say what was posted; what the node adds does not count")
+    @Test("A response must match the posted event, apart from the fields that the node adds")
     func answers() {
         func says(_ answer: String, _ posted: String) -> Bool {
             Doors.answers(Array(answer.utf8), to: Array(posted.utf8))
@@ -137,7 +137,7 @@ struct ThriftTests {
         #expect(!says(#"{"id":"1"}"#, #"{"x":[1],"id":"1"}"#))
     }
 
-    @Test("The values keep their laws")
+    @Test("The CRDTs obey their laws")
     func laws() throws {
         var laws = Laws(seed: 11)
         try laws.check(histories: 50)

@@ -3,9 +3,9 @@ import Testing
 
 @testable import Simulate
 
-@Suite("A page draws a run")
+@Suite("The HTML page of a run")
 struct PageTests {
-    @Test("Writing a run down changes nothing in it", arguments: ["two-peers", "graceful-leave"])
+    @Test("Recording a run does not change it", arguments: ["two-peers", "graceful-leave"])
     func observing(name: String) throws {
         let story = try #require(Scenarios.named(name))
         let recorder = Recorder()
@@ -14,7 +14,7 @@ struct PageTests {
         #expect(recorder.samples.count > 10)
     }
 
-    @Test("The page is one file that loads nothing, and its data are JSON with what happened")
+    @Test("The page is one self-contained file, with the run's events as JSON")
     func page() throws {
         let recorder = Recorder()
         let plan = try Plan(
@@ -45,7 +45,7 @@ struct PageTests {
         #expect((run["plan"] as? [String]) == plan.story)
     }
 
-    @Test("Beliefs are noted as they change: alive, then suspect, then dead across a cut, then alive again")
+    @Test("Membership views are recorded as they change: alive, suspect, dead across a cut, and alive again")
     func beliefs() throws {
         let recorder = Recorder()
         let plan = try Plan(text: "peers=2,profile=fast,agents=1,ms=9000/partition@500:0/heal@5000")
@@ -68,9 +68,9 @@ struct PageTests {
     }
 }
 
-@Suite("A sweep must have been hard")
+@Suite("A sweep must cover all kinds of faults")
 struct MinimumsTests {
-    @Test("A sweep of 1,000 seeds that lacks a trouble says which; a smaller one may lack anything")
+    @Test("A sweep of 1,000 seeds reports the faults that never occurred; a smaller one may lack any")
     func lacking() {
         var tally = Tally()
         let demanded = Minimums.per1000Seeds
@@ -87,7 +87,7 @@ struct MinimumsTests {
                 == ["too little trouble: 0 \(demanded[0].trouble.rawValue), at least \(least) are needed"])
     }
 
-    @Test("Each trouble has one row and one metric at most, and every fault of the menu is demanded")
+    @Test("Each kind of trouble has one row and at most one metric, and every kind of fault is required")
     func table() {
         let rows = Minimums.per1000Seeds.map(\.trouble)
         #expect(Set(rows).count == rows.count)

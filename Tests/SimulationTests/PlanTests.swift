@@ -4,9 +4,9 @@ import Testing
 
 @testable import Simulate
 
-@Suite("Random weather is a plan")
+@Suite("Random fault schedules")
 struct PlanTests {
-    @Test("A seed draws the same plan each time; its faults stand in order, within its time and its machines")
+    @Test("A seed always gives the same plan; its faults are in order, and within its duration and its machines")
     func drawing() {
         for seed in 1...300 as ClosedRange<UInt64> {
             let plan = Plan(seed: seed)
@@ -19,7 +19,7 @@ struct PlanTests {
         }
     }
 
-    @Test("Every kind of fault is drawn")
+    @Test("Every kind of fault is generated")
     func menu() {
         let drawn = Set((1...300 as ClosedRange<UInt64>).flatMap { Plan(seed: $0).faults.map(\.fault.words[0]) })
         let menu: Set = [
@@ -32,7 +32,7 @@ struct PlanTests {
         #expect((1...300 as ClosedRange<UInt64>).contains { Plan(seed: $0).options.brokenClockMs != 0 })
     }
 
-    @Test("A plan is written as one word for any shell, and read back the same")
+    @Test("A plan is encoded as one shell-safe word, and decoded to the same plan")
     func text() throws {
         let safe = Set("abcdefghijklmnopqrstuvwxyz0123456789.,=:@/-")
         for seed in 1...300 as ClosedRange<UInt64> {
@@ -51,7 +51,7 @@ struct PlanTests {
     }
 
     @Test(
-        "A word that is no plan is refused with the part that is wrong",
+        "An invalid plan is refused with the part that is wrong",
         arguments: [
             ("", #"a plan has"#), ("peers=0", "1 to 64 peers"), ("peers=many", "peers=many"), ("colour=3", "colour=3"),
             ("usual/dance@3:1", "dance@3:1"), ("usual/crash@3", "crash@3"), ("usual/crash@x:1:2", "crash@x:1:2"),
@@ -69,7 +69,7 @@ struct PlanTests {
         } catch { #expect(error.text.contains(complaint), "\(error.text)") }
     }
 
-    @Test("Without a machine, its faults go and the machines above it move down")
+    @Test("Removing a machine removes its faults and renumbers the later machines")
     func removal() throws {
         let plan = try Plan(
             text: "peers=4/join@0:3/partition@1:0.1/partition@1:1/bridge@2:1:0/bridge@2:2:0.1/oneway@3:1:2/"
@@ -82,7 +82,7 @@ struct PlanTests {
         #expect(disks.without(1) == (try Plan(text: "peers=3,disks=7/power@1:0.2:9/wipe@4:2:9")))
     }
 
-    @Test("A plan played from its text goes the same way as from the seed, and every fault has its sentence")
+    @Test("A plan runs the same from its text as from its seed, and every fault has a description")
     func keeping() throws {
         let plan = Plan(seed: 12)
         let drawn = Outcome.of(Storm.self, seed: 12)
@@ -94,7 +94,7 @@ struct PlanTests {
     }
 }
 
-@Suite("Faults strike as they say")
+@Suite("Faults have their described effects")
 struct FaultTests {
     private func cluster(size: Int, _ change: (inout Options) -> Void = { _ in }) throws -> Simulate.Cluster {
         var options = Options()
@@ -108,7 +108,7 @@ struct FaultTests {
         return cluster
     }
 
-    @Test("A killed machine starts again by itself, and so does one that left; the last one is not killed")
+    @Test("A machine that was killed or left restarts automatically, and the last machine is not killed")
     func restarts() throws {
         let cluster = try cluster(size: 2)
         cluster.strike(.crash(1, downMs: 500))
@@ -155,7 +155,7 @@ struct FaultTests {
         #expect(node.clock(at: node.world(at: Instant(microseconds: 77_004_000))).microseconds >= 77_004_000)
     }
 
-    @Test("A burst and a slow link pass; the calm ends them at once")
+    @Test("A burst and a slow link are temporary, and the calm phase ends them at once")
     func weather() throws {
         let cluster = try cluster(size: 3)
         let burst = Burst(lossRate: 0.5, duplicateRate: 0.25, jitterUs: 9_000)
@@ -195,7 +195,7 @@ struct FaultTests {
         #expect(!cluster.excusedCounters.contains("hypha_log_forks_total"))
     }
 
-    @Test("A fault that does not fit the moment does nothing")
+    @Test("A fault that does not apply to the current state does nothing")
     func misfits() throws {
         let cluster = try cluster(size: 1)
         let before = cluster.tally[.datagramsSent]

@@ -20,9 +20,9 @@ private var stormy: Plan {
     }!
 }
 
-@Suite("A failing run is made smaller")
+@Suite("Shrinking a failing run")
 struct ShrinkerTests {
-    @Test("Only the faults stay that are needed, however far apart; everything else goes")
+    @Test("Only the necessary faults are kept, however far apart they are")
     func faults() {
         let shrinker = shrunk(stormy) { count($0, "crash") >= 2 && count($0, "pause") >= 1 }
         #expect(count(shrinker.plan, "crash") == 2 && count(shrinker.plan, "pause") == 1)
@@ -34,7 +34,7 @@ struct ShrinkerTests {
         #expect(shrinker.violation == Violation("p", shrinker.plan.text), "the violation is that of the smallest run")
     }
 
-    @Test("What is needed of the world stays")
+    @Test("The necessary settings of the world are kept")
     func world() {
         let size = stormy.options.size
         let shrinker = shrunk(stormy) {
@@ -45,14 +45,14 @@ struct ShrinkerTests {
         #expect(3_000..<6_000 ~= shrinker.plan.durationMs)
     }
 
-    @Test("A smaller run that breaks another promise is not taken")
+    @Test("A smaller run that violates another invariant is rejected")
     func otherPromise() {
         var shrinker = Shrinker(stormy, Violation("p")) { Violation(count($0, "crash") > 1 ? "p" : "q") }
         shrinker.shrink()
         #expect(count(shrinker.plan, "crash") == 2 && shrinker.violation.promise == "p")
     }
 
-    @Test("The work is bounded, and the same each time")
+    @Test("The work is limited and deterministic")
     func budget() {
         var played = 0
         var shrinker = Shrinker(stormy, Violation("p"), budget: 17) { _ in
@@ -65,7 +65,7 @@ struct ShrinkerTests {
         #expect(shrunk(stormy, budget: 60, breaks).plan == shrunk(stormy, budget: 60, breaks).plan)
     }
 
-    @Test("A promise broken on the virtual network shrinks to one fault and two peers at most, and its text breaks it")
+    @Test("A violation on the virtual network shrinks to one fault and at most two peers, and its text reproduces it")
     func played() throws {
         let plan = try Plan(
             text: "peers=4,profile=fast,agents=4,loss=0.01,ms=6000/pause@100:1:300/oneway@400:0:1/crash@900:3:400/"
@@ -101,7 +101,7 @@ struct ShrinkerTests {
         }
     }
 
-    @Test("What did not break again is explained as it came, and stories are not shrunk")
+    @Test("A failure that does not recur is reported unchanged, and scenarios are not shrunk")
     func explanation() {
         var story = Outcome.of(TwoPeers.self, seed: 5)
         story.violation = Violation("p")

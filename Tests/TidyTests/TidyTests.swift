@@ -19,7 +19,7 @@ private func pages() throws -> [Page] {
     }
 }
 
-@Test("Every file keeps the rules of the house")
+@Test("Every file follows the project's rules")
 func wholeHouse() throws {
     let pages = try pages()
     for directory in ["Sources/CRDT/", "Sources/Gossip/", "Sources/Node/Services/", "Simulations/", "Tests/TidyTests/"]
@@ -42,7 +42,7 @@ struct Sample: Sendable, CustomTestStringConvertible {
 }
 
 @Test(
-    "Each rule refuses what it is for, and lets pass what only looks like it",
+    "Each rule refuses its violations, and accepts code that only resembles them",
     arguments: [
         .refused("Sources/Node/Server/Main.swift", "import Foundation"),
         .refused("Sources/Transport/A.swift", "internal import FoundationEssentials"),

@@ -11,7 +11,7 @@ private func read<T>(
 
 @Suite("A byte cursor")
 struct ByteCursorTests {
-    @Test("reads back what was written, and knows where it stands")
+    @Test("reads back the written values and tracks its offset")
     func roundTrip() throws {
         var bytes: [UInt8] = []
         bytes.append(7)
@@ -58,7 +58,7 @@ struct ByteCursorTests {
     }
 
     @Test(
-        "refuses a needless byte and more than 64 bits",
+        "refuses an overlong varint and one of more than 64 bits",
         arguments: [
             [0x80, 0x00], [0xff, 0x80, 0x00], [0x81, 0x80, 0x80, 0x00],
             [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02],
@@ -89,7 +89,7 @@ struct ByteCursorTests {
         #expect(throws: DecodeError.truncated) { try read(bytes) { (c, b) throws(DecodeError) in try c.take(-1) } }
     }
 
-    @Test("stops at the end of its range, though more bytes lie behind it")
+    @Test("stops at the end of its range, even if more bytes follow")
     func ranges() {
         let bytes: [UInt8] = [1, 2, 3, 4, 5]
         var cursor = ByteCursor(1..<3)
@@ -98,7 +98,7 @@ struct ByteCursorTests {
         #expect(throws: DecodeError.truncated) { try cursor.u8(bytes.span.bytes) }
     }
 
-    @Test("checks a length before it takes anything for it")
+    @Test("checks a length before it allocates memory for it")
     func lengths() {
         var bytes: [UInt8] = []
         bytes.append(varint: .max)

@@ -3,7 +3,7 @@ import Testing
 
 @Suite("A hybrid clock")
 struct HybridClockTests {
-    @Test("gives rising times, close to physical time, and after everything seen")
+    @Test("returns increasing times, close to physical time and after every observed time")
     func rising() {
         var clock = HybridClock()
         #expect(clock.next(physicalMilliseconds: 1_000) == 1_000 << 16)
@@ -37,7 +37,7 @@ struct HybridClockTests {
         }
     }
 
-    @Test("reads at physical time, and never before anything seen")
+    @Test("reads at physical time, and never before an observed time")
     func reading() {
         var clock = HybridClock()
         #expect(clock.milliseconds(physicalMilliseconds: 500) == 500)
@@ -54,7 +54,7 @@ struct HybridTimestampTests {
         stamp(10), stamp(0xabc, 0xa, by: 7), stamp((1 << 48) - 1, 0xffff, by: .max),
     ]
 
-    @Test("sorts as text just as it sorts")
+    @Test("sorts in the same order as its text")
     func text() {
         for a in Self.some {
             #expect(a.description.utf8.count == 33)
@@ -64,7 +64,7 @@ struct HybridTimestampTests {
     }
 
     @Test(
-        "is read from nothing but its own text",
+        "is parsed only from its canonical text",
         arguments: [
             "", "-", "0000000000000000", "0000000000000000-", "0000000000000000-000000000000000",
             "0000000000000000-00000000000000001", "0000000000000000 0000000000000001",
@@ -78,7 +78,7 @@ struct HybridTimestampTests {
     }
 
     @Test(
-        "a replica's name is sixteen digits and nothing else",
+        "accepts only sixteen digits as a replica id",
         arguments: [
             "", "1", "+000000000000001", "-000000000000001", "000000000000000x", "00000000000000001",
         ])

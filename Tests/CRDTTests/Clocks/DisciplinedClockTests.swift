@@ -32,7 +32,7 @@ struct DisciplinedClockTests {
         #expect(clock.observe(bob, clockMs: other.announced(monotonicMs: 0), ageMs: 1, monotonicMs: 0) == nil)
     }
 
-    @Test("is left alone within the allowed skew", arguments: [-2_000, 0, 2_000])
+    @Test("is not adjusted within the allowed skew", arguments: [-2_000, 0, 2_000])
     mutating func allowed(aheadMs: Int64) {
         for peer in [ada, bob] {
             #expect(clock.observe(peer, clockMs: UInt64(10_010_000 + aheadMs), ageMs: 1, monotonicMs: 10_000) == nil)
@@ -40,7 +40,7 @@ struct DisciplinedClockTests {
         #expect(clock.corrections == 0)
     }
 
-    @Test("does not take the age of a message for a clock that is behind", arguments: [nil, 501, 8_000])
+    @Test("does not mistake the age of a message for a slow clock", arguments: [nil, 501, 8_000])
     mutating func late(ageMs: UInt64?) {
         // Both peers are right; their messages lay eight seconds in the socket of a stopped process.
         for peer in [ada, bob] {
@@ -49,7 +49,7 @@ struct DisciplinedClockTests {
         #expect(clock.corrections == 0)
     }
 
-    @Test("believes that a peer is ahead however old the message is")
+    @Test("detects that a peer is ahead regardless of the age of the message")
     mutating func ahead() {
         #expect(clock.observe(ada, clockMs: 10_100_000, ageMs: nil, monotonicMs: 10_000) == nil)
         #expect(clock.observe(bob, clockMs: 10_100_000, ageMs: nil, monotonicMs: 10_000) == 90_000)
@@ -68,7 +68,7 @@ struct DisciplinedClockPeerTests {
         return clock.observe(peer, clockMs: theirs, ageMs: 0, monotonicMs: monotonicMs)
     }
 
-    @Test("disturb nobody where one of them is off, however often it says so")
+    @Test("have no effect if only one of them is wrong, however often it reports")
     mutating func oneBroken() {
         for round in 0..<20 as Range<UInt64> {
             #expect(read(ada, aheadMs: 3_600_000, at: round * 1_000) == nil)
@@ -80,7 +80,7 @@ struct DisciplinedClockPeerTests {
         #expect(clock.medianAheadMs == 10)
     }
 
-    @Test("disturb nobody where two of them disagree")
+    @Test("have no effect if two of them disagree")
     mutating func disagree() {
         #expect(read(ada, aheadMs: 3_600_000, at: 1) == nil)
         #expect(read(bob, aheadMs: -900_000, at: 1) == nil)
@@ -98,7 +98,7 @@ struct DisciplinedClockPeerTests {
         #expect(read(dee, aheadMs: 50_000, at: 2) == nil, "one alone, again")
     }
 
-    @Test("need a majority of the nodes that were read, this one included")
+    @Test("need a majority of the sampled nodes, including this one")
     mutating func majority() {
         #expect(read(ada, aheadMs: 60_000, at: 1) == nil)
         #expect(read(cyd, aheadMs: 0, at: 1) == nil)
@@ -117,7 +117,7 @@ struct DisciplinedClockPeerTests {
         #expect(read(dee, aheadMs: 60_000, at: 120_003) == 60_000)
     }
 
-    @Test("cannot say more than a stamp can hold")
+    @Test("cannot report a time that exceeds the range of a stamp")
     mutating func bounds() {
         for peer in [ada, bob] { #expect(clock.observe(peer, clockMs: 1 << 48, ageMs: 0, monotonicMs: 1) == nil) }
         #expect(clock.corrections == 0)

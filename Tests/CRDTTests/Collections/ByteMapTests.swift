@@ -1,9 +1,9 @@
 import CRDT
 import Testing
 
-@Suite("A map by bytes")
+@Suite("A map with byte keys")
 struct ByteMapTests {
-    @Test("holds what a dictionary holds, through growth and removals", arguments: 1...8 as ClosedRange<UInt64>)
+    @Test("behaves like a dictionary through growth and removals", arguments: 1...8 as ClosedRange<UInt64>)
     func againstDictionary(seed: UInt64) {
         var random = Seeded(seed)
         var map = ByteMap<Int>()
@@ -44,7 +44,7 @@ struct ByteMapTests {
         #expect(map.index(of: [UInt8]().span.bytes) == nil)
     }
 
-    @Test("keeps the index of a value while others come")
+    @Test("keeps the index of a value while others are inserted")
     func indices() {
         var map = ByteMap<Int>()
         let indices = (0..<500).map { map.index(of: Array("\($0)".utf8).span.bytes, default: $0) }

@@ -4,7 +4,7 @@ import Testing
 
 @Suite("Documents in chunks")
 struct DocumentChunkTests {
-    @Test("All chunks of a map make the same map, whatever their size", arguments: [1, 40, 333, 1_000, 1 << 20])
+    @Test("The chunks of a map rebuild the same map, for any chunk size", arguments: [1, 40, 333, 1_000, 1 << 20])
     func roundTrip(limit: Int) throws {
         var puts = RandomPuts(seed: UInt64(limit))
         var (it, other) = (DocumentMap(), DocumentMap())
@@ -28,7 +28,7 @@ struct DocumentChunkTests {
         #expect(joined == merged && joined.hash == merged.hash)
     }
 
-    @Test("One huge document travels in parts, and each call goes on where the last one stopped")
+    @Test("A huge document is sent in parts, and each call resumes where the last one stopped")
     func huge() throws {
         var it = DocumentMap()
         for start in stride(from: 0, to: 20_000, by: 1_000) {
@@ -44,7 +44,7 @@ struct DocumentChunkTests {
         #expect(copy == it)
     }
 
-    @Test("A walk over a copy yields the state at the time of the copy, while the original changes")
+    @Test("Iterating over a copy yields the state at the time of the copy, while the original changes")
     func frozenCopy() throws {
         var puts = RandomPuts(seed: 7)
         let writes = (0..<200).map { _ in puts.next(through: 1...300) }
@@ -62,7 +62,7 @@ struct DocumentChunkTests {
         #expect(copy != live)
     }
 
-    @Test("A malformed chunk changes nothing: cut anywhere, with a byte changed, or with lengths beyond all bounds")
+    @Test("A chunk that is truncated, has a changed byte or has excessive lengths changes nothing")
     func malformed() throws {
         let it = try documents([
             Put("d", [.create, .set(field: "a", value: [1, 2]), .unset(field: "b")], stamp(10)),
@@ -103,7 +103,7 @@ struct DocumentChunkTests {
         }
     }
 
-    @Test("Stamps of never say nothing, and leave nothing behind")
+    @Test("Zero stamps have no effect and store nothing")
     func never() throws {
         var it = DocumentMap()
         let zeroes = Array(repeating: 0 as UInt8, count: 16)

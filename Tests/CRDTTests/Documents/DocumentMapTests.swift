@@ -38,7 +38,7 @@ struct DocumentMapTests {
         ],
     ]
 
-    @Test("are the same after every order of their writes, each delivered twice", arguments: histories.indices)
+    @Test("are the same for every order of their writes, each delivered twice", arguments: histories.indices)
     func everyDelivery(history: Int) throws {
         let history = Self.histories[history]
         let expected = try documents(history)
@@ -69,7 +69,7 @@ struct DocumentMapTests {
         }
     }
 
-    @Test("let two agents that edit different fields both win")
+    @Test("keep the edits of two agents to different fields")
     func fieldLevel() throws {
         var left = try documents([Put("d", [.create, Self.set("status", "idle")], stamp(10))])
         var right = left
@@ -88,7 +88,7 @@ struct DocumentMapTests {
         #expect(left.value(of: "status", in: "d") == bytes("busy") && left.value(of: "x", in: "d") == nil)
     }
 
-    @Test("are raised by no late patch once removed, and inherit nothing when made anew")
+    @Test("are not revived by a late patch after removal, and inherit nothing when re-created")
     func zombie() throws {
         var it = try documents([
             Put("d", [.create, Self.set("a", "old"), Self.set("c", "old")], stamp(10)), Put("d", [.remove], stamp(20)),
@@ -103,7 +103,7 @@ struct DocumentMapTests {
         #expect(it.fields(of: "d").map(\.name) == ["b"], "written after the removal; the others before it")
     }
 
-    @Test("do not exist without having been created, whatever is written to them")
+    @Test("do not exist until they are created, even if fields are written")
     func neverCreated() throws {
         var it = try documents([Put("d", [Self.set("a", "1")], stamp(11))])
         #expect(!it.exists("d") && it.value(of: "a", in: "d") == nil && it.hash == 0)
@@ -111,7 +111,7 @@ struct DocumentMapTests {
         #expect(it.value(of: "a", in: "d") == bytes("1"))
     }
 
-    @Test("are named by bytes: texts that look alike are two documents, and no text is too odd")
+    @Test("are named by bytes: look-alike names are different documents, and any text is a valid name")
     func names() throws {
         let names = ["é", "e\u{301}", "", "\u{0}", String(repeating: "n", count: 4_096)]
         let it = try documents(
@@ -120,7 +120,7 @@ struct DocumentMapTests {
         for (i, name) in names.enumerated() { #expect(it.value(of: name, in: name) == bytes("v\(i)")) }
     }
 
-    @Test("list the newest of a prefix first")
+    @Test("are listed by prefix, newest first")
     func newest() throws {
         var it = DocumentMap()
         var dice = Seeded(3)
@@ -134,7 +134,7 @@ struct DocumentMapTests {
         #expect(it.newest(0, prefix: "").isEmpty && it.newest(9, prefix: "x").isEmpty)
     }
 
-    @Test("show what the rules say, and hash alike just when they show alike", arguments: 0..<40 as Range<UInt64>)
+    @Test("match the model, and their hashes are equal exactly if they are", arguments: 0..<40 as Range<UInt64>)
     func model(seed: UInt64) throws {
         var puts = RandomPuts(seed: seed)
         var (model, it) = (DocumentModel(), DocumentMap())
@@ -154,7 +154,7 @@ struct DocumentMapTests {
         #expect(hashes.count == Set(seen.values.map { "\($0.sorted { $0.key < $1.key })" }).count)
     }
 
-    @Test("are refused whole when malformed: no byte may be missing, wrong or too many")
+    @Test("are refused entirely if a byte is missing, wrong or extra")
     func malformed() throws {
         var it = try documents([Put("d", [.create, Self.set("a", "1")], stamp(10))])
         let before = it

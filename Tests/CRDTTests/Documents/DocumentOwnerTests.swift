@@ -40,7 +40,7 @@ struct DocumentOwnerTests {
         }
     }
 
-    @Test("Owners travel with chunks and with whole maps")
+    @Test("Owners are transferred with chunks and with whole maps")
     func merging() throws {
         let source = try map(puts, in: [0, 1, 2, 3])
         var (chunked, whole, walk, hasMore) = (DocumentMap(), DocumentMap(), DocumentMap.Walk(), true)

@@ -2,10 +2,10 @@ import Testing
 
 @testable import CRDT
 
-@Suite("What documents remember and forget")
+@Suite("Document storage and tombstone collection")
 struct DocumentStorageTests {
     @Test(
-        "Forgetting removals changes nothing that is read, nor the hash, whenever it is done",
+        "Collecting tombstones at any time changes neither reads nor the hash",
         arguments: 0..<30 as Range<UInt64>)
     func collecting(seed: UInt64) throws {
         var puts = RandomPuts(seed: seed)
@@ -31,7 +31,7 @@ struct DocumentStorageTests {
         #expect(it.shown(RandomPuts.names) == model.shown(RandomPuts.names))
     }
 
-    @Test("A removal is forgotten at its time, not before, and nothing is looked at while nothing is due")
+    @Test("A tombstone is collected when it is due, and nothing is scanned before that")
     func due() throws {
         var it = try documents([
             Put("d", [.create, .set(field: "a", value: [1])], stamp(10)), Put("d", [.unset(field: "a")], stamp(20)),
@@ -47,7 +47,7 @@ struct DocumentStorageTests {
         #expect(it.documents.count == 1 && it.exists("d"))
     }
 
-    @Test("A removal that was overwritten, or came again, is forgotten at the later time")
+    @Test("A tombstone that was overwritten or repeated is collected at the later time")
     func again() throws {
         var it = try documents([
             Put("d", [.create], stamp(10)), Put("d", [.unset(field: "a")], stamp(20)),
@@ -63,7 +63,7 @@ struct DocumentStorageTests {
         #expect(it.collect(through: stamp(50).time, atMost: 9) == 2)
     }
 
-    @Test("No zombie rises once the removal is forgotten: not by a patch stamped later, nor by one stamped before it")
+    @Test("After its tombstone is collected, neither an earlier nor a later patch revives a document")
     func zombie() throws {
         let removed = try documents([
             Put("d", [.create, .set(field: "a", value: [1])], stamp(10)), Put("d", [.remove], stamp(20)),
@@ -77,7 +77,7 @@ struct DocumentStorageTests {
         }
     }
 
-    @Test("A patch on a removed document outlives the removal, for a creation still to come")
+    @Test("A patch on a removed document outlives the tombstone, in case a creation arrives later")
     func orphan() throws {
         var it = try documents([
             Put("d", [.create], stamp(10)), Put("d", [.remove], stamp(20)),
@@ -88,7 +88,7 @@ struct DocumentStorageTests {
         #expect(it.value(of: "a", in: "d") == [1])
     }
 
-    @Test("Slots and bytes are used again: rounds of documents that come and go take no more than the first")
+    @Test("Slots and bytes are reused: repeated rounds of creation and removal need no more than the first")
     func reuse() throws {
         var it = DocumentMap()
         var most = 0
@@ -106,7 +106,7 @@ struct DocumentStorageTests {
         #expect(it.documents.end == 600 && it.registers.end == 600)
     }
 
-    @Test("Values that grow and shrink leave no more garbage than half of what is there, and keep their bytes")
+    @Test("Values that grow and shrink keep their bytes, and garbage stays below half of the storage")
     func compaction() throws {
         var it = DocumentMap()
         var dice = Seeded(11)
@@ -134,7 +134,7 @@ struct DocumentStorageTests {
         #expect(it.value(of: "f", in: "d7") == values[7])
     }
 
-    @Test("A copy is a value of its own")
+    @Test("A copy is independent of the original")
     func copies() throws {
         let before = try documents((0..<50).map { Put("d\($0)", [.create, .set(field: "f", value: [1])], stamp(1)) })
         var after = before
@@ -143,7 +143,7 @@ struct DocumentStorageTests {
         #expect(before != after && before.hash != after.hash)
     }
 
-    @Test("Tables split and join buckets as records come and go, and find each of them all the way")
+    @Test("Tables split and join buckets as records are added and removed, and always find every record")
     func table() {
         var table = LinkedTable<DocumentMap.Document>()
         var slots: [UInt64: UInt32] = [:]

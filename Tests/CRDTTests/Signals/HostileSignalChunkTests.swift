@@ -26,7 +26,7 @@ struct HostileSignalChunkTests {
 
     private func state(_ map: SignalMap) -> [[UInt8]] { map.chunks() }
 
-    @Test("cut anywhere but between signals, a chunk changes nothing")
+    @Test("a chunk that is truncated inside a signal changes nothing")
     func cut() {
         var wholes = 0
         for end in 0..<Self.valid.count {
@@ -44,7 +44,7 @@ struct HostileSignalChunkTests {
         #expect(wholes == 5, "an end before each of the five signals")
     }
 
-    @Test("with bytes that are wrong a chunk is refused whole, or is another sound chunk")
+    @Test("a corrupted chunk is either refused entirely or is another valid chunk")
     func damaged() {
         var random = Seeded(11)
         var refused = 0
@@ -98,7 +98,7 @@ struct HostileSignalChunkTests {
     }
 
     @Test(
-        "says what is wrong",
+        "the error names the defect",
         arguments: [
             (chunk((10, 0.5), [(1, 11), (0, 1)]), nil),
             (chunk((10, 0), []), nil),

@@ -5,12 +5,12 @@ import Testing
 private let minute: UInt64 = 60_000
 private let start: UInt64 = 29_000_000 * minute
 
-@Suite("Signals between nodes")
+@Suite("Replication of signals")
 struct SignalChunkTests {
     /// Three replicas with their own order of delivery, points of collapse and chunks from each other: at every moment
     /// that can be read and of which all is known, each reads what one broker would have computed.
     @Test(
-        "replicas that fold, delete and join as they like read what one broker would",
+        "replicas that fold, delete and join in any order read the same as a single broker",
         arguments: 1...25 as ClosedRange<UInt64>)
     func replicas(seed: UInt64) throws {
         var random = Seeded(seed)
@@ -71,7 +71,7 @@ struct SignalChunkTests {
         }
     }
 
-    @Test("a signal that one side deleted reads the same on both and ends deleted, whoever asks whom")
+    @Test("a signal that one side deleted reads the same on both and ends deleted, in either join direction")
     func deletedOnOneSide() throws {
         var old = SignalMap(lambda: 0.5)
         old.insert(MapStep("s", "p", .touch, stamp(start)))
@@ -91,7 +91,7 @@ struct SignalChunkTests {
         #expect(old.inconsistency == nil && ahead.inconsistency == nil)
     }
 
-    @Test("chunks carry all that a map is, whatever their size", arguments: [0, 1, 100, 1_000, 1 << 20])
+    @Test("chunks of any size carry the whole map", arguments: [0, 1, 100, 1_000, 1 << 20])
     func roundTrip(limit: Int) throws {
         var random = Seeded(5)
         let history = MapHistory(rounds: 4, operations: 40, using: &random)
@@ -201,7 +201,7 @@ struct SignalChunkTests {
         #expect(entries.map(\.reading.strength) == [0.15])
     }
 
-    @Test("a busy signal is one chunk of about 100 KB and joins with operations that it may not contain, counted")
+    @Test("a busy signal is one chunk of about 100 KB, and a join counts the operations that it may lack")
     func busy() throws {
         var map = SignalMap(lambda: 0.95)
         for i in 0..<UInt64(Signal.maximumOperations) {
@@ -224,7 +224,7 @@ struct SignalChunkTests {
         #expect(other.inconsistency == nil)
     }
 
-    @Test("minutes hash alike exactly if the operations in them are alike", arguments: 1...20 as ClosedRange<UInt64>)
+    @Test("minutes have equal hashes exactly if their operations are equal", arguments: 1...20 as ClosedRange<UInt64>)
     func hashes(seed: UInt64) {
         var random = Seeded(seed)
         let history = MapHistory(rounds: 3, operations: 30, using: &random)

@@ -25,7 +25,7 @@ struct SignalCollapseTests {
         SignalStep(.touch, stamp(start + 90 * minute)), SignalStep(.reward(gain: 0.2), stamp(start + 91 * minute)),
     ]
 
-    @Test("changes no reading from then on, wherever it cuts and whatever comes after it in whatever order")
+    @Test("changes no later reading, for any cut and any order of later operations")
     func everyCut() {
         let moments = [0, 1, 2, 40, 89, 90, 91, 92, 150, 300].map { start + $0 * minute }
         for cut in 0...Self.steps.count {
@@ -50,7 +50,7 @@ struct SignalCollapseTests {
         }
     }
 
-    @Test("is a join whoever has folded how far, and the later checkpoint takes in what the others hold")
+    @Test("remains a join when replicas have folded to different points; the later checkpoint absorbs the rest")
     func laws() {
         let values = (0...Self.steps.count).flatMap { cut in
             [Self.steps.count, max(cut, 3)].map { known in
@@ -72,7 +72,7 @@ struct SignalCollapseTests {
         }
     }
 
-    @Test("is a join even of states that no sound history has: one stamp with two operations, or two checkpoints")
+    @Test("remains a join for invalid states: one stamp with two operations, or two checkpoints")
     func unsound() {
         func state(_ gain: Double, _ count: Int) -> Signal {
             var it = signal([SignalStep(.reward(gain: gain), stamp(start)), SignalStep(.touch, stamp(start + 1))])
@@ -82,7 +82,7 @@ struct SignalCollapseTests {
         #expect(brokenLaw([state(0.1, 0), state(0.2, 0), state(0.1, 1), state(0.2, 1), state(0.3, 2)]) == nil)
     }
 
-    @Test("an operation from before the checkpoint acts right after it, and one that is the checkpoint's is present")
+    @Test("applies an operation older than the checkpoint right after it, and recognises the checkpoint's own")
     func late() throws {
         var it = signal([
             SignalStep(.reward(gain: 0.5), stamp(start + minute)), SignalStep(.touch, stamp(start + 2 * minute)),
@@ -97,7 +97,7 @@ struct SignalCollapseTests {
         #expect(it.operationCount == 1)
     }
 
-    @Test("gives the memory of what is folded back")
+    @Test("frees the memory of folded operations")
     func capacity() {
         var it = Signal()
         for i in 0..<4_000 as Range<UInt64> { it.insert(.touch, at: stamp(start + i)) }
@@ -108,7 +108,7 @@ struct SignalCollapseTests {
     }
 
     @Test(
-        "knows the moment from which on it reads as gone, to the tick",
+        "computes the exact tick from which a signal reads as gone",
         arguments: [0.3, 1, 0.01, 0.0100001, 0.95], [0.95, 0.5, 0.995])
     func fading(strength: Double, lambda: Double) {
         var it = Signal(lambda: lambda)
@@ -127,7 +127,7 @@ struct SignalCollapseTests {
         #expect(last.due == .max, "later than any stamp can say")
     }
 
-    @Test("a faded signal that was deleted and one that was not go on alike", arguments: 1...20 as ClosedRange<UInt64>)
+    @Test("a faded signal behaves the same, whether or not it was deleted", arguments: 1...20 as ClosedRange<UInt64>)
     func deletion(seed: UInt64) {
         var random = Seeded(seed)
         let history = MapHistory(rounds: 12, operations: 6, using: &random)
@@ -158,7 +158,7 @@ struct SignalCollapseTests {
         #expect(collapsed.approximations == 0)
     }
 
-    @Test("costs as much per call as was allowed, and the horizon moves when all is done")
+    @Test("limits the work of each call, and moves the horizon when all work is done")
     func incremental() {
         var map = SignalMap(lambda: 0.95)
         for i in 0..<30 as Range<UInt64> {
@@ -186,7 +186,7 @@ struct SignalCollapseTests {
         #expect(map.inconsistency == nil)
     }
 
-    @Test("what comes at or below the horizon is counted, whether its signal is there, was deleted or never was")
+    @Test("an operation at or below the horizon is counted, whether its signal exists, was deleted or never existed")
     func lateInMap() {
         var map = SignalMap(lambda: 0.5)
         map.insert(MapStep("s", "gone", .touch, stamp(start)))
@@ -208,7 +208,7 @@ struct SignalCollapseTests {
         #expect(map.inconsistency == nil)
     }
 
-    @Test("an operation taken out before it is folded was never there; afterwards it stays and is counted")
+    @Test("an operation removed before folding leaves no trace; after folding it stays and is counted")
     func removal() {
         let (original, copy) = (
             MapStep("s", "p", .reward(gain: 0.4), stamp(start)),
@@ -238,7 +238,7 @@ struct SignalCollapseTests {
         #expect(map.inconsistency == nil)
     }
 
-    @Test("beyond its cap a signal folds ahead of the horizon, and says from when on it can be read")
+    @Test("beyond its limit a signal folds ahead of the horizon, and reports its oldest readable time")
     func cap() {
         var map = SignalMap(lambda: 0.95)
         for i in 0...UInt64(Signal.maximumOperations) { map.insert(MapStep("s", "p", .touch, stamp(start + i))) }
@@ -251,7 +251,7 @@ struct SignalCollapseTests {
         #expect(map.horizon == stamp(start + 5).time)
     }
 
-    @Test("memory follows what is held, down again as well")
+    @Test("memory use grows and shrinks with the contents")
     func bytes() {
         var map = SignalMap(lambda: 0.5)
         for i in 0..<3_000 as Range<UInt64> { map.insert(MapStep("scope \(i)", "pattern", .touch, stamp(start + i))) }
@@ -267,7 +267,7 @@ struct SignalCollapseTests {
         #expect(map.inconsistency == nil)
     }
 
-    @Test("the queue hands out what is due first, however it was moved", arguments: 1...5 as ClosedRange<UInt64>)
+    @Test("the queue returns the earliest entry, also after rescheduling", arguments: 1...5 as ClosedRange<UInt64>)
     func queue(seed: UInt64) {
         var random = Seeded(seed)
         var queue = SignalQueue()

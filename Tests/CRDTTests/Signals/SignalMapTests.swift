@@ -42,7 +42,7 @@ struct SignalMapTests {
         (.penalty(loss: 0.1), "ui", "save", stamp(start + 4)),
     ]
 
-    @Test("are listed by scope and pattern, in whatever order they came")
+    @Test("are listed by scope and pattern, regardless of arrival order")
     func order() {
         everyOrder(of: Self.writes) { order in
             var map = SignalMap(lambda: 0.95)
@@ -57,7 +57,7 @@ struct SignalMapTests {
         }
     }
 
-    @Test("are picked by scope, pattern and strength")
+    @Test("are filtered by scope, pattern and strength")
     func picked() {
         var map = SignalMap(lambda: 0.95)
         for (operation, scope, pattern, at) in Self.writes { map.add(operation, scope, pattern, at) }
@@ -72,7 +72,7 @@ struct SignalMapTests {
         #expect(reading == Signal.Reading(strength: 0.5, lastUpdatedMs: start + 1))
     }
 
-    @Test("the strongest come first, ties by pattern, and what faded not at all")
+    @Test("are sorted by strength and then by pattern, without the faded ones")
     func strongest() {
         var map = SignalMap(lambda: 0.95)
         for (pattern, gain) in [("d", 0.4), ("a", 0.4), ("c", 0.9), ("b", 0.4), ("gone", 0.005)] {
@@ -90,7 +90,7 @@ struct SignalMapTests {
         #expect(map.count == 6, "a signal that faded is still held")
     }
 
-    @Test("give an operation up again, and count where they cannot")
+    @Test("can undo an operation, and count an approximation when they cannot")
     func removal() {
         var map = SignalMap(lambda: 0.95)
         for (operation, scope, pattern, at) in Self.writes { map.add(operation, scope, pattern, at) }

@@ -60,7 +60,7 @@ struct SignalTests {
         [0, 1, 3, 25, 45, 59_999].map { start + $0 }
         + [1, 2, 65, 66, 67, 200, 201, 202, 260, 400].map { start + $0 * minute } + [start - 1]
 
-    @Test("reads what one broker would have computed, in every order of arrival", arguments: [0.95, 0.5, 0.995])
+    @Test("reads the same as at a single broker, for every arrival order", arguments: [0.95, 0.5, 0.995])
     func everyOrderOfArrival(lambda: Double) {
         for (name, steps) in Self.histories {
             let expected = Self.moments.map { bits(brokerReading(steps, atMs: $0, lambda: lambda)) }
@@ -72,7 +72,7 @@ struct SignalTests {
         }
     }
 
-    @Test("reads what one broker would have computed, for histories drawn at random")
+    @Test("reads the same as at a single broker, for random histories")
     func random() {
         var random = Seeded(7)
         for _ in 0..<400 {
@@ -92,7 +92,7 @@ struct SignalTests {
         }
     }
 
-    @Test("is a join: parts of a history merge to the whole, whoever holds which")
+    @Test("is a join: the parts of a history merge to the whole, however they are distributed")
     func laws() {
         for (_, steps) in Self.histories {
             let whole = signal(steps)
@@ -108,7 +108,7 @@ struct SignalTests {
         }
     }
 
-    @Test("takes an operation once, however often it comes")
+    @Test("applies a repeated operation only once")
     func duplicates() {
         for (_, steps) in Self.histories {
             let it = signal(steps + steps.reversed())
@@ -117,7 +117,7 @@ struct SignalTests {
         }
     }
 
-    @Test("forgets an operation that is taken out, as if it had never come", arguments: 0..<6)
+    @Test("forgets a removed operation completely", arguments: 0..<6)
     func removal(at index: Int) {
         for (_, steps) in Self.histories where index < steps.count {
             var rest = steps
@@ -131,7 +131,7 @@ struct SignalTests {
         }
     }
 
-    @Test("decays once per tick that passed, whatever the milliseconds within it")
+    @Test("decays once per elapsed tick, regardless of the milliseconds within it")
     func ticks() {
         let it = signal([SignalStep(.touch, stamp(start + 59_999))])
         #expect(it.reading(atMs: start + 59_998) == nil, "before it began")
@@ -145,7 +145,7 @@ struct SignalTests {
         #expect(it.reading(atMs: (1 << 47) - 1) == nil)
     }
 
-    @Test("in the past reads as it was then")
+    @Test("returns its earlier value for a time in the past")
     func past() {
         let steps = [
             SignalStep(.touch, stamp(start)), SignalStep(.reward(gain: 0.24), stamp(start + 5)),
@@ -158,7 +158,7 @@ struct SignalTests {
         #expect(it.reading(atMs: start + 9) == nil)
     }
 
-    @Test("beyond its cap folds the oldest operations into one number, exactly while they come in order")
+    @Test("beyond its limit folds the oldest operations into one number, which is exact if they arrive in order")
     func cap() {
         var random = Seeded(3)
         var it = Signal()

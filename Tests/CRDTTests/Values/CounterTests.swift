@@ -5,7 +5,7 @@ private let (ada, bob, cyd) = (ReplicaID(1), ReplicaID(2), ReplicaID(3))
 
 @Suite("Counters")
 struct CounterTests {
-    @Test("count the same in every order in which replicas' states arrive, however often")
+    @Test("have the same value for any order and repetition of the replicas' states")
     func everyDelivery() {
         // Ada's states as they grew, and one each of Bob's and Cyd's: what gossip may bring in any order.
         var states: [GCounter] = []
@@ -27,7 +27,7 @@ struct CounterTests {
         #expect(brokenLaw(states + [GCounter()]) == nil)
     }
 
-    @Test("shrink, too, where they have two slots per node")
+    @Test("can also decrease if they have two slots per node")
     func positiveNegative() {
         var (left, right) = (PNCounter(), PNCounter())
         left.add(5, by: ada)
@@ -42,7 +42,7 @@ struct CounterTests {
         #expect(left.value == 37)
     }
 
-    @Test("a zero leaves no trace, so that equal counts are equal values")
+    @Test("do not store zeros, so equal counts are equal values")
     func zero() {
         var counter = GCounter()
         counter.add(0, by: ada)
@@ -69,7 +69,7 @@ struct CounterTests {
 
 @Suite("Bounded counters")
 struct BoundedCounterTests {
-    @Test("never fall below zero, whoever spends, gives and reads whatever", arguments: 0..<100)
+    @Test("never fall below zero, for any sequence of spending, transfers and reads", arguments: 0..<100)
     func random(seed: UInt64) {
         var state = seed &* 0x9e37_79b9_7f4a_7c15 | 1
         func roll(_ count: UInt64) -> UInt64 {

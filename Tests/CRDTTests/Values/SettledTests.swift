@@ -14,7 +14,7 @@ private func joined(_ a: Settled, _ b: Settled) -> Settled {
     return both
 }
 
-@Suite("What a group is done with")
+@Suite("The settled entries of a queue group")
 struct SettledTests {
     @Test("obeys the laws of a join")
     func laws() {
@@ -27,7 +27,7 @@ struct SettledTests {
         #expect(brokenLaw(some) == nil)
     }
 
-    @Test("joins entry by entry: whatever one side has settled is settled, the rest keeps the higher attempt")
+    @Test("joins entry by entry: an entry settled on one side is settled, others keep the higher attempt")
     func entryByEntry() {
         var dice = Seeded(11)
         func random() -> Settled {
@@ -55,7 +55,7 @@ struct SettledTests {
         }
     }
 
-    @Test("never takes back that an entry is settled")
+    @Test("never makes a settled entry unsettled")
     func monotone() {
         var it = settled(through: 4, open: [(2, 1)])
         let again = (it.tried(3, attempt: 9), it.tried(2, attempt: 1), it.tried(2, attempt: 2))
@@ -72,7 +72,7 @@ struct SettledTests {
         #expect(it.untried.attempt(of: 9) == 0)
     }
 
-    @Test("reaches what stands before its first entry when the first one moves")
+    @Test("covers earlier entries when its first entry moves back")
     func first() {
         var it = Settled()
         it.tried(7, attempt: 1, from: 5)
@@ -84,7 +84,7 @@ struct SettledTests {
         #expect((it.next(from: 2), it.through) == (8, 7))
     }
 
-    @Test("can follow what others have settled without reaching further")
+    @Test("prunes entries that others have settled, without extending its range")
     func prune() {
         var it = settled(through: 6, open: [(2, 1), (4, 7), (6, 1)])
         let first = it.prune(settled(through: 5, open: [(2, 9)]))
@@ -94,7 +94,7 @@ struct SettledTests {
         #expect(!second)
     }
 
-    @Test("comes back from its bytes, and hostile bytes are refused")
+    @Test("is encoded and decoded, and hostile bytes are refused")
     func bytes() {
         var late = Settled()
         late.tried(7, attempt: 2, from: 5)

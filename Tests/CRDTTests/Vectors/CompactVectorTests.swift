@@ -46,7 +46,7 @@ private func drawnVector(_ random: inout Seeded, logs: ClosedRange<Int>) -> Vers
 
 @Suite("A compact vector")
 struct CompactVectorTests {
-    @Test("is read back as it was written, and covers exactly what its vector covers")
+    @Test("is encoded and decoded, and covers exactly the same entries as its vector")
     func roundTrip() throws {
         var random = Seeded(11)
         for _ in 0..<500 {
@@ -70,7 +70,7 @@ struct CompactVectorTests {
         }
     }
 
-    @Test("tells every log from the others in its vector, with at least four bytes of its id")
+    @Test("distinguishes the logs of its vector by at least four bytes of their ids")
     func prefixes() {
         let ids: [UInt64] = [
             0x0102_0304_0506_0708, 0x0102_0304_0506_0709, 0x0102_0304_ff00_0000, 0xaaaa_aaaa_0000_0001,
@@ -97,7 +97,7 @@ struct CompactVectorTests {
         #expect(text(it).utf8.count <= 64)
     }
 
-    @Test("of one write reads back at every length of its number", arguments: 0..<62)
+    @Test("of one write is decoded correctly for every length of its sequence number", arguments: 0..<62)
     func oneWriteOfAnyLength(bits: Int) throws {
         for sequence in [UInt64(1) << bits, UInt64(1) << (bits + 1) - 1] {
             var out: [UInt8] = []
@@ -118,7 +118,7 @@ struct CompactVectorTests {
         #expect(try !read(token).isCovered(by: vector([(0x0102_0304_0506_0709, 300)])))
     }
 
-    @Test("waits for every log that a prefix may mean")
+    @Test("waits for every log that matches an ambiguous prefix")
     func ambiguous() {
         let (a, b): (UInt64, UInt64) = (0x0102_0304_0000_0001, 0x0102_0304_0000_0002)
         let it = CompactVector(vector([(a, 7)]))
@@ -149,7 +149,7 @@ struct CompactVectorTests {
         }
     }
 
-    @Test("leaves logs out at 8 KiB, those that matter last")
+    @Test("omits logs beyond 8 KiB, and keeps the important ones")
     func bound() throws {
         var random = Seeded(9)
         var whole = VersionVector()
@@ -171,7 +171,7 @@ struct CompactVectorTests {
         #expect(throws: DecodeError.tooLong(limit: 8_192)) { try read(String(repeating: "A", count: 8_193)) }
     }
 
-    @Test("is refused when it is anything but what is written")
+    @Test("is refused unless it has the canonical form")
     func hostile() throws {
         #expect(try read("AQ").isEmpty)
         let good = text(CompactVector(vector([(0x0102_0304_0506_0708, 300)])))
@@ -194,7 +194,7 @@ struct CompactVectorTests {
         for (bytes, error) in cases { #expect(throws: error, "\(bytes)") { try read(base64(bytes)) } }
     }
 
-    @Test("of random bytes is refused or written back the same")
+    @Test("of random bytes is refused or encodes to the same bytes")
     func fuzz() throws {
         var random = Seeded(13)
         var accepted = 0

@@ -22,7 +22,7 @@ struct VersionVectorTests {
         #expect(brokenLaw(some) == nil)
     }
 
-    @Test("is the same after every order of what was read")
+    @Test("is the same for every order of updates")
     func everyDelivery() {
         let reads: [(UInt64, UInt64)] = [(7, 1), (7, 3), (2, 4), (9, 1), (2, 2)]
         everyOrder(of: reads) { order in
@@ -33,7 +33,7 @@ struct VersionVectorTests {
         }
     }
 
-    @Test("never goes back, and does not list what was not read")
+    @Test("never decreases, and does not list unread logs")
     func monotone() {
         var it = vector((1, 5))
         #expect(it.advance(ReplicaID(1), to: 4) == false)
@@ -45,7 +45,7 @@ struct VersionVectorTests {
         #expect(it[ReplicaID(2)] == 0)
     }
 
-    @Test("covers what it joined, and nothing that is further along")
+    @Test("covers the vectors that it joined, and none that is further ahead")
     func covers() {
         let (a, b) = (vector((1, 5), (2, 1)), vector((1, 4), (3, 2)))
         #expect(!a.covers(b))
@@ -59,7 +59,7 @@ struct VersionVectorTests {
         #expect(both.covers(b))
     }
 
-    @Test("has a hash that can be kept entry by entry, and differs where vectors do")
+    @Test("has a hash that can be updated incrementally, and that differs for different vectors")
     func hash() {
         var random = Seeded(1)
         var (it, kept) = (VersionVector(), UInt64(0))
@@ -75,7 +75,7 @@ struct VersionVectorTests {
         #expect(VersionVector().hash64 == 0)
     }
 
-    @Test("survives the wire")
+    @Test("is encoded and decoded")
     func wire() throws {
         for it in [vector(), vector((1, 1)), vector((.max, 1), (0, 300), (77, 1 << 61))] {
             var bytes: [UInt8] = []
@@ -87,7 +87,7 @@ struct VersionVectorTests {
         }
     }
 
-    @Test("refuses from the wire what no vector writes")
+    @Test("refuses invalid encodings")
     func hostile() {
         var many: [UInt8] = []
         many.append(varint: UInt64(VersionVector.maximumEntries) + 1)

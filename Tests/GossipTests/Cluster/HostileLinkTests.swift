@@ -149,7 +149,7 @@ struct HostileLinkTests {
         Victim(hello: samples.first { (try? Frame.open($0.span.bytes).0) == .hello }!)
     }
 
-    @Test("cannot end the node by a frame that is cut, at any byte")
+    @Test("cannot crash the node with a frame that is truncated at any byte")
     func cuts() {
         let samples = Self.samples()
         var victim = Self.victim(samples)
@@ -163,7 +163,7 @@ struct HostileLinkTests {
         #expect(victim.cluster.mesh.linkedPeers.count == 1)
     }
 
-    @Test("cannot end the node by a flipped bit, with or without a checksum that fits")
+    @Test("cannot crash the node with a flipped bit, with or without a matching checksum")
     func bits() {
         let samples = Self.samples()
         var victim = Self.victim(samples)
@@ -180,7 +180,7 @@ struct HostileLinkTests {
         }
     }
 
-    @Test("cannot end the node by thirty thousand mutations", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("cannot crash the node with mutated frames", arguments: 1...4 as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
         var dice = Dice(seed: seed)
         let samples = Self.samples()
@@ -208,7 +208,7 @@ struct HostileLinkTests {
         #expect(victim.closed > 300)
     }
 
-    @Test("cannot make the node count on from the end of the numbers")
+    @Test("cannot make the node's sequence numbers overflow")
     func extremes() {
         let samples = Self.samples()
         var victim = Self.victim(samples)

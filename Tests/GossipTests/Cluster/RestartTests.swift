@@ -90,7 +90,7 @@ struct RestartTests {
     }
 
     @Test(
-        "converges and comes to rest after random writes, partitions, short logs and wrong clocks",
+        "converges and becomes idle after random writes, partitions, short logs and wrong clocks",
         arguments: 1...8 as ClosedRange<UInt64>)
     func randomRun(seed: UInt64) {
         var dice = Dice(seed: seed)

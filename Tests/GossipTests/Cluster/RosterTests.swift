@@ -66,7 +66,7 @@ struct RosterVoteTests {
     }
 
     @Test(
-        "Copies at pending members count only beside a majority of the votes",
+        "Copies at pending members count only together with a majority of the votes",
         arguments: [
             ("VVVP", [1, 2, 4], [1, 2, 4]), ("VVVPP", [1, 4, 5], [1]), ("VVVPP", [1, 2, 4], [1, 2]),
             ("PPP", [1, 2], [1, 2]),

@@ -6,7 +6,7 @@ import Testing
 @Suite("Versions of the protocol between peers")
 struct VersionTests {
     @Test(
-        "Two peers speak the highest version that both have, or none",
+        "Two peers use the highest version that both support, or none",
         arguments: [
             (1...1, 1...1, 1), (1...1, 1...9, 1), (1...3, 2...4, 3), (2...4, 1...9, 4), (3...3, 1...2, nil),
             (0...255, 255...255, 255),
@@ -17,7 +17,7 @@ struct VersionTests {
     }
 
     @Test(
-        "Two nodes of overlapping ranges join, and soon write to each other in the highest both have",
+        "Two nodes with overlapping version ranges join, and soon use the highest common version",
         arguments: [
             (1...1, 1...2, 1), (1...2, 1...1, 1), (1...2, 2...2, 2), (2...2, 1...2, 2), (1...3, 2...4, 3),
             (2...4, 1...3, 3), (1...2, 1...2, 2), (7...9, 9...12, 9),
@@ -37,7 +37,7 @@ struct VersionTests {
         #expect(world.nodes[0].membership.member(world.id(1))?.protocols == joining)
     }
 
-    @Test("Two nodes without a common version stay apart; both logs say why, once in five minutes")
+    @Test("Two nodes without a common version stay apart, and both log the reason once in five minutes")
     func disjoint() {
         var world = MembershipWorld()
         world.add(seeds: [], protocols: 1...1)
@@ -54,7 +54,7 @@ struct VersionTests {
         #expect((1...3).contains(world.nodes[1].membership.counters.foreignVersion), "and is answered once a complaint")
     }
 
-    @Test("Members without a common version know each other through one who speaks with both, who vouches for them")
+    @Test("Members without a common version know each other through a third that supports both and vouches for them")
     func mixed() throws {
         var world = MembershipWorld()
         world.add(seeds: [], protocols: 1...2)
@@ -69,7 +69,7 @@ struct VersionTests {
         #expect(world.nodes[2].lines.count { $0.contains("speaks protocol 1...1, this node 2...2") } == 1)
     }
 
-    @Test("A cluster is upgraded peer by peer: the new version is spoken once both have it")
+    @Test("A cluster is upgraded peer by peer: the new version is used once both ends support it")
     func upgrade() throws {
         var world = MembershipWorld()
         var ids: [ReplicaID] = []
@@ -91,7 +91,7 @@ struct VersionTests {
         #expect(world.changes.allSatisfy { $0.now != .dead }, "and nobody is called dead for it")
     }
 
-    @Test("Entries cross between peers without a common version by way of one who speaks with both")
+    @Test("Entries reach a peer without a common version through a third that supports both")
     func entries() {
         var world = LinkWorld(0)
         world.hasNetwork = true
@@ -110,7 +110,7 @@ struct VersionTests {
         for i in 0..<3 { #expect(world.texts(i).sorted() == ["new", "old"]) }
     }
 
-    @Test("A link to a peer without a common version is refused before anything else of its hello is read")
+    @Test("A link to a peer without a common version is refused before the rest of its hello is read")
     func refusedLink() {
         var world = LinkWorld(0)
         world.add(ReplicaID(1), protocols: 1...1)
@@ -129,7 +129,7 @@ struct VersionTests {
         }
     }
 
-    @Test("Of an incompatible hello only the part that is the same in every version is read")
+    @Test("Only the version-independent part of an incompatible hello is read")
     func foreignHello() throws {
         var bytes: [UInt8] = []
         bytes.append(littleEndian: Hello.magic)
@@ -144,7 +144,7 @@ struct VersionTests {
         #expect(throws: DecodeError.self) { try Hello(&again, bytes.span.bytes, speaking: 1...7) }
     }
 
-    @Test("A peer is complained about once in five minutes, and of many only the latest are remembered")
+    @Test("An incompatible peer is reported once in five minutes, and only the latest ones are remembered")
     func complaints() {
         var complaints = Complaints<ReplicaID>()
         func isDue(_ id: UInt64, afterMs: UInt64) -> Bool {

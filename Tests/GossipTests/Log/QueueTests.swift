@@ -5,7 +5,7 @@ import Testing
 
 @Suite("A chunked queue")
 struct ChunkedQueueTests {
-    @Test("holds what an array holds, under numbers that never change", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("behaves like an array, with indices that never change", arguments: 1...4 as ClosedRange<UInt64>)
     func againstArray(seed: UInt64) {
         var dice = Dice(seed: seed)
         let start = Int(dice.below(100))
@@ -36,7 +36,7 @@ struct ChunkedQueueTests {
         #expect(Array(queue.start..<queue.end).map { queue[$0] } == model)
     }
 
-    @Test("goes on at a chunk's edge after all of it was dropped")
+    @Test("continues at a chunk boundary after all elements were dropped")
     func edges() {
         var queue = ChunkedQueue<Int>()
         for i in 0..<4_096 { queue.append(i) }
@@ -79,7 +79,7 @@ struct ReorderBufferTests {
         return buffer.heldBytes
     }
 
-    @Test("keeps entries until they are called, and knows their weight")
+    @Test("keeps entries until they are requested, and tracks their size")
     func keeping() {
         var buffer = ReorderBuffer(limitBytes: limitBytes)
         #expect(buffer.isEmpty)
@@ -113,7 +113,7 @@ struct ReorderBufferTests {
     }
 
     @Test(
-        "knows how far what waits goes on without a gap, whatever comes and goes",
+        "tracks how far its entries are contiguous, through insertions and removals",
         arguments: 1...4 as ClosedRange<UInt64>)
     func contiguous(seed: UInt64) {
         var dice = Dice(seed: seed)
@@ -143,7 +143,7 @@ struct ReorderBufferTests {
         #expect(buffer.contiguous(slot: 4, after: 9) == 9)
     }
 
-    @Test("drops what is beyond its bound, and counts it")
+    @Test("drops and counts the entries beyond its limit")
     func bound() {
         var buffer = ReorderBuffer(limitBytes: limitBytes)
         let entry = Array(repeating: UInt8(0), count: limitBytes / 4 - (Self.weight(0)))

@@ -44,7 +44,7 @@ extension ReplicatedLog {
 
 @Suite("The logs")
 struct ReplicatedLogTests {
-    @Test("number entries by position here, and by sequence in each log")
+    @Test("number entries by local position, and by sequence in each log")
     func numbering() {
         var mine = ReplicatedLog(me: ada, retention: .init(bytes: 1 << 20))
         var theirs = ReplicatedLog(me: bob, retention: .init(bytes: 1 << 20))
@@ -79,7 +79,7 @@ struct ReplicatedLogTests {
         }
     }
 
-    @Test("note what was read of other logs since the previous own entry, and only that")
+    @Test("record as dependencies exactly the entries read from other logs since the previous own entry")
     func dependencies() {
         var mine = ReplicatedLog(me: ada, retention: .init(bytes: 1 << 20))
         var (bobs, cyds) = (
@@ -102,7 +102,7 @@ struct ReplicatedLogTests {
         #expect(mine.dependencies(at: more) == [VersionVector.Entry(replica: bob, sequence: 3)])
     }
 
-    @Test("keep a digest of how far each was read and of what it says, up to date entry by entry")
+    @Test("keep a digest of each log's head and contents, updated entry by entry")
     func digest() {
         func expected(_ log: ReplicatedLog) -> UInt64 {
             log.vector.entries.reduce(0) { sum, entry in
@@ -144,7 +144,7 @@ struct ReplicatedLogTests {
         #expect(log.dropped > 1_000)
     }
 
-    @Test("drop the oldest at their bound, and remember the hash at the floor")
+    @Test("drop the oldest entries at their limit, and remember the hash at the floor")
     func bound() {
         let limit = 4 << 20
         var (log, whole) = (
@@ -170,7 +170,7 @@ struct ReplicatedLogTests {
         #expect(whole.dropped == 0)
     }
 
-    @Test("skip what nobody holds any more, once, and never back")
+    @Test("skip entries that no node holds any more, once and only forwards")
     func skip() {
         var log = ReplicatedLog(me: ada, retention: .init(bytes: 1 << 20))
         let slot = log.slot(of: bob)

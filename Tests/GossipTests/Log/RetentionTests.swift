@@ -32,9 +32,9 @@ extension ReplicatedLog {
     }
 }
 
-@Suite("What a log keeps")
+@Suite("Log retention")
 struct RetentionTests {
-    @Test("is at most so many entries, the newest, and not much less", arguments: [8, 80, 1_000])
+    @Test("keeps the newest entries up to the limit, and not many fewer", arguments: [8, 80, 1_000])
     func count(limit: Int) {
         var log = ReplicatedLog(me: ada, retention: .init(entries: limit))
         let slab = max(1, limit / 8)
@@ -48,7 +48,7 @@ struct RetentionTests {
         #expect(log.floor(of: 0) == UInt64(log.dropped + 1))
     }
 
-    @Test("is at most so many bytes")
+    @Test("keeps at most the limit of bytes")
     func bytes() {
         let limit = 64 << 10
         var log = ReplicatedLog(me: ada, retention: .init(bytes: limit))
@@ -62,7 +62,7 @@ struct RetentionTests {
         #expect(log.heldMs.last == 1_000)
     }
 
-    @Test("is nothing older than an age, and all that is younger")
+    @Test("drops entries older than the maximum age, and keeps all younger ones")
     func age() {
         var log = ReplicatedLog(me: ada, retention: .init(ageMs: 8_000))
         for i in 0..<400 as Range<UInt64> {
@@ -80,7 +80,7 @@ struct RetentionTests {
         #expect(log.heldMs.last == 1_000_000 + 39_900)
     }
 
-    @Test("goes by the youngest entry of a slab: a late one does not drag the others away, nor the other way round")
+    @Test("expires a slab by its youngest entry, so a late entry does not take the others with it")
     func lateEntries() {
         var log = ReplicatedLog(me: ada, retention: .init(ageMs: 8_000))
         for ms in [100_000, 50_000, 100_500] as [UInt64] { log.adopt(bob, ms: ms) }
@@ -91,7 +91,7 @@ struct RetentionTests {
         #expect(log.heldMs == [105_000])
     }
 
-    @Test("names what it holds, and remembers numbers and stamps of what it dropped for ten minutes")
+    @Test("identifies the entries that it holds, and remembers numbers and stamps of dropped ones for ten minutes")
     func remembered() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 80))
         for i in 0..<1_000 as Range<UInt64> {
@@ -111,7 +111,7 @@ struct RetentionTests {
         #expect(log.position(slot: 0, sequence: log.floor(of: 0) - 1) == nil, "remembered is not held")
     }
 
-    @Test("remembers at most so many, and counts what it forgets too soon")
+    @Test("remembers a limited number of dropped entries, and counts those that it forgets early")
     func rememberedBound() {
         var retention = ReplicatedLog.Retention(entries: 80)
         retention.remembered = 100
@@ -124,7 +124,7 @@ struct RetentionTests {
         #expect(log.forgottenEarly > 1_500)
     }
 
-    @Test("includes all entries since the last call of makeRoom, however many they are")
+    @Test("keeps all entries since the last call of makeRoom, however many they are")
     func needed() {
         var log = ReplicatedLog(me: ada, retention: .init(bytes: 64 << 10, entries: 80))
         for i in 1...500 as ClosedRange<UInt64> {
@@ -135,7 +135,7 @@ struct RetentionTests {
         #expect(log.heldEntries <= 80)
     }
 
-    @Test("has room for entries of which only number and stamp came")
+    @Test("remembers entries of which only the number and the stamp arrived")
     func ghosts() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 80))
         let slot = log.slot(of: bob)
@@ -163,7 +163,7 @@ struct RetentionTests {
         #expect(log.remembered == log.start, "too old to be remembered")
     }
 
-    @Test("has the running hash of each log at every number from before its floor to its head, and at no other")
+    @Test("keeps the running hash of each log from just before its floor to its head, and nowhere else")
     func hashes() {
         var whole = ReplicatedLog(me: bob, retention: .init())
         var log = ReplicatedLog(me: ada, retention: .init(entries: 160))
@@ -186,7 +186,7 @@ struct RetentionTests {
         #expect(log.hash(of: slot, at: .max) == nil)
     }
 
-    @Test("has the running hash behind a skip, whatever was there before it")
+    @Test("keeps the running hash after a skip, regardless of the entries before it")
     func hashesAfterSkip() {
         var whole = ReplicatedLog(me: bob, retention: .init())
         var expected: [UInt64] = [RunningHash.empty]
@@ -207,7 +207,7 @@ struct RetentionTests {
         }
     }
 
-    @Test("has a digest that tells content and number of entries, and nothing of order or of what was dropped")
+    @Test("has a digest that depends on the content and number of entries, but not on order or dropping")
     func digest() {
         var (a, b) = (ReplicatedLog(me: ada, retention: .init(entries: 8)), ReplicatedLog(me: cyd, retention: .init()))
         for i in 1...20 as ClosedRange<UInt64> {
@@ -229,7 +229,7 @@ struct RetentionTests {
         #expect(b.digest != forked.digest, "what comes later does not hide it")
     }
 
-    @Test("tells a time that no entry after a number precedes, long after that entry is gone")
+    @Test("gives a lower bound for the time of the entries after a number, long after they were dropped")
     func times() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 80))
         for i in 1...20_000 as ClosedRange<UInt64> { log.write(ms: i * 10) }

@@ -54,7 +54,7 @@ extension ReplicatedLog {
 @Suite("A retired log")
 struct RetirementTests {
 
-    @Test("is not named where it ended as was said, and counts as read by whoever read that")
+    @Test("is omitted from the vector if it ended as announced, and counts as read with its retirement")
     func compression() {
         var log = ReplicatedLog(me: ada, retention: .init())
         log.adopt(bob, count: 3)
@@ -71,7 +71,7 @@ struct RetirementTests {
         #expect(!log.covers(vector(at(cyd, 1)), vector(at(bob, 1))))
     }
 
-    @Test("is told by the digest as if it had never been, and by no dependency")
+    @Test("appears neither in the digest nor in dependencies")
     func digest() {
         var (with, without) = (ReplicatedLog(me: ada, retention: .init()), ReplicatedLog(me: dan, retention: .init()))
         for _ in 0..<2 {
@@ -85,7 +85,7 @@ struct RetirementTests {
         #expect(with.dependenciesOfNext() == [at(cyd, 2)])
     }
 
-    @Test("is named again when somebody had written more")
+    @Test("returns to the vector if it has entries beyond its announced end")
     func beyond() {
         var log = ReplicatedLog(me: ada, retention: .init())
         log.adopt(bob, count: 3)
@@ -100,7 +100,7 @@ struct RetirementTests {
         #expect(log.vector[bob] == 0)
     }
 
-    @Test("of which less was read than its end is named until the rest came")
+    @Test("stays in the vector until it has been read to its end")
     func behind() {
         var log = ReplicatedLog(me: ada, retention: .init())
         log.adopt(bob, count: 2)
@@ -111,7 +111,7 @@ struct RetirementTests {
         #expect(log.vector[bob] == 0 && log.hasRead(bob, 3))
     }
 
-    @Test("counts as read by whoever read the retirement of the log that told of it")
+    @Test("counts as read through a chain of retirements")
     func chain() {
         var log = ReplicatedLog(me: ada, retention: .init())
         log.adopt(bob, count: 3)
@@ -129,7 +129,7 @@ struct RetirementTests {
         #expect(log.expanded(vector(at(cyd, 4))) == vector(at(bob, 3), at(cyd, 4)))
     }
 
-    @Test("gives its slot back when nothing of it is remembered, and still counts as read")
+    @Test("frees its slot when no entry is remembered, and still counts as read")
     func slots() {
         var log = ReplicatedLog(me: ada, retention: .init(entries: 8))
         log.adopt(bob, ms: 1_000, count: 3)
@@ -178,7 +178,7 @@ struct RetirementTests {
         }
     }
 
-    @Test("appears for each life of a peer in memory that is gone, and the cluster does not grow with its lives")
+    @Test("is left by each run of an in-memory peer, and the cluster's state does not grow with restarts")
     func cluster() {
         var settings = Replication.Settings(retention: .init(entries: 40))
         settings.retention.memoryMs = 5_000

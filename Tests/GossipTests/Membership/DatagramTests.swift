@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-@Suite("The datagram's bytes")
+@Suite("Datagram encoding")
 struct DatagramTests {
     private let cluster = XXH64.hash(Array("test".utf8).span.bytes)
     private let word = Membership.Summary(digest: .max, clockMs: 1_732_000_000_000)
@@ -52,7 +52,7 @@ struct DatagramTests {
         return copy
     }
 
-    @Test("Every message comes back as it was, with and without rumors")
+    @Test("Every message is encoded and decoded, with and without rumors")
     func roundTrip() throws {
         for message in messages {
             for told in [[], rumors] {
@@ -63,7 +63,7 @@ struct DatagramTests {
         }
     }
 
-    @Test("The layout is the documented one, to the byte")
+    @Test("The layout matches the documentation byte for byte")
     func layout() {
         let bytes = encode(.nack(sequence: 0x0403_0201), cookie: 9)
         let head: [UInt8] = [0x48, 0x79, 3, 3, 3, 1]
@@ -73,7 +73,7 @@ struct DatagramTests {
         #expect(Array(bytes[42...]) == [4, 4, 1, 2, 3, 4], "type, length of the fields, sequence")
     }
 
-    @Test("A datagram cut anywhere, or with a byte too many, is refused")
+    @Test("A datagram that is truncated or has an extra byte is refused")
     func cuts() {
         for message in messages {
             let whole = encode(message, rumors)
@@ -90,7 +90,7 @@ struct DatagramTests {
         #expect(throws: DecodeError.tooLong(limit: 1_400)) { try read(Array(repeating: 0, count: 1_401)) }
     }
 
-    @Test("One flipped bit anywhere is noticed")
+    @Test("A flipped bit at any position is detected")
     func bits() {
         let whole = encode(messages[0], rumors)
         for bit in 0..<whole.count * 8 {
@@ -100,7 +100,7 @@ struct DatagramTests {
         }
     }
 
-    @Test("What is not for this node is told apart from damage")
+    @Test("A datagram that is not meant for this node is distinguished from a damaged one")
     func refusals() throws {
         var bytes = encode(.gossip)
         bytes[6] = 4
@@ -115,7 +115,7 @@ struct DatagramTests {
         #expect(try read(resealed(bytes)) == .unknownType(200))
     }
 
-    @Test("Fields and attributes from a newer peer are stepped over, and a rumor's are passed on")
+    @Test("Fields and attributes from a newer peer are skipped, and those of a rumor are passed on")
     func newer() throws {
         var bytes = encode(.nack(sequence: 6))
         bytes[bytes.count - 5] += 3
@@ -134,7 +134,7 @@ struct DatagramTests {
         #expect(one.sent.contains { $0.datagram.rumors.contains { $0.member.extra == [42, 43] } })
     }
 
-    @Test("Hostile lengths in a rumor are refused before anything is made of them")
+    @Test("Hostile lengths in a rumor are refused before they are used")
     func hostileLengths() {
         let base = encode(.gossip)
         let good = encode(.gossip, [rumors[0]])
@@ -155,7 +155,7 @@ struct DatagramTests {
         }
     }
 
-    @Test("The largest rumor fits its cap, and four fit a datagram's head and each other")
+    @Test("The largest rumor fits its limit, and four of them fit into a datagram with its header")
     func largest() throws {
         var member = peer(.max, durable: true)
         member.name = String(repeating: "n", count: 64)
@@ -176,7 +176,7 @@ struct DatagramTests {
         #expect(head.count + 2 * bytes.count <= Datagram.sizeLimit, "an accusation and the accuser always fit")
     }
 
-    @Test("A hundred thousand mutations of real datagrams break nothing")
+    @Test("Mutations of real datagrams cause no crash")
     func fuzz() {
         var dice = Dice(seed: 20_261_121)
         var seeds = messages.map { encode($0, rumors) } + messages.map { encode($0) }

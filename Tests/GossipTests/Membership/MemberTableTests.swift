@@ -3,9 +3,9 @@ import Testing
 
 @testable import Gossip
 
-@Suite("The table of members")
+@Suite("The member table")
 struct MemberTableTests {
-    @Test("says what a plain list says, while members come, move, die and go", arguments: 1...3 as ClosedRange<UInt64>)
+    @Test("matches a plain list while members join, move, die and leave", arguments: 1...3 as ClosedRange<UInt64>)
     func againstList(seed: UInt64) {
         var dice = Dice(seed: seed)
         var table = MemberTable(me: peer(20))
@@ -33,7 +33,7 @@ struct MemberTableTests {
         }
     }
 
-    @Test("draws different members that fit, also if few of many do", arguments: [1, 3, 90, 1_000])
+    @Test("samples distinct members that match a condition, even if only a few do", arguments: [1, 3, 90, 1_000])
     func drawing(oneIn: Int) {
         var directory = MemberDirectory()
         for number in 1...200 as ClosedRange<UInt64> { directory.add(peer(number), cookie: number) }
@@ -50,7 +50,7 @@ struct MemberTableTests {
         #expect(seen.sorted() == fitting)
     }
 
-    @Test("The first suspicion to end is known, whichever begin, are confirmed or end")
+    @Test("tracks the next suspicion to expire while suspicions begin, are confirmed and end")
     func suspicions() {
         var dice = Dice(seed: 1)
         var all = Suspicions()

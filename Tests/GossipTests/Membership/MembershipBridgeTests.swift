@@ -3,9 +3,9 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Suspicions that run are told again")
+@Suite("Retransmission of active suspicions")
 struct MembershipBridgeTests {
-    @Test("Under 5 % loss nobody is called dead over a bridge in a quarter of an hour", arguments: UInt64(1)...6)
+    @Test("Under 5 % loss no member is declared dead across a bridge in a quarter of an hour", arguments: UInt64(1)...6)
     func lossyBridge(seed: UInt64) {
         var world = MembershipWorld(size: 3, seed: seed)
         world.cutDatagrams = [[0, 2], [2, 0]]
@@ -32,7 +32,7 @@ struct MembershipBridgeTests {
         return claim
     }
 
-    @Test("Whoever holds a suspicion tells it with everything, until it is refuted, and then no more")
+    @Test("A node attaches a suspicion to every message until it is refuted")
     func untilRefuted() {
         var one = informed(4)
         one.learn(suspect(peer(1)), accuser: ReplicaID(2))
@@ -50,7 +50,7 @@ struct MembershipBridgeTests {
         for asker in [2, 3, 1] as [UInt64] { #expect(one.answer(to: peer(asker)).isEmpty) }
     }
 
-    @Test("A suspicion that ended in a death is retold no more")
+    @Test("A suspicion that ended in a death is no longer retransmitted")
     func untilDeath() {
         var one = informed(4)
         one.learn(suspect(peer(1)), accuser: ReplicaID(2))
@@ -61,7 +61,7 @@ struct MembershipBridgeTests {
         #expect(one.answer(to: peer(2)).isEmpty)
     }
 
-    @Test("To hear a suspicion again and again, from whomever, confirms nothing")
+    @Test("Receiving the same suspicion repeatedly, from any node, does not confirm it")
     func noConfirmation() {
         var one = informed(9)
         for teller in 2...9 as ClosedRange<UInt64> {
@@ -70,7 +70,7 @@ struct MembershipBridgeTests {
         #expect(one.swim.suspicions.first?.confirmations == 0)
     }
 
-    @Test("Many suspicions take turns, at most eight and that of the addressee on one datagram")
+    @Test("Many suspicions take turns: a datagram carries at most eight, plus the one about its recipient")
     func turns() {
         var one = informed(40)
         for i in 1...20 as ClosedRange<UInt64> { one.learn(suspect(peer(i)), accuser: ReplicaID(30)) }
@@ -89,7 +89,7 @@ struct MembershipBridgeTests {
         }
     }
 
-    @Test("News go before what is told again, and nothing is told twice on one datagram")
+    @Test("New rumors precede retransmissions, and no rumor appears twice in a datagram")
     func newsFirst() {
         var one = informed(12)
         for i in 1...9 as ClosedRange<UInt64> { one.learn(suspect(peer(i)), accuser: ReplicaID(12)) }
@@ -103,7 +103,7 @@ struct MembershipBridgeTests {
         #expect(told.count == 2 + Membership.repeatLimit)
     }
 
-    @Test("Long names leave room for as many as fit, and each still gets its turn")
+    @Test("With long names a datagram carries as many suspicions as fit, and each still gets its turn")
     func longNames() {
         var one = OneNode()
         func long(_ i: UInt64) -> Member {

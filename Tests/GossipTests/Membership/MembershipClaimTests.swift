@@ -3,7 +3,7 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Membership, one node and what it is told")
+@Suite("Membership: one node and the claims that it receives")
 struct MembershipClaimTests {
     private let ada = peer(1)
     private let bob = peer(2)
@@ -16,7 +16,7 @@ struct MembershipClaimTests {
     }
 
     @Test(
-        "An accusation is refuted with the next incarnation, at once in the answer",
+        "An accusation is refuted with the next incarnation, directly in the reply",
         arguments: [
             MemberState.suspect, .dead, .left,
         ])
@@ -37,7 +37,7 @@ struct MembershipClaimTests {
         #expect(one.swim.localHealth.multiplier == 2, "who has to refute is perhaps slow")
     }
 
-    @Test("Two nodes of one name are a warning once both have answered, not when one is a rumor")
+    @Test("Two nodes with one name cause a warning once both have replied, but not on a rumor alone")
     func namesakes() {
         func warnings(_ one: OneNode) -> Int {
             one.effects.list.count {
@@ -56,7 +56,7 @@ struct MembershipClaimTests {
         #expect(warnings(one) == 0)
     }
 
-    @Test("Only one's own id and epoch are one's own to defend")
+    @Test("A node refutes only accusations against its own id and epoch")
     func notMine() {
         var one = OneNode(epoch: 3)
         one.learn(ada)
@@ -73,7 +73,7 @@ struct MembershipClaimTests {
         #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "nobody can use up the epochs")
     }
 
-    @Test("A second process under the same id is reported once, an echo of an earlier start never")
+    @Test("A second process with the same id is reported once, and an echo of an earlier start is not")
     func clone() {
         var one = OneNode(epoch: 2)
         var other = one.swim.me
@@ -94,7 +94,7 @@ struct MembershipClaimTests {
         #expect(one.swim.counters.stale == 1)
     }
 
-    @Test("Whoever is believed dead is told so when it speaks, and not in every answer")
+    @Test("A member that is believed dead is notified when it sends a message, but not in every reply")
     func staleClaim() {
         var one = OneNode()
         one.learn(ada)
@@ -109,7 +109,7 @@ struct MembershipClaimTests {
         #expect(one.swim.member(ada.replica)?.state == .alive)
     }
 
-    @Test("Who tells an accusation that was refuted hears the refutation")
+    @Test("A node that sends a refuted accusation receives the refutation")
     func outdatedAccusation() {
         var one = OneNode()
         one.learn(ada)
@@ -121,7 +121,7 @@ struct MembershipClaimTests {
             })
     }
 
-    @Test("A suspect is told of it by the ping itself")
+    @Test("A ping to a suspect carries the suspicion")
     func buddy() {
         var one = OneNode()
         one.learn(ada)
@@ -138,7 +138,7 @@ struct MembershipClaimTests {
         }
     }
 
-    @Test("A silent peer is asked for through its link and others at the timeout, and suspected an interval after")
+    @Test("A silent peer is probed through its link and other members at the timeout, and suspected an interval later")
     func silence() {
         var one = OneNode()
         one.learn(ada)
@@ -168,7 +168,7 @@ struct MembershipClaimTests {
         }
     }
 
-    @Test("Who comes back from a stall gives everybody on trial the time that it slept")
+    @Test("After a stall, a node extends its probes and suspicions by the duration of the stall")
     func stalled() {
         var one = OneNode()
         one.learn(ada)
@@ -192,7 +192,7 @@ struct MembershipClaimTests {
         #expect(one.swim.member(bob.replica)?.state == .dead, "but not for ever")
     }
 
-    @Test("Asked to ping another, a node pings, and passes on the answer or its absence")
+    @Test("On an indirect probe, a node pings the target and relays the ack or a nack")
     func relay() {
         var one = OneNode()
         one.learn(ada)
@@ -223,7 +223,7 @@ struct MembershipClaimTests {
         #expect(silent.swim.relays.isEmpty)
     }
 
-    @Test("A ping meant for the address's former tenant is answered with who lives there now")
+    @Test("A ping for the previous node at an address is answered with the identity of the current one")
     func formerTenant() {
         var one = OneNode()
         one.receive(.ping(sequence: 1, target: ReplicaID(55), table: 0, .init()), from: ada)
@@ -232,7 +232,7 @@ struct MembershipClaimTests {
         #expect(answer?.rumors.first?.member.replica == one.swim.me.replica)
     }
 
-    @Test("A handshake with a peer believed dead lets it refute")
+    @Test("A handshake with a peer that is believed dead lets it refute that")
     func met() {
         var one = OneNode()
         one.give(.linked(ada))
@@ -249,7 +249,7 @@ struct MembershipClaimTests {
         #expect(one.effects.list.contains(.cloned(epoch: 1, nonce: 5, at: clone.gossip)))
     }
 
-    @Test("A whole table travels in pieces, kills nobody, and brings the durable dead with their age")
+    @Test("A whole table is sent in pieces, kills no member, and includes dead durable members with their age")
     func table() {
         var old = OneNode()
         for i in 1...40 as ClosedRange<UInt64> { old.learn(peer(i, durable: i % 2 == 0)) }
@@ -293,7 +293,7 @@ struct MembershipClaimTests {
         #expect(later.swim.counters.malformed == 1)
     }
 
-    @Test("However many are claimed, few are kept, and the living before the gone")
+    @Test("The table has a size limit, and live members displace departed ones")
     func caps() {
         var limits = Membership.Limits()
         limits.members = 50
@@ -309,7 +309,7 @@ struct MembershipClaimTests {
         #expect(one.swim.members.map(\.replica) == one.swim.members.map(\.replica).sorted())
     }
 
-    @Test("A seed is announced to for ever, quickly at first, until a live member has its address")
+    @Test("A node announces itself to a seed indefinitely, quickly at first, until a live member has its address")
     func announce() {
         let seed = ada.gossip
         var one = OneNode(seeds: [seed, peer(100).gossip])
@@ -336,7 +336,7 @@ struct MembershipClaimTests {
     }
 
     @Test(
-        "An address without host or port is completed by what others see",
+        "An address without host or port is completed from the address that peers observe",
         arguments: [
             (Address(ipv4: 0, port: 7_000), Address(ipv4: 0x0a00_0009, port: 7_000)),
             (Address(ipv4: 0, port: 0), Address(ipv4: 0x0a00_0009, port: 4_444)),
@@ -359,7 +359,7 @@ struct MembershipClaimTests {
         #expect(one.swim.me.gossip == expected, "the first one stays")
     }
 
-    @Test("A name is cut to its cap at a character")
+    @Test("A long name is truncated at a character boundary")
     func names() {
         let long = Member(
             replica: ReplicaID(1), name: String(repeating: "é", count: 40), gossip: ada.gossip,

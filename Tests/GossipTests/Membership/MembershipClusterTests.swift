@@ -3,9 +3,9 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Membership, as a cluster lives it")
+@Suite("Membership in a cluster")
 struct MembershipClusterTests {
-    @Test("Everybody who joins through one seed knows everybody", arguments: [1, 2, 3, 5, 20, 50])
+    @Test("All nodes that join through one seed know each other", arguments: [1, 2, 3, 5, 20, 50])
     func join(size: Int) throws {
         for seed in 1...(size > 20 ? 4 : 10) as ClosedRange<UInt64> {
             var world = MembershipWorld(size: size, seed: seed, settleMs: 0)
@@ -27,7 +27,7 @@ struct MembershipClusterTests {
         #expect(world.nodes[0].hasLeft, "nobody has to be told goodbye")
     }
 
-    @Test("A death is noticed by all in time, and only that one", arguments: [2, 3, 5, 20])
+    @Test("All members detect a death in time, and report no other", arguments: [2, 3, 5, 20])
     func death(size: Int) throws {
         for seed in 1...5 as ClosedRange<UInt64> {
             var world = MembershipWorld(size: size, seed: seed)
@@ -70,7 +70,7 @@ struct MembershipClusterTests {
         #expect(world.nodes[0].membership.localHealth.multiplier == 1, "with nobody to probe, health comes back")
     }
 
-    @Test("A partition makes each side condemn the other, and its end makes all trust all", arguments: [2, 3, 5, 20])
+    @Test("Each side of a partition declares the other dead, and the heal revives all", arguments: [2, 3, 5, 20])
     func partitionAndHeal(size: Int) throws {
         for seed in 1...3 as ClosedRange<UInt64> {
             var world = MembershipWorld(size: size, seed: seed)
@@ -92,7 +92,7 @@ struct MembershipClusterTests {
         }
     }
 
-    @Test("A long partition outlives the memory of the dead, and still heals through the seed")
+    @Test("A partition that outlasts the records of dead members still heals through the seed")
     func longPartition() throws {
         var world = MembershipWorld(size: 4)
         world.partition([0, 1])
@@ -104,7 +104,7 @@ struct MembershipClusterTests {
         #expect(ms <= 6_000)
     }
 
-    @Test("Who leaves is known to have left at once, and is dead to nobody", arguments: [2, 3, 5, 20])
+    @Test("A member that leaves is known to have left at once, and is never declared dead", arguments: [2, 3, 5, 20])
     func leave(size: Int) throws {
         var world = MembershipWorld(size: size)
         let before = world.changes.count
@@ -119,7 +119,7 @@ struct MembershipClusterTests {
         for i in 0..<size where i != 1 { #expect(world.nodes[i].forgotten == [world.id(1)]) }
     }
 
-    @Test("One cut direction between two peers is bridged by the others", arguments: [false, true])
+    @Test("Other members bridge a one-way cut between two peers", arguments: [false, true])
     func oneWay(bothWays: Bool) {
         for seed in 1...5 as ClosedRange<UInt64> {
             var world = MembershipWorld(size: 5, seed: seed)
@@ -143,7 +143,7 @@ struct MembershipClusterTests {
         #expect(world.state(of: 1, at: 0) == .dead, "and without a link they do not")
     }
 
-    @Test("A stalled loop accuses nobody when it comes back", arguments: [3_000, 20_000] as [UInt64])
+    @Test("A node accuses no member after its loop has stalled", arguments: [3_000, 20_000] as [UInt64])
     func stall(ms: UInt64) {
         for seed in 1...5 as ClosedRange<UInt64> {
             var world = MembershipWorld(size: 5, seed: seed)
@@ -160,7 +160,7 @@ struct MembershipClusterTests {
         }
     }
 
-    @Test("A node restarted without its log takes its old self's place at once", arguments: [2, 3, 5])
+    @Test("A node restarted without its log replaces its previous instance at once", arguments: [2, 3, 5])
     func restartInMemory(size: Int) throws {
         var world = MembershipWorld(size: size)
         let old = world.id(1)
@@ -182,7 +182,7 @@ struct MembershipClusterTests {
         #expect(world.nodes[0].membership.members.count == size, "restarts leave nothing behind")
     }
 
-    @Test("A restarted seed is found by those who joined through it, though it knows nobody")
+    @Test("A restarted seed that knows no member is found by those that joined through it")
     func restartedSeed() throws {
         var world = MembershipWorld(size: 3)
         let address = world.nodes[0].address
@@ -225,7 +225,7 @@ struct MembershipClusterTests {
     }
 
     @Test(
-        "Loss kills nobody: ten nodes for ten minutes",
+        "Packet loss kills no member: ten nodes for ten minutes",
         arguments: [(0.01, false), (0.05, false), (0.05, true), (0.2, false)])
     func loss(rate: Double, links: Bool) {
         var world = MembershipWorld(size: 10, seed: 11)
@@ -244,7 +244,7 @@ struct MembershipClusterTests {
         #expect(world.isUnanimous)
     }
 
-    @Test("Nodes of another cluster are not heard")
+    @Test("Nodes of another cluster are ignored")
     func otherCluster() {
         var world = MembershipWorld(size: 2)
         let me = Member(
@@ -259,7 +259,7 @@ struct MembershipClusterTests {
         #expect(world.nodes[0].membership.members.count == 2)
     }
 
-    @Test("An idle cluster is quiet: a ping and an answer per node and second", arguments: [3, 20, 50])
+    @Test("An idle cluster sends only one ping and one ack per node and second", arguments: [3, 20, 50])
     func idle(size: Int) {
         var world = MembershipWorld(size: size, settleMs: 30_000)
         let before = world.nodes.map(\.membership.counters)
@@ -273,7 +273,7 @@ struct MembershipClusterTests {
         #expect(world.nodes.allSatisfy { $0.membership.rumors.isEmpty }, "rumors die out")
     }
 
-    @Test("The same seed tells the same story, another seed another one")
+    @Test("The same seed gives the same run, and another seed a different one")
     func determinism() {
         func story(_ seed: UInt64) -> [String] {
             var world = MembershipWorld(size: 8, seed: seed)

@@ -3,10 +3,10 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Membership: who is who, for how long, and how sure")
+@Suite("Membership: identity, lifetime and local health")
 struct MembershipLifeTests {
     @Test(
-        "The health multiplier stretches interval and timeout of a probe, and each answered one takes a step back",
+        "The health multiplier stretches the probe interval and timeout, and each acknowledged probe lowers it",
         arguments: [(0, 1), (1, 2), (3, 4), (7, 8), (50, 8)] as [(Int, UInt64)])
     func health(signs: Int, multiplier: UInt64) {
         var one = OneNode()
@@ -23,7 +23,7 @@ struct MembershipLifeTests {
     }
 
     @Test(
-        "Each helper that is asked and says nothing at all is a sign against this node; one that says no is none",
+        "A helper that stays silent worsens this node's health, and one that sends a nack does not",
         arguments: 0...3)
     func helpers(nacks: Int) {
         var one = OneNode()
@@ -45,7 +45,7 @@ struct MembershipLifeTests {
         #expect(one.swim.localHealth.multiplier == 1 + UInt64(3 - nacks))
     }
 
-    @Test("Where datagrams get nowhere, a ping over the link keeps two peers together, and its end parts them")
+    @Test("If datagrams are lost, pings over the link keep two peers together until the link closes")
     func linkFallback() {
         var world = LinkWorld(2)
         world.linkAll()
@@ -63,7 +63,7 @@ struct MembershipLifeTests {
     }
 
     @Test(
-        "A durable node comes back at another address: it is the same member, and the old address is let go",
+        "A durable node that returns at another address is the same member, and the old address is released",
         arguments: [500, 60_000] as [UInt64])
     func newAddress(downMs: UInt64) throws {
         var world = MembershipWorld(size: 3)
@@ -88,7 +88,7 @@ struct MembershipLifeTests {
         for i in 0..<3 { #expect(world.nodes[i].spoken[3] == nil, "nobody writes to the old address") }
     }
 
-    @Test("Another id at a member's address is its successor only once it answers there")
+    @Test("Another id at a member's address becomes its successor only once it replies there")
     func replaced() {
         var one = OneNode()
         one.learn(peer(1))
@@ -104,7 +104,7 @@ struct MembershipLifeTests {
         #expect(one.swim.counters.deaths == 0 && one.swim.counters.suspicions == 0, "without a suspicion")
     }
 
-    @Test("Of two processes under one id the one that started later takes another, whoever hears of whom first")
+    @Test("Of two processes with one id the later one takes a new id, whichever detects the other first")
     func clones() {
         for first in [0, 1] {
             var world = LinkWorld(0)
@@ -119,7 +119,7 @@ struct MembershipLifeTests {
     }
 
     @Test(
-        "A dead member is known for 5 minutes if its log died with it, one that left for one; both for 72 hours if not",
+        "An in-memory member is kept for 5 minutes if dead and for one if it left; a durable one for 72 hours",
         arguments: [
             (MemberState.dead, false, 300_000), (.dead, true, 72 * 3_600_000), (.left, false, 60_000),
             (.left, true, 72 * 3_600_000),
@@ -145,7 +145,7 @@ struct MembershipLifeTests {
                     }())))
     }
 
-    @Test("How long a durable member is waited for is a setting; a volatile one's time follows the profile")
+    @Test("The wait for a durable member is a setting, and the wait for an in-memory one follows the profile")
     func reapingSettings() {
         var limits = Membership.Limits()
         limits.forgetAfterMs = 24 * 3_600_000
@@ -172,7 +172,7 @@ struct MembershipLifeTests {
             "whoever can come back is waited for in hours, whatever the profile")
     }
 
-    @Test("A dead member is announced to while it is in the table, and afterwards while it is on the roster")
+    @Test("A node announces itself to a dead member while that is in the table or on the roster")
     func deadHear() {
         var one = OneNode()
         one.learn(peer(1, durable: true))

@@ -21,14 +21,14 @@ struct MembershipRuleTests {
     }
 
     @Test(
-        "A rumor is told 4 × log10(n + 1) times, rounded up",
+        "A rumor is sent 4 × log10(n + 1) times, rounded up",
         arguments: [(1, 2), (2, 2), (3, 3), (9, 4), (10, 5), (99, 8), (100, 9), (999, 12)])
     func retransmits(members: Int, expected: Int) {
         #expect(RumorQueue.limit(members: members, factor: 4) == expected)
     }
 
     @Test(
-        "The logarithm is the one of the tables",
+        "The logarithm matches known values",
         arguments: [
             (1.0, 0.0), (2.0, 0.301029995663981), (3.0, 0.477121254719662), (10.0, 1.0), (1_024.0, 3.01029995663981),
             (0.5, -0.301029995663981),
@@ -58,7 +58,7 @@ struct MembershipRuleTests {
         #expect(world.nodes[0].membership.finding(seed) == .join)
     }
 
-    @Test("Every claim overrides exactly those below it, in whatever order three of them come")
+    @Test("Every claim overrides exactly the lower ones, for every order of three claims")
     func supersede() {
         let base = peer(7)
         var claims: [Member] = []
@@ -116,7 +116,7 @@ struct MembershipRuleTests {
         #expect(health.multiplier == 1)
     }
 
-    @Test("The ring probes everybody once a round, whoever comes and goes")
+    @Test("The ring probes every member once per round, while members join and leave")
     func ring() {
         var dice = Dice(seed: 4)
         var ring = ProbeRing()
@@ -131,7 +131,7 @@ struct MembershipRuleTests {
         #expect(Set((0..<9).compactMap { _ in ring.next(&dice) }).count == 9)
     }
 
-    @Test("The least told rumor goes first, and of those the newest")
+    @Test("The least sent rumor goes first, and the newest among equals")
     func queue() {
         var queue = RumorQueue()
         for i in 1...3 as ClosedRange<UInt64> { queue.add(ReplicaID(i), accuser: ReplicaID(i)) }

@@ -3,9 +3,9 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Membership of one, two and three")
+@Suite("Membership in clusters of one to four nodes")
 struct MembershipSmallTests {
-    @Test("Alone, a node sends nothing in an hour, believes in itself, and wakes no more than it must")
+    @Test("A lone node sends nothing in an hour, stays alive in its own view, and wakes only when necessary")
     func one() {
         var one = OneNode()
         let effects = one.pass(milliseconds: 3_600_000)
@@ -16,7 +16,7 @@ struct MembershipSmallTests {
         #expect(effects.count < 3_600 * 3, "a round of probing and one of announcing at the most")
     }
 
-    @Test("Alone with a seed that never answers, a node announces itself and does nothing else")
+    @Test("A lone node with an unresponsive seed only announces itself")
     func oneWithSeed() {
         var one = OneNode(seeds: [peer(1).gossip])
         _ = one.pass(milliseconds: 600_000)
@@ -26,7 +26,7 @@ struct MembershipSmallTests {
     }
 
     @Test(
-        "Of two or three nobody is left to confirm: exactly the minimum lies between suspicion and death",
+        "With two or three nodes no member can confirm, so a suspicion lasts exactly the minimum time",
         arguments: [2, 3], UInt64(1)...8)
     func twoOrThree(size: Int, seed: UInt64) throws {
         var world = MembershipWorld(size: size, seed: seed)
@@ -44,7 +44,7 @@ struct MembershipSmallTests {
     }
 
     @Test(
-        "Of four the last two wait for each other, and no longer than 24 s",
+        "With four nodes the last two wait for each other's confirmation, for at most 24 s",
         arguments: [(4, 0, 24_000), (4, 1, 4_000), (5, 0, 24_000), (5, 1, 11_381), (5, 2, 4_000), (6, 3, 4_000)]
             as [(UInt64, UInt64, UInt64)])
     func more(size: UInt64, confirmations: UInt64, expectedMs: UInt64) throws {
@@ -68,7 +68,7 @@ struct MembershipSmallTests {
         #expect(one.swim.member(ReplicaID(1))?.state == .dead)
     }
 
-    @Test("Two that cannot hear each other are each alone, and two again at once after the heal", arguments: [2, 3])
+    @Test("Two partitioned nodes are each alone, and reunite as soon as the partition heals", arguments: [2, 3])
     func alone(size: Int) throws {
         var world = MembershipWorld(size: size)
         for a in 0..<size { for b in 0..<size where a != b { world.cutDatagrams.insert([a, b]) } }
@@ -80,7 +80,7 @@ struct MembershipSmallTests {
         #expect(ms <= 4_000)
     }
 
-    @Test("Of two, one says goodbye: the other is alone at once, and suspects nobody", arguments: [2, 3])
+    @Test("When one of two nodes leaves, the other is alone at once and suspects no member", arguments: [2, 3])
     func leave(size: Int) throws {
         var world = MembershipWorld(size: size)
         world.give(.leave, [], to: 0)

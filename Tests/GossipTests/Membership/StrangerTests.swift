@@ -4,10 +4,10 @@ import Testing
 @testable import Gossip
 
 /// Whoever can send a datagram to a node can write anything into it: any sender, any rumor, any clock.
-@Suite("What a stranger on the network can do")
+@Suite("A stranger on the network")
 struct StrangerTests {
     @Test(
-        "It keeps no live member out for longer than a suspicion, moves no clock, and ends no identity",
+        "cannot exclude a live member for longer than a suspicion, move a clock or force a new identity",
         arguments: UInt64(1)...12)
     func forged(seed: UInt64) {
         var world = LinkWorld(0)
@@ -38,7 +38,7 @@ struct StrangerTests {
         #expect(Set(world.states).count == 1 && world.states[0].count == 9)
     }
 
-    @Test("Only who has this node's cookie is told that of a member, whatever name it uses")
+    @Test("learns a member's cookie only by presenting this node's cookie, under any name")
     func cookies() throws {
         let (ada, stranger) = (peer(2), MembershipWorld.address(90))
         let now = Instant(milliseconds: 1_000)
@@ -68,7 +68,7 @@ struct StrangerTests {
         }
     }
 
-    @Test("A node takes a seed for itself if it hears its own datagram there, and not if somebody uses its name")
+    @Test("cannot make a node mistake a seed for itself by using its name; only the node's own datagram does")
     func ownName() {
         let (seed, now) = (MembershipWorld.address(50), Instant(milliseconds: 1_000))
         var node = Membership(

@@ -43,9 +43,9 @@ private func entries(_ body: [UInt8]) throws(DecodeError) -> [String] {
     return found
 }
 
-@Suite("What goes over a link")
+@Suite("Link encoding")
 struct LinkWireTests {
-    @Test("A hello survives the wire, and fields of a newer version behind it are skipped")
+    @Test("A hello is encoded and decoded, and trailing fields of a newer version are skipped")
     func hello() throws {
         let hello = sampleHello()
         for bytes in [encoded(hello), encoded(hello) + [1, 2, 3]] {
@@ -66,7 +66,7 @@ struct LinkWireTests {
         }
     }
 
-    @Test("A hello cut anywhere is refused")
+    @Test("A truncated hello is refused")
     func helloCut() {
         let bytes = encoded(sampleHello())
         for cut in 0..<bytes.count {
@@ -75,7 +75,7 @@ struct LinkWireTests {
         }
     }
 
-    @Test("A hello with another magic or an upside-down protocol range is refused")
+    @Test("A hello with another magic number or an inverted protocol range is refused")
     func helloRefused() {
         for (at, value) in [(0, 0x41), (3, 0x51), (4, 9)] as [(Int, UInt8)] {
             var bytes = encoded(sampleHello())
@@ -85,7 +85,7 @@ struct LinkWireTests {
         }
     }
 
-    @Test("A frame says its type and body, and one flipped bit anywhere is noticed")
+    @Test("A frame carries its type and body, and a flipped bit at any position is detected")
     func frames() throws {
         let bytes = frame(.have, [9, 8, 7])
         let (type, cursor) = try Frame.open(bytes.span.bytes)
@@ -101,7 +101,7 @@ struct LinkWireTests {
         }
     }
 
-    @Test("Entries survive the wire: each log in order, interleaved as they were applied")
+    @Test("Entries are encoded and decoded: each log in order, interleaved as they were applied")
     func factsRoundTrip() throws {
         var log = ReplicatedLog(me: ReplicaID(1), retention: .init(bytes: 1 << 20))
         var other = ReplicatedLog(me: ReplicaID(2), retention: .init(bytes: 1 << 20))
@@ -135,7 +135,7 @@ struct LinkWireTests {
     }
 
     @Test(
-        "Entries that no writer writes are refused",
+        "Invalid entries are refused",
         arguments: [
             [1, 0], [2], [0], [0, 1, 0, 0, 0, 0, 0, 0, 0], [0, 1, 0, 0, 0, 0, 0, 0, 0, 0],
             [0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 1, 5, 0],
@@ -146,7 +146,7 @@ struct LinkWireTests {
         #expect(throws: DecodeError.self) { try entries(body) }
     }
 
-    @Test("An entry's fixed part is read back, whatever its kind, and its body is the rest")
+    @Test("The header of an entry of any kind is decoded, and the rest is its body")
     func entry() throws {
         var bytes: [UInt8] = []
         let causes = [

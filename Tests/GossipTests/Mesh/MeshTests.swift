@@ -101,7 +101,7 @@ struct MeshTests {
     }
 
     @Test(
-        "of two links at once both sides keep the one that the lower id dialled", arguments: [true, false],
+        "with two simultaneous links, both sides keep the one that the lower id dialled", arguments: [true, false],
         [true, false])
     mutating func twoAtOnce(lowHearsItsOwnFirst: Bool, highHearsItsOwnFirst: Bool) {
         low.learn(high, at: at(0))
@@ -122,7 +122,7 @@ struct MeshTests {
         }
     }
 
-    @Test("a peer that dials again long after has lost the old link, which is replaced")
+    @Test("a peer that dials again much later has lost the old link, which is replaced")
     mutating func zombie() {
         for (first, second) in [(low, nil), (nil, low)] as [(Side?, Side?)] {
             var side = high
@@ -137,7 +137,7 @@ struct MeshTests {
         }
     }
 
-    @Test("refuses another cluster, another protocol, and itself; each says why")
+    @Test("refuses another cluster, another protocol and itself, each with a reason")
     mutating func refusals() {
         var (stranger, newer, mirror) = (low.hello, low.hello, high.hello)
         stranger.cluster = "other"
@@ -155,7 +155,7 @@ struct MeshTests {
         #expect(high.reasons.contains("protocol 4...9"))
     }
 
-    @Test("accepts a peer that speaks this protocol among others")
+    @Test("accepts a peer that supports this protocol among others")
     mutating func newerPeer() {
         var hello = low.hello
         hello.protocols = 1...7
@@ -164,7 +164,7 @@ struct MeshTests {
         #expect(high.ups == [1])
     }
 
-    @Test("takes one hello per link, and is not turned by a second")
+    @Test("accepts one hello per link, and a second one does not change the peer")
     mutating func secondHello() {
         high.opened(1, dialled: nil, at: at(0))
         high.greeted(1, by: low.hello, at: at(1))
@@ -183,7 +183,7 @@ struct MeshTests {
         #expect(world.lines[1].contains { $0.text.contains("second hello") })
     }
 
-    @Test("closes a connection that says nothing for three dial intervals, and not before")
+    @Test("closes a connection that is silent for three dial intervals, and not earlier")
     mutating func stranger() {
         high.opened(1, dialled: nil, at: at(0))
         #expect(high.mesh.wake == at(dialMs * 3))
@@ -195,7 +195,7 @@ struct MeshTests {
         #expect(high.mesh.wake == nil)
     }
 
-    @Test("listens to at most 256 strangers")
+    @Test("keeps at most 256 connections that have not sent a hello")
     mutating func manyStrangers() {
         for link in 1...300 as ClosedRange<UInt64> { high.opened(link, dialled: nil, at: at(0)) }
         #expect(high.hungUp == Array(257...300))
@@ -205,7 +205,7 @@ struct MeshTests {
         #expect(high.hungUp == [], "one who has said hello is no stranger")
     }
 
-    @Test("waits after a dial that failed, the lower id less than the higher")
+    @Test("waits after a failed dial, the lower id less than the higher")
     mutating func backsOff() {
         for (side, other, leastMs) in [(low, high, dialMs / 4), (high, low, dialMs)] {
             var side = side
@@ -222,7 +222,7 @@ struct MeshTests {
         }
     }
 
-    @Test("waits after a link that was lost, the lower id less than the higher")
+    @Test("waits after a lost link, the lower id less than the higher")
     mutating func lost() {
         for (side, other, leastMs) in [(low, high, dialMs / 4), (high, low, dialMs)] {
             var side = side
@@ -238,7 +238,7 @@ struct MeshTests {
         }
     }
 
-    @Test("hangs up on the dead, and lets one that left speak its last words; dials neither")
+    @Test("closes links to dead members, lets one that left finish sending, and dials neither")
     mutating func gone() {
         for state in [MemberState.dead, .left] {
             var side = low
@@ -258,7 +258,7 @@ struct MeshTests {
         }
     }
 
-    @Test("makes no links while this node leaves, and keeps those it has")
+    @Test("opens no links while this node leaves, and keeps the existing ones")
     mutating func leaving() {
         low.learn(high, at: at(0))
         low.opened(1, dialled: high, at: at(0))

@@ -21,7 +21,7 @@ struct NeighbourTests {
         world.clusters.reduce(0) { $0 + $1.replication.counters.duplicates }
     }
 
-    @Test("An entry reaches all over a few links, and once each when its tree stands")
+    @Test("An entry reaches all nodes over a few links, and only once each when its tree is built")
     func spreads() {
         var world = Self.world()
         for cluster in world.clusters {
@@ -57,7 +57,7 @@ struct NeighbourTests {
         for i in living { #expect(world.clusters[i].neighbourCount >= 2) }
     }
 
-    @Test("All find out together what everybody has read, and then nothing more is asked")
+    @Test("All nodes learn how far every member has read, and then send no more requests")
     func settles() {
         var world = Self.world(operationsMs: 10_000)
         _ = world.write(8, "old")
@@ -71,7 +71,7 @@ struct NeighbourTests {
         #expect(world.clusters[0].log.end == entries)
     }
 
-    @Test("Few members link up with each other again")
+    @Test("Members form a full mesh again when the cluster shrinks")
     func shrinks() {
         var world = Self.world()
         world.isDown = Set(3..<Self.size)
@@ -91,7 +91,7 @@ struct NeighbourTests {
             nonce: epoch)
     }
 
-    @Test("Notices count in their order, and a whole state takes the place of what came before")
+    @Test("Notices apply in order, and a full state replaces earlier notices")
     func notices() {
         var (teller, listener, late) = (Notices(), Notices(), Notices())
         let first = teller.add(Self.key, [[1]], isWhole: false, of: Self.member())
@@ -122,7 +122,7 @@ struct NeighbourTests {
         #expect(whenPresent == [true, false])
     }
 
-    @Test("Who has missed notices is sent these and no others")
+    @Test("A peer that has missed notices is sent exactly those")
     func comparing() throws {
         var (teller, listener) = (Notices(), Notices())
         for body in 1...5 as ClosedRange<UInt8> {

@@ -33,9 +33,9 @@ extension LinkWorld {
     }
 }
 
-@Suite("Confirming")
+@Suite("A confirmation")
 struct ConfirmTests {
-    @Test("is asked for in a frame of its own, and answered in the input that brings the entry")
+    @Test("is requested in its own frame, and sent in the input that delivers the entry")
     func prompt() {
         var world = LinkWorld.settled(3)
         world.write(0, "one")
@@ -62,7 +62,7 @@ struct ConfirmTests {
         #expect(world.frames(1, 0).isEmpty)
     }
 
-    @Test("waits for an entry that is still to come, from whomever, and then is done")
+    @Test("waits for an entry that has not arrived yet, from any peer, and then completes")
     func later() {
         var world = LinkWorld.settled(3)
         world.write(1, "from another")
@@ -80,7 +80,7 @@ struct ConfirmTests {
         #expect(!world.clusters[2].replication.hasAskers)
     }
 
-    @Test("says nothing of an entry that waits for its cause, and all at once when that has come")
+    @Test("is withheld while an entry waits for its cause, and covers all entries once that arrives")
     func heldBack() {
         var world = LinkWorld.settled(3)
         world.write(1, "cause")
@@ -96,7 +96,7 @@ struct ConfirmTests {
         #expect(world.readers(0, of: vector((1, 2), (2, 2))) == [3])
     }
 
-    @Test("is asked of durable peers only where only they count, and of a link that comes up later")
+    @Test("is requested only from durable peers if only they count, and also over a link that opens later")
     func durable() {
         var world = LinkWorld.settled(3, durable: [1])
         world.disconnect(0, 1)
@@ -116,7 +116,7 @@ struct ConfirmTests {
         #expect(world.readers(0, of: vector((1, 3))).isEmpty)
     }
 
-    @Test("stands as the last word of a durable peer whose link is gone, until it speaks again or is forgotten")
+    @Test("of a durable peer stays valid after its link closes, until the peer reports again or is forgotten")
     func lastWord() {
         var world = LinkWorld.settled(3, durable: [1])
         #expect(world.readers(0, of: vector((1, 1))) == [2, 3])
@@ -137,7 +137,7 @@ struct ConfirmTests {
         #expect(world.clusters[0].replication.lastReported.isEmpty)
     }
 
-    @Test("is remembered for so many logs of one link and no more, and hostile requests are refused")
+    @Test("is remembered for a limited number of logs per link, and hostile requests are refused")
     func bounds() throws {
         var world = LinkWorld.settled(2)
         let link = try #require(world.linkID(1, 0))
@@ -161,7 +161,7 @@ struct ConfirmTests {
         }
     }
 
-    @Test("leaves all frames as they are while nobody asks")
+    @Test("changes no frame unless it is requested")
     func quiet() {
         var world = LinkWorld.settled(3)
         var seen: Set<UInt8> = []

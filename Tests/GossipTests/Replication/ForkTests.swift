@@ -90,7 +90,7 @@ struct ForkTests {
         #expect(world.comparisons[0] > 0, "a comparison of the states brings the writes of the other branch")
     }
 
-    @Test("that is equal as far as both have read is none")
+    @Test("is not reported if the copies are equal as far as both have read")
     func noFork() {
         var world = forkedThirdParty(lengths: [3, 2])
         world.connect(0, 1)
@@ -100,7 +100,7 @@ struct ForkTests {
         #expect(world.clusters.prefix(2).map(\.replication.counters.forks) == [0, 0])
     }
 
-    @Test("is found while the link stands, when probes carry other digests")
+    @Test("is detected on an open link when probes carry different digests")
     func whileLinked() {
         var world = LinkWorld(0, profile: .fast)
         world.hasNetwork = true
@@ -154,7 +154,7 @@ struct CloneTests {
         }
     }
 
-    @Test("that started at the same moment are told apart by their nonces")
+    @Test("that started at the same moment are distinguished by their nonces")
     func sameMoment() {
         var world = LinkWorld(0)
         for _ in 0..<2 { world.add(ReplicaID(7)) }
@@ -163,7 +163,7 @@ struct CloneTests {
         #expect(world.renamed == [1])
     }
 
-    @Test("hear of each other through a third, and look")
+    @Test("learn of each other through a third node, and check")
     func throughThird() {
         var world = LinkWorld(0, profile: .fast)
         world.hasNetwork = true

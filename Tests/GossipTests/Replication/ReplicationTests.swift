@@ -82,7 +82,7 @@ struct ReplicationTests {
         #expect(!world.clusters[2].replication.isRepairing)
     }
 
-    @Test("hears from a peer that it has more, and asks when that does not come by itself")
+    @Test("learns that a peer has more entries, and requests them if they do not arrive")
     func heardOfMore() {
         var world = LinkWorld(3)
         world.linkAll()
@@ -114,7 +114,7 @@ struct ReplicationTests {
         #expect(world.clusters[2].replication.counters.waited == 0, "it applies as it arrives")
     }
 
-    @Test("sends a long repair as fast as the link takes it, and no faster")
+    @Test("sends a long repair as fast as the link accepts it, and no faster")
     func longRepair() {
         var world = LinkWorld(2)
         let body = Array(repeating: UInt8(ascii: "x"), count: 1_000_000)
@@ -136,7 +136,7 @@ struct ReplicationTests {
         #expect(!world.clusters[1].replication.isRepairing)
     }
 
-    @Test("sends its state where the logs no longer reach, and goes on behind it")
+    @Test("sends a snapshot if the logs no longer reach back far enough, and resumes after it")
     func belowTheFloor() {
         var world = LinkWorld(0)
         world.add(ReplicaID(1), replication: .init(retention: .init(bytes: 3 << 20)))
@@ -185,7 +185,7 @@ struct ReplicationTests {
         #expect(world.agrees)
     }
 
-    @Test("drops the waiting entries of a gone writer, unless a linked peer has the missing ones", arguments: [3, 4])
+    @Test("drops a departed writer's waiting entries, unless a linked peer has the missing ones", arguments: [3, 4])
     func orphans(readByPeer: UInt64) {
         var world = LinkWorld(2)
         world.linkAll()
@@ -230,7 +230,7 @@ struct ReplicationTests {
         #expect(world.clusters.map(\.replication.counters.faults) == [0, 0, 0])
     }
 
-    @Test("ignores what it has already")
+    @Test("ignores entries that it already has")
     func duplicates() {
         var world = LinkWorld(2)
         let link = world.connect(0, 1)

@@ -36,7 +36,7 @@ private func entryFrames(_ frames: [[UInt8]]) -> Int {
 struct RequestTests {
     // MARK: - Honest peers
 
-    @Test("leaves in one frame, however large it is", arguments: [1, 2, 1_000])
+    @Test("is sent in one frame, however large it is", arguments: [1, 2, 1_000])
     func oneFrame(count: Int) {
         var world = LinkWorld(2)
         world.linkAll()
@@ -55,7 +55,7 @@ struct RequestTests {
         #expect(world.agrees)
     }
 
-    @Test("may be empty, lie within another, or end without a beginning")
+    @Test("may be empty, be nested in another, or end without a beginning")
     func nested() {
         var world = LinkWorld(2)
         world.linkAll()
@@ -78,7 +78,7 @@ struct RequestTests {
         #expect((0..<7).map(log.joinsPrevious) == [false, true, true, true, false, false, true])
     }
 
-    @Test("is applied whole, whatever arrives when")
+    @Test("is applied atomically, for any arrival order")
     func everyOrder() {
         var world = LinkWorld(3)
         world.linkAll()
@@ -254,7 +254,7 @@ struct RequestTests {
             ], seen: [1, 1, 4]),
     ]
 
-    @Test("that a faulty peer cuts in two keeps nobody waiting", arguments: cuts)
+    @Test("that a faulty peer splits in two blocks no node", arguments: cuts)
     func cut(_ cut: Cut) {
         var world = LinkWorld(3)
         world.linkAll()
@@ -287,7 +287,7 @@ struct RequestTests {
         #expect(!world.isLinked(0, 1))
     }
 
-    @Test("waits whole or not at all")
+    @Test("is buffered entirely or not at all")
     func buffer() {
         var buffer = ReorderBuffer(limitBytes: 1_000)
         let frame = Array(repeating: UInt8(0x80), count: 600)
@@ -307,7 +307,7 @@ struct RequestTests {
 @Suite("The writer of an entry")
 struct EntryWriterNameTests {
     @Test(
-        "is read back beside the bit of a request",
+        "is decoded together with the request flag",
         arguments: ["", "ada", "Jürgen", String(repeating: "x", count: 255)])
     func roundTrip(name: String) throws {
         for joins in [false, true] {
@@ -328,7 +328,7 @@ struct EntryWriterNameTests {
     }
 
     @Test(
-        "is refused when it is too long, empty, or no text",
+        "is refused if it is too long, empty or not valid text",
         arguments: [
             ([0x80, 0x02] + Array(repeating: 65, count: 256), .tooLong(limit: 255)),
             ([0], .badValue(field: "by")),
@@ -342,7 +342,7 @@ struct EntryWriterNameTests {
         #expect(throws: error) { try LogEntry(bytes.span.bytes) }
     }
 
-    @Test("goes to every peer")
+    @Test("is replicated to every peer")
     func travels() throws {
         var world = LinkWorld(2)
         world.linkAll()

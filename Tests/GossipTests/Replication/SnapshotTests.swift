@@ -25,7 +25,7 @@ struct SnapshotTests {
         return world
     }
 
-    @Test("brings a newcomer what the logs no longer hold, while writes go on")
+    @Test("gives a new node the state that the logs no longer hold, while writes continue")
     func newcomer() {
         var world = Self.old(.short(bytesPerMs: 1))
         world.hasNetwork = true
@@ -88,7 +88,7 @@ struct SnapshotTests {
         #expect(order.first == "cause" && order.last == "effect 99")
     }
 
-    @Test("is paced: it takes as long as its bytes at the rate allowed")
+    @Test("is paced to the allowed rate")
     func pace() {
         var world = Self.old(.short(bytesPerMs: 1))
         let bytes = world.states[0].reduce(0) { $0 + $1.utf8.count }
@@ -137,7 +137,7 @@ struct SnapshotTests {
         #expect(world.agrees)
     }
 
-    @Test("goes to two at once; the third has its turn")
+    @Test("is sent to two peers at once, and a third waits for its turn")
     func twoAtOnce() {
         var world = Self.old(.short(bytesPerMs: 1))
         world.hasNetwork = true
@@ -158,7 +158,7 @@ struct SnapshotTests {
         }
     }
 
-    @Test("that breaks off is over for its sender, and another one is asked for", arguments: [0, 300, 3_000])
+    @Test("that is interrupted ends at its sender, and another one is requested", arguments: [0, 300, 3_000])
     func brokenOff(afterMs: UInt64) {
         var world = Self.old(.short(bytesPerMs: 1))
         world.hasNetwork = true
@@ -175,7 +175,7 @@ struct SnapshotTests {
         #expect(world.agrees)
     }
 
-    @Test("ends with what was written beside it in the state, though that is more than the newcomer's log may hold")
+    @Test("includes concurrent writes in the final state, even if they exceed the new node's log limit")
     func beside() {
         var world = Self.old(.short(bytesPerMs: 1))
         world.hasNetwork = true
@@ -190,7 +190,7 @@ struct SnapshotTests {
         #expect(world.agrees)
     }
 
-    @Test("names logs that are retired, to one that never read them")
+    @Test("lists retired logs for a node that never read them")
     func retired() {
         var settings = Replication.Settings.short()
         settings.retention.memoryMs = 600_000

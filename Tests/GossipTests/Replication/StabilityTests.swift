@@ -42,7 +42,7 @@ private struct Bench {
 struct StabilityTests {
     private var bench = Bench()
 
-    @Test("reaches as far as the least of what all promise, and is told once, when it is old enough")
+    @Test("reaches the minimum of all members' claims, and is reported once when it is old enough")
     mutating func least() {
         bench.adopt(bob, ms: 90_000)
         bench.claim(bob, ms: 100_000)
@@ -55,7 +55,7 @@ struct StabilityTests {
         #expect(bench.collectable(.tombstones, ms: 99_000 + 64_000) == 99_000, "each purpose has its own")
     }
 
-    @Test("of a node alone ends as soon as it meets another")
+    @Test("of a lone node ends as soon as it meets another")
     mutating func meeting() {
         bench.advance(known: [], ms: 100_000)
         var alone = bench
@@ -64,14 +64,14 @@ struct StabilityTests {
         #expect(bench.collectable(ms: 999_000) == nil)
     }
 
-    @Test("is bounded by this node's own promise")
+    @Test("is limited by this node's own claim")
     mutating func own() {
         for peer in [bob, cyd] { bench.claim(peer, ms: 100_000) }
         bench.advance(ms: 98_000)
         #expect(bench.collectable(ms: 999_000) == 98_000)
     }
 
-    @Test("waits for a known member that has said nothing")
+    @Test("waits for a known member that has not reported")
     mutating func silent() {
         bench.claim(bob, ms: 100_000)
         bench.advance(ms: 100_000)
@@ -96,13 +96,13 @@ struct StabilityTests {
         #expect(reported >= 112_000)
     }
 
-    @Test("needs no one else when a node is alone")
+    @Test("needs no other member when a node is alone")
     mutating func alone() {
         bench.advance(known: [], ms: 100_000)
         #expect(bench.collectable(ms: 116_000) == 100_000)
     }
 
-    @Test("waits for who became known before it was told, though it was stable without them")
+    @Test("waits for a member that appears before the cut is reported, although it was stable without that member")
     mutating func news() {
         bench.adopt(ada, ms: 90_000)
         bench.advance(known: [], ms: 100_000)
@@ -114,7 +114,7 @@ struct StabilityTests {
         #expect(bench.collectable(ms: 999_000) == 110_000)
     }
 
-    @Test("believes a promise only from what was read up to it on")
+    @Test("uses a claim only after the entries that precede it have been read")
     mutating func unread() {
         // Bob says he has written two entries, of which one is still on its way.
         bench.adopt(bob, ms: 90_000)
@@ -127,7 +127,7 @@ struct StabilityTests {
         #expect(bench.collectable(ms: 999_000) == 100_000)
     }
 
-    @Test("keeps the first promise that waits: a later one cannot put it off for ever")
+    @Test("keeps the first pending claim, so later ones cannot delay it forever")
     mutating func first() {
         bench.adopt(bob, ms: 90_000)
         bench.claim(cyd, ms: 200_000)
@@ -143,7 +143,7 @@ struct StabilityTests {
         #expect(reported >= 148_000)
     }
 
-    @Test("waits for a known member that has not read as far, and not for what it has read beyond")
+    @Test("waits for a known member that has read less, but not for entries that it has read ahead")
     mutating func lagging() {
         bench.adopt(bob, ms: 90_000)
         bench.claim(bob, ms: 100_000)
@@ -156,7 +156,7 @@ struct StabilityTests {
     }
 
     @Test(
-        "never goes beyond an entry that a lagging member has not read, in whatever order they read", arguments: 1...6)
+        "never passes an entry that a lagging member has not read, for any order of reading", arguments: 1...6)
     mutating func never(seed: UInt64) {
         var dice = Dice(seed: seed)
         var read: [ReplicaID: UInt64] = [bob: 0, cyd: 0]
@@ -192,7 +192,7 @@ struct StabilityTests {
         #expect(reported > 10)
     }
 
-    @Test("is found soon after a member that lagged for long has read again, though cuts are few")
+    @Test("advances soon after a long-lagging member catches up, although few cuts are kept")
     mutating func longLag() {
         for second in 100...2_000 as ClosedRange<UInt64> {
             bench.adopt(bob, ms: second * 1_000)
@@ -208,7 +208,7 @@ struct StabilityTests {
         #expect(reported >= 1_000_000 && reported <= 2_000_000 - 16_000)
     }
 
-    @Test("knows what a retired log had in a vector that names it no more")
+    @Test("accounts for a retired log in a vector that no longer lists it")
     mutating func retired() {
         bench.adopt(cyd, ms: 80_000)
         bench.adopt(bob, ms: 90_000)
@@ -261,7 +261,7 @@ private struct Trio {
 
 @Suite("Stability in a cluster")
 struct ClusterStabilityTests {
-    @Test("goes on while all are there")
+    @Test("advances while all members are present")
     func allThere() throws {
         var trio = Trio(isDurable: false, forgetAfterMs: 3_600_000)
         let reported = trio.goOn(seconds: 10)
@@ -282,7 +282,7 @@ struct ClusterStabilityTests {
         #expect(try #require(after) > died + 40_000)
     }
 
-    @Test("does not wait as long for a member that had its log in memory only")
+    @Test("waits less long for an in-memory member")
     func inMemory() throws {
         var trio = Trio(isDurable: false, forgetAfterMs: 3_600_000)
         trio.end()

@@ -41,7 +41,7 @@ struct AdapterTests {
             .init(subject: subject, headers: headers, payload: Array(payload.utf8), name: "ada", isProven: false))
     }
 
-    @Test("A put with an expected revision changes nothing that has another one")
+    @Test("A put with an expected revision does not change a key that has another revision")
     func revisions() {
         let seen = run(nats("$KV.a.k", "1", headers: "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 5\r\n\r\n")) {
             _ in
@@ -55,7 +55,7 @@ struct AdapterTests {
         #expect(new[0] == "PUT /api/context/a/k {\"value\":\"1\"}" && new.last!.contains("wrong last sequence"))
     }
 
-    @Test("Names in subjects never end the path of a request")
+    @Test("A name in a subject cannot terminate the path of a request")
     func paths() {
         #expect(run(nats("$KV.a.k/../x?y")) { _ in (200, .null) }[0].hasPrefix("PUT /api/context/a/k%2F..%2Fx%3Fy "))
         let wrong = run(nats("$HYPHA.api", "{\"path\":\"/api/a b\"}")) { _ in (200, .null) }
@@ -63,7 +63,7 @@ struct AdapterTests {
         #expect(run(nats("$JS.API.STREAM.CREATE.ORDERS")) { _ in (200, .null) }[0].contains("JetStream not enabled"))
     }
 
-    @Test("An agent's answer comes in pieces, ends with an empty message, and says nothing twice")
+    @Test("An agent's response is sent in pieces without repetition, and ends with an empty message")
     func prompts() {
         let seen = run(nats("agents.prompt.hypha.cluster.bob", "{\"prompt\":\"hi\"}")) { request in
             guard request.method == .get else { return (201, ["id": "t"]) }
@@ -82,7 +82,7 @@ struct AdapterTests {
         #expect(seen.last == "200 ")
     }
 
-    @Test("What is no call is refused as each protocol wants it")
+    @Test("An invalid call is refused in the format of its protocol")
     func refusals() {
         var call = AdapterCall()
         func mcp(_ body: String, _ headers: [String: String] = [:]) -> String {

@@ -39,7 +39,7 @@ struct SoormaCatalogTests {
             + #""ownerAgentId":\#(owner),"createdAt":null,"updatedAt":null\#(more)}}"#
     }
 
-    @Test("An event type is kept as it came, found by name and topic, and replaced by what is said later")
+    @Test("An event type is stored unchanged, found by name and topic, and replaced by a later registration")
     mutating func eventTypes() {
         world.link(0, 1)
         let said =
@@ -60,7 +60,7 @@ struct SoormaCatalogTests {
         #expect(events(0, topic: "plan-events") == ["a"] && events(0, topic: "task-events") == ["a"])
     }
 
-    @Test("A schema has versions; the latest is the highest, whatever the order in which they came")
+    @Test("The latest version of a schema is the highest, regardless of registration order")
     mutating func versions() {
         world.link(0, 1)
         for version in ["1.9.0", "1.10.0", "draft", "2.0.0-rc.1", "1.2"] {
@@ -83,7 +83,7 @@ struct SoormaCatalogTests {
         #expect(schemas(1) == ["s@2.0.0-rc.1", "s@1.10.0", "s@1.9.0", "s@1.2", "s@draft"])
     }
 
-    @Test("Registered again, a version is what was said last, made when it was first; the same again is no write")
+    @Test("Registering a version again replaces it and keeps its creation time; an identical one writes nothing")
     mutating func again() {
         _ = schema(0, Self.version("1", owner: #""w""#))
         world.pass(milliseconds: 1_000)
@@ -100,7 +100,7 @@ struct SoormaCatalogTests {
         #expect(schemas(0, owner: "v").isEmpty && schemas(0) == ["s@1"])
     }
 
-    @Test("Versions that two sides of a partition register both stay")
+    @Test("Versions registered on two sides of a partition are both kept")
     mutating func sides() {
         world.link(0, 1)
         _ = schema(0, Self.version("1"))
@@ -117,7 +117,7 @@ struct SoormaCatalogTests {
         }
     }
 
-    @Test("At a bound what is new is refused with 507 and counted, what is there may change")
+    @Test("At a limit new entries are refused with 507 and counted, and existing ones can still change")
     mutating func bounds() {
         world.tamper(0) {
             (
@@ -138,7 +138,7 @@ struct SoormaCatalogTests {
     }
 
     @Test(
-        "What is no event type or schema is refused with 422",
+        "An invalid event type or schema is refused with 422",
         arguments: [
             #"{}"#, #"{"event":1}"#, #"{"eventName":"","topic":"t"}"#, #"{"eventName":"a"}"#,
             #"{"eventName":"a","topic":"t","description":[]}"#, #"{"schemaName":"s","version":"1"}"#,
@@ -152,7 +152,7 @@ struct SoormaCatalogTests {
     }
 
     @Test(
-        "Versions are ordered as Semantic Versioning has it",
+        "Versions are ordered by Semantic Versioning",
         arguments: [
             ("draft", "0"), ("a", "b"), ("1.0.0-alpha", "1.0.0-alpha.1"), ("1.0.0-alpha.1", "1.0.0-alpha.beta"),
             ("1.0.0-beta.2", "1.0.0-beta.11"), ("1.0.0-rc.1", "1.0.0"), ("1.9", "1.10"), ("v1.2.3", "2"),

@@ -87,7 +87,7 @@ private struct EnvelopeWorld {
 
 @Suite("Soorma's event service")
 struct SoormaEventTests {
-    @Test("an envelope becomes a bus event: camel case is read, nulls are left out, what is missing is added")
+    @Test("an envelope becomes a bus event: camel case is accepted, nulls are omitted, missing fields are added")
     func envelopes() {
         var it = EnvelopeWorld(nodes: 1)
         it.listen(9, at: 0, as: "w")
@@ -123,7 +123,7 @@ struct SoormaEventTests {
     }
 
     @Test(
-        "what is no envelope is refused in both forms",
+        "an invalid envelope is refused in both forms",
         arguments: [
             (#""topic":"plans","type":"t""#, "one of business-facts"), (#""type":"t""#, "event.topic"),
             (#""topic":"plan-events""#, "type"), (#""topic":"plan-events","type":"t","data":[1]"#, "event.data"),
@@ -139,7 +139,7 @@ struct SoormaEventTests {
         #expect(answer.object["detail"] as? String == answer.message)
     }
 
-    @Test("clients of one name share events in the whole cluster, each name gets all, each id comes once")
+    @Test("clients with one name share events across the cluster; each name gets every event once")
     func sharing() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
@@ -159,7 +159,7 @@ struct SoormaEventTests {
         #expect(it.ids(3, at: 1).count == 6)
     }
 
-    @Test("results of one task's sub-tasks come to one replica of its worker, whichever nodes they come from")
+    @Test("the results of a task's sub-tasks reach one replica of its worker, from any node")
     func relatives() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
@@ -182,7 +182,7 @@ struct SoormaEventTests {
         #expect(!here.isEmpty && !there.isEmpty)
     }
 
-    @Test("an answer comes to the replica that has asked, as long as it is there")
+    @Test("a response reaches the replica that sent the request, as long as it is connected")
     func askers() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "planner", ["action-results"])
@@ -203,7 +203,7 @@ struct SoormaEventTests {
         #expect(it.ids(1, at: 0).last == id(1))
     }
 
-    @Test("what a lost client had not come to goes to another of its name, what it answered does not")
+    @Test("a lost client's unprocessed events go to another client with its name, and its answered ones do not")
     func losses() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
@@ -242,7 +242,7 @@ struct SoormaEventTests {
         #expect(it.ids(2, at: 0).contains(id(1)) != isAnswered)
     }
 
-    @Test("a late answer to a request that others have answered says nothing about the next one")
+    @Test("a late response to a request that others have answered does not settle the next request")
     func lateAnswers() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w", ["action-requests"])
@@ -270,7 +270,7 @@ struct SoormaEventTests {
         #expect(it.ids(2, at: 0).contains(asked[0]))
     }
 
-    @Test("an agent that says that it stops keeps what it was sent")
+    @Test("an agent that announces its shutdown keeps the events that it was sent")
     func stopping() {
         var it = EnvelopeWorld()
         let agent = #"{"agent":{"agentId":"w-a","name":"w","description":"","capabilities":[]}}"#
@@ -286,7 +286,7 @@ struct SoormaEventTests {
         #expect(it.ids(2, at: 1).isEmpty)
     }
 
-    @Test("a node that leaves lets its clients finish, says so, and ends their streams like lost connections")
+    @Test("a leaving node lets its clients finish, notifies them, and ends their streams like lost connections")
     func leaving() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
@@ -314,7 +314,7 @@ struct SoormaEventTests {
         #expect(it.ids(2, at: 1).filter { asked.contains($0) } == asked)
     }
 
-    @Test("a node whose clients have nothing in hand leaves at once")
+    @Test("a node whose clients have no events in flight leaves at once")
     func leavingIdle() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
@@ -322,7 +322,7 @@ struct SoormaEventTests {
         #expect(it.frames(1, at: 0, "disconnected").count == 1)
     }
 
-    @Test("an answer at another node finishes its own request only, because another client may have given it")
+    @Test("a response at another node finishes only its own request, because another client may have sent it")
     func remoteAnswer() {
         var it = EnvelopeWorld()
         it.listen(1, at: 0, as: "w")
@@ -334,7 +334,7 @@ struct SoormaEventTests {
         #expect(it.ids(2, at: 1).filter { asked.contains($0) } == [asked[0], asked[2]])
     }
 
-    @Test("when a node leaves, streams at others are not sent again what came from it")
+    @Test("when a node leaves, its events are not redelivered to streams at other nodes")
     func undisturbed() {
         var it = EnvelopeWorld(nodes: 3)
         it.listen(1, at: 2, as: "w")
@@ -354,7 +354,7 @@ struct SoormaEventTests {
         #expect(it.ids(3, at: 1).filter { asked.contains($0) }.count == 3)
     }
 
-    @Test("a stream is told every fifteen seconds that it lives")
+    @Test("a stream gets a keep-alive every fifteen seconds")
     func heartbeats() {
         var it = EnvelopeWorld(nodes: 1)
         it.listen(1, at: 0, as: "w")
@@ -364,7 +364,7 @@ struct SoormaEventTests {
         #expect(beats[0]["connection_id"] as? String == it.frames(1, at: 0, "connected")[0]["connection_id"] as? String)
     }
 
-    @Test("groups that nobody consumes any more are deleted, and one that is deleted under a stream is made anew")
+    @Test("unused groups are deleted, and a group that is deleted under an open stream is re-created")
     func groups() {
         var it = EnvelopeWorld(nodes: 1)
         it.listen(1, at: 0, as: "w", ["action-requests"])
@@ -383,7 +383,7 @@ struct SoormaEventTests {
         #expect(it.world.metric(0, "soorma_idle_groups_total") == 1)
     }
 
-    @Test("where there are as many groups as may be, the one that nobody has consumed for longest makes room")
+    @Test("at the limit of groups, the one that has been unused for longest is evicted")
     func room() {
         var it = EnvelopeWorld(nodes: 1)
         it.listen(1, at: 0, as: "stays", ["action-requests"])
@@ -401,7 +401,7 @@ struct SoormaEventTests {
         #expect(it.world.metric(0, "groups") == Queues.maximumGroups)
     }
 
-    @Test("a client that reads nothing is given no more than a megabyte, and the rest when it has")
+    @Test("a client that does not read is sent at most a megabyte, and the rest after it reads")
     func backPressure() {
         var it = EnvelopeWorld(nodes: 1)
         it.listen(1, at: 0, as: "w")

@@ -31,9 +31,9 @@ private func client(_ events: [Event], at time: Instant = at(0)) -> InFlightEven
 
 private func numbers(_ events: [Event]) -> [UInt64] { events.map(\.key.sequence) }
 
-@Suite("What was sent to clients that never acknowledge")
+@Suite("Events in flight to clients that never acknowledge")
 struct SoormaHandedTests {
-    @Test("a sign of an event says that all before it are done with, and not it itself")
+    @Test("evidence of an event settles all earlier events, but not the event itself")
     func order() {
         var handed = client([event(1, correlation: 11), event(2), event(3, correlation: 13), event(4, correlation: 14)])
         var done = handed.note(.init(correlation: 13), now: at(1))
@@ -47,7 +47,7 @@ struct SoormaHandedTests {
         #expect(handed.count == 1)
     }
 
-    @Test("the time in which the node was suspended is not the client's silence")
+    @Test("the time during which the node was suspended does not count as the client's silence")
     func suspension() {
         var handed = client([event(1, correlation: 11, response: 77)])
         handed.listeningSince = at(100)
@@ -55,7 +55,7 @@ struct SoormaHandedTests {
         #expect(numbers(handed.expire(now: at(160))) == [1])
     }
 
-    @Test("an answer is the end of an event, whoever gives it")
+    @Test("a response from any client settles an event")
     func answers() {
         var handed = client([
             event(1), event(2, correlation: 12, response: 77), event(3, correlation: 13, response: 77),
@@ -72,7 +72,7 @@ struct SoormaHandedTests {
         #expect(numbers(handed.all) == [1])
     }
 
-    @Test("an answer under a made-up id answers what the client has in hand, and nothing behind what it has begun")
+    @Test("a response with an invented id settles the client's current event, and none after one that it has begun")
     func madeUpIDs() {
         let own = Evidence(correlation: 999, type: 77, isOwn: true)
         var handed = client([event(1), event(2, correlation: 2, response: 77), event(3, correlation: 3, response: 77)])
@@ -85,7 +85,7 @@ struct SoormaHandedTests {
         #expect(done.isEmpty, "it is at work on something else")
     }
 
-    @Test("a sign may name the task, or what the task was given to do")
+    @Test("evidence may name the task or the task's data")
     func tasks() {
         var handed = client([event(1, task: 5), event(2, task: 6)])
         var done = handed.note(.init(correlation: 100, task: 6), now: at(1))
@@ -101,7 +101,7 @@ struct SoormaHandedTests {
         #expect(numbers(done) == [1])
     }
 
-    @Test("what has not left this process is not done with by anything")
+    @Test("an event that has not left this process cannot be settled")
     func leaving() {
         var handed = InFlightEvents()
         let isFirst = handed.sent(event(1, correlation: 1), now: at(0))
@@ -121,7 +121,7 @@ struct SoormaHandedTests {
         #expect(numbers(heard) == [1])
     }
 
-    @Test("a listener is believed after half a second, a request and who gives signs after a minute of silence")
+    @Test("a plain listener's event settles after 500 ms; a request or a working client's, after a silent minute")
     func silence() {
         var handed = client([event(1), event(2, correlation: 2, response: 7)])
         #expect(handed.wake == at(0.5))
@@ -142,7 +142,7 @@ struct SoormaHandedTests {
         #expect(numbers(done) == [1, 2, 3])
     }
 
-    @Test("of more than a window full, the oldest are taken for done with")
+    @Test("the oldest events are settled when the window overflows")
     func window() {
         let many = UInt64(InFlightEvents.window) + 3
         var handed = InFlightEvents()
@@ -158,7 +158,7 @@ struct SoormaHandedTests {
     }
 }
 
-@Suite("Sharing in a queue group")
+@Suite("Distribution in a queue group")
 struct SharingTests {
     private let ada = ReplicaID(0xa)
     private let bob = ReplicaID(0xb)
@@ -196,7 +196,7 @@ struct SharingTests {
         }
     }
 
-    @Test("the nearest has room first; where it is even, nobody gets more than another")
+    @Test("`nearest` fills the local consumer first, and `even` gives all consumers the same number")
     func even() {
         var near = decider(.nearest, ada)
         #expect(given(&near, [0, 0, 0, 0, 0, 0]) == [1, 1, 1, 1, 2, 2])
@@ -204,7 +204,7 @@ struct SharingTests {
         #expect(given(&even, [0, 0, 0, 0, 0, 0]).sorted() == [1, 1, 1, 2, 2, 2])
     }
 
-    @Test("kin go to one consumer, the same from every node, and elsewhere only where it has no room")
+    @Test("related events go to the same consumer from every node, and elsewhere only if it is full")
     func related() {
         var (one, other) = (decider(.sticky, ada, limit: 20), decider(.sticky, bob, limit: 20))
         let kins: [UInt64] = Array(1...8) + Array(1...8)

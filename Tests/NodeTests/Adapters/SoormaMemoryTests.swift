@@ -38,7 +38,7 @@ struct SoormaMemoryTests {
 
     // MARK: - Plans
 
-    @Test("shows a plan at any node as it was made, to the byte, however often its goal comes")
+    @Test("returns a plan byte for byte at any node, however often its goal is repeated")
     mutating func planLayout() {
         let made = plan(0, "p/1", of: acme)
         let time = made.object["createdAt"] as? String ?? ""
@@ -54,7 +54,7 @@ struct SoormaMemoryTests {
         #expect(world.written(1) == before)
     }
 
-    @Test("lists plans of a session, a status and a user, the newest first")
+    @Test("lists plans by session, status and user, newest first")
     mutating func planLists() {
         for (i, id) in ["a", "b", "c"].enumerated() {
             _ = plan(i % 2, id, session: id == "b" ? "t" : "s", of: id == "c" ? Tenancy(user: "eve") : Tenancy())
@@ -74,7 +74,7 @@ struct SoormaMemoryTests {
         #expect(plans(1) == ["c running", "b running", "a paused"])
     }
 
-    @Test("shows the status that was said last, by a plan's context or for the plan itself")
+    @Test("shows the latest status, whether it was set on the plan or through its context")
     mutating func status() {
         _ = plan(0, "p")
         world.later()
@@ -103,7 +103,7 @@ struct SoormaMemoryTests {
         #expect(plans(1) == ["p paused"])
     }
 
-    @Test("takes a plan's context and working memory away with it")
+    @Test("deletes a plan's context and working memory with the plan")
     mutating func planDeletion() {
         _ = plan(0, "p")
         _ = keep(0, "p", #","correlationIds":["c"]"#)
@@ -120,7 +120,7 @@ struct SoormaMemoryTests {
 
     // MARK: - Contexts of plans
 
-    @Test("shows what is kept of a plan at any node, to the byte, and writes only what differs")
+    @Test("returns a plan's context byte for byte at any node, and writes only the differences")
     mutating func planContexts() {
         let made = keep(
             0, "p",
@@ -176,7 +176,7 @@ struct SoormaMemoryTests {
 
     // MARK: - Sessions
 
-    @Test("lists sessions, those first that something happened in last")
+    @Test("lists sessions, the most recently active first")
     mutating func sessions() {
         func list(_ limit: Int = 20, of tenancy: Tenancy = Tenancy()) -> [String] {
             world.soorma(1, .sessions(limit: limit), of: tenancy).list.compactMap { $0["sessionId"] as? String }
@@ -210,7 +210,7 @@ struct SoormaMemoryTests {
 
     // MARK: - Working memory
 
-    @Test("keeps working memory under any key, whatever JSON it is")
+    @Test("stores any JSON value as working memory under any key")
     mutating func working() {
         let key = "_soorma:goal/x y/é"
         for value in ["null", "1.50", #"{"b":[{}],"a":null}"#, #""""#] {
@@ -242,7 +242,7 @@ struct SoormaMemoryTests {
         #expect(world.soorma(0, .working(plan: "p", key: "b/c")).status == 404)
     }
 
-    @Test("keeps what two sides set under different keys of a plan")
+    @Test("keeps the values that two sides set under different keys of a plan")
     mutating func workingAtTwoSides() {
         world.unlink(0, 1)
         for i in 0...1 { _ = world.soorma(i, .setWorking(plan: "p", key: "k\(i)"), #"{"value":\#(i)}"#) }
@@ -256,7 +256,7 @@ struct SoormaMemoryTests {
 
     // MARK: - Refusals
 
-    @Test("refuses what it cannot keep, and says what to do")
+    @Test("refuses data that it cannot store, and suggests a fix")
     mutating func refusals() {
         func refused(_ request: SoormaRequest, _ body: String, _ status: UInt16, _ says: String) {
             let answer = world.soorma(0, request, body)

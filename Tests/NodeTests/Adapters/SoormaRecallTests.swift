@@ -54,13 +54,13 @@ extension Answer {
     fileprivate var scores: [Double] { list.compactMap { $0["score"] as? Double } }
 }
 
-@Suite("Soorma's memory, what is searched")
+@Suite("Soorma's searchable memory")
 struct SoormaRecallTests {
     private var world = NodeWorld.linked(2)
 
     // MARK: - Knowledge
 
-    @Test("Knowledge is stored at one node and found at the other, with what the SDK's models require")
+    @Test("Knowledge is stored at one node and found at another, with the fields that the SDK's models require")
     mutating func knowledge() throws {
         let stored = world.learn(
             0, "Docker runs containers", as: "ada",
@@ -79,7 +79,7 @@ struct SoormaRecallTests {
         #expect(world.query(1, "kubernetes", as: "ada").text == "[]")
     }
 
-    @Test("What is stored again under its external id takes the other's place, in words and index alike")
+    @Test("Knowledge stored again under its external id replaces the earlier entry, also in the index")
     mutating func upsert() {
         let first = world.learn(
             0, "alpha beta", #","external_id":"x","metadata":{"a":1},"tags":["t"],"is_public":true"#)
@@ -104,7 +104,7 @@ struct SoormaRecallTests {
         #expect(world.learn(0, "x").id != second.id)
     }
 
-    @Test("Two sides of a partition that store the same make one, and both find the same with the same scores")
+    @Test("The same knowledge stored on two sides of a partition is one entry, and both find it with equal scores")
     mutating func partition() {
         world.unlink(0, 1)
         for i in 0...1 {
@@ -118,7 +118,7 @@ struct SoormaRecallTests {
         #expect(world.query(0, "entry only").text == world.query(1, "entry only").text)
     }
 
-    @Test("Private knowledge is its user's alone, a tenant's is the tenant's, and only the owner may delete")
+    @Test("Private knowledge is visible only to its user, shared knowledge to its tenant; only the owner may delete")
     mutating func privacy() {
         let own = world.learn(0, "secret plan", as: "ada").id
         let open = world.learn(0, "public plan", as: "ada", #","isPublic":true"#).id
@@ -141,7 +141,7 @@ struct SoormaRecallTests {
         #expect(again.id == own && world.query(1, "secret", as: "ada").list.count == 1)
     }
 
-    @Test("Vectors rank where they are given, and one of another content does not count")
+    @Test("Vectors rank results if they are given, and a vector of other content is ignored")
     mutating func vectors() {
         _ = world.learn(0, "north", #","embedding":[0,1.0]"#)
         _ = world.learn(0, "east", #","embedding":[1e0,0],"externalId":"e""#)
@@ -166,7 +166,7 @@ struct SoormaRecallTests {
     }
 
     @Test(
-        "What makes no sense is refused with 422, what is too long with 413",
+        "Invalid input is refused with 422, and oversized input with 413",
         arguments: [
             (#"{}"#, 422), (#"{"content":""}"#, 422), (#"{"content":5}"#, 422), ("[]", 422), ("", 422),
             (#"{"content":"a","metadata":[]}"#, 422), (#"{"content":"a","tags":"b"}"#, 422),
@@ -190,7 +190,7 @@ struct SoormaRecallTests {
         #expect(world.query(0, "?!").text == "[]" && world.query(0, "a", "{").status == 422)
     }
 
-    @Test("At the bounds nothing new is taken, and what is there can be changed")
+    @Test("At the limits new entries are refused, and existing ones can be changed")
     mutating func bounds() {
         world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.maximumDocuments = 3 }
         for name in ["a", "b", "c"] { _ = world.learn(0, name) }
@@ -209,7 +209,7 @@ struct SoormaRecallTests {
 
     // MARK: - The index
 
-    @Test("A node that has read what its peers have finds it, and until its index has it, says so")
+    @Test("A node finds replicated knowledge, and reports when its index is still behind")
     mutating func behind() {
         for n in 0..<40 { _ = world.learn(0, "entry number\(n)") }
         world.deliver()
@@ -232,7 +232,7 @@ struct SoormaRecallTests {
         #expect(world.query(0, "entry number7").text == world.query(1, "entry number7").text)
     }
 
-    @Test("Documents that nobody asks for are taken in all the same")
+    @Test("Documents are indexed in the background without a query")
     mutating func inTurns() {
         for n in 0..<300 { _ = world.learn(0, "entry number\(n)") }
         for _ in 0..<10 { world.tick(0, afterMs: SearchableMemory.pauseMs) }
@@ -244,7 +244,7 @@ struct SoormaRecallTests {
 
     // MARK: - Conversations
 
-    @Test("Interactions come back the newest first, at any node, each conversation by itself")
+    @Test("Interactions are returned newest first at any node, separately for each conversation")
     mutating func recentOnes() throws {
         let first = world.recall(
             0, .logInteraction, as: "ada",
@@ -271,7 +271,7 @@ struct SoormaRecallTests {
         #expect(world.metric(0, "recall_episodes_open") == 3)
     }
 
-    @Test("What both sides of a partition say is there afterwards")
+    @Test("Interactions from both sides of a partition are kept")
     mutating func bothSides() {
         world.unlink(0, 1)
         for n in 0..<3 {
@@ -284,7 +284,7 @@ struct SoormaRecallTests {
         #expect(Set(world.recent(0)).count == 6 && world.recent(0) == world.recent(1))
     }
 
-    @Test("Interactions are searched by words, kept up as others come")
+    @Test("Interactions are searched by words, and the index follows new ones")
     mutating func searched() {
         func search(_ world: inout NodeWorld, _ i: Int, _ query: String) -> [String] {
             world.recall(i, .searchInteractions(agent: "bot", query, limit: 10)).contents
@@ -303,7 +303,7 @@ struct SoormaRecallTests {
         #expect(world.metric(1, "recall_index_bytes") ?? 0 > 0)
     }
 
-    @Test("Beyond the bound the oldest go, in the documents and in the index")
+    @Test("Beyond the limit the oldest entries are removed from the documents and the index")
     mutating func dropped() {
         world.tamper(0) {
             $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumInteractions = 5
@@ -321,7 +321,7 @@ struct SoormaRecallTests {
         #expect(world.recent(0).count == 1)
     }
 
-    @Test("Conversations asked about least lately are closed and read again")
+    @Test("The least recently used conversations are closed, and loaded again on demand")
     mutating func closed() {
         world.tamper(0) { $0.services.directory[SoormaMemory.self].service.searchable.conversations.maximumOpen = 10 }
         for n in 0..<40 { _ = world.log(0, "said \(n / 4)", agent: "bot\(n % 10)") }
@@ -332,7 +332,7 @@ struct SoormaRecallTests {
         #expect(world.metric(0, "recall_episodes_open") ?? 99 <= 10)
     }
 
-    @Test("Roles are four, and names and conversations are bounded")
+    @Test("There are four roles, and names and conversations have limits")
     mutating func interactionRefusals() {
         #expect(world.log(0, "a", role: "robot").status == 422 && world.log(0, "").status == 422)
         #expect(world.log(0, "a", agent: "").status == 422)
@@ -356,7 +356,7 @@ struct SoormaRecallTests {
         )
     }
 
-    @Test("Procedures are found by trigger and content; where none fits, the newest come with score 0")
+    @Test("Procedures are found by trigger and content; if none matches, the newest are returned with score 0")
     mutating func procedures() throws {
         let first = teach(0, "summarise", "Write three sentences")
         #expect(first.status == 200)
@@ -390,7 +390,7 @@ struct SoormaRecallTests {
         #expect(found(&world, "Summarise").contents == ["Use plain words"])
     }
 
-    @Test("A procedure is of one of two types, and an agent's")
+    @Test("A procedure has one of two types and belongs to an agent")
     mutating func procedureRefusals() {
         for body in [
             #"{"agentId":"b","procedureType":"rule","content":"c"}"#, #"{"agentId":"b","content":"c"}"#,

@@ -46,7 +46,7 @@ struct SoormaRegistryTests {
         #"{"agent":{"agentId":"w","name":"W:1.2.0","description":"does","capabilities":[\#(capability)],"#
         + #""consumedEvents":["in","more"],"producedEvents":null,"team":["a"]}}"#
 
-    @Test("What an SDK said is kept as it came, and other protocols see an agent like any other")
+    @Test("An SDK's registration is stored unchanged, and other protocols see an ordinary agent")
     mutating func oneDocument() {
         world.link(0, 1)
         let made = register(0, Self.agent)
@@ -70,7 +70,7 @@ struct SoormaRegistryTests {
         #expect(told.count == 1 && told.first?["eventType"] as? String == "AgentIntroduced")
     }
 
-    @Test("Registered anew, it is what was said last, and nobody is told of a second introduction")
+    @Test("Registering again replaces the registration, and publishes no second introduction")
     mutating func again() {
         _ = register(0, Self.agent)
         let again = register(
@@ -84,7 +84,7 @@ struct SoormaRegistryTests {
         #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""public_profile":{"name":"V"}"#))
     }
 
-    @Test("A name in the profile that somebody else gave stays, and so does an agent's type")
+    @Test("A profile name that another client set is kept, and so is the agent's type")
     mutating func othersStay() {
         _ = world.ask(0, .put("/api/manifests/w"), #"{"public_profile":{"name":"Wanda"}}"#)
         _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"w","agent_type":"coder"}"#)
@@ -93,7 +93,7 @@ struct SoormaRegistryTests {
         #expect(world.ask(0, .get("/api/registry/agents/w")).text.contains(#""agent_type":"coder""#))
     }
 
-    @Test("Capabilities of SDK 0.7, whose events are texts, come back as they came, and are found by them")
+    @Test("Capabilities of SDK 0.7, whose events are strings, are returned unchanged and can be searched")
     mutating func oldCapabilities() {
         let old = #"{"taskName":"t","description":"","consumedEvent":"in","producedEvents":["out"]}"#
         _ = register(0, #"{"agent":{"agentId":"w","name":"W","description":"","capabilities":[\#(old),\#(old)]}}"#)
@@ -103,7 +103,7 @@ struct SoormaRegistryTests {
             answer.text.contains(#""capabilities":[\#(old),\#(old)],"consumedEvents":["in"],"producedEvents":["out"]"#))
     }
 
-    @Test("The flat form and Python's spelling are taken, too")
+    @Test("The flat form and Python's spelling are accepted too")
     mutating func flat() {
         let made = register(
             0,
@@ -123,7 +123,7 @@ struct SoormaRegistryTests {
         #expect(ids(0, consumed: "unknown").isEmpty && ids(0, consumed: "in") == ["w"])
     }
 
-    @Test("Agents of other protocols have all members that SDKs demand; what others change of an SDK's agent is seen")
+    @Test("Agents of other protocols have all fields that SDKs require, and changes to an SDK's agent are visible")
     mutating func otherProtocols() {
         _ = world.ask(
             0, .put("/api/manifests/m"),
@@ -148,7 +148,7 @@ struct SoormaRegistryTests {
         #expect(changed["description"] as? String == "else" && changed["name"] as? String == "W:1.2.0")
     }
 
-    @Test("Agents are found by id, by name with and without version, and by events; all conditions hold")
+    @Test("Agents are found by id, by name with and without version, and by events; all conditions must match")
     mutating func finding() {
         _ = register(0, Self.agent)
         _ = register(0, #"{"agent":{"agentId":"v","name":"W:2","description":"","producedEvents":["out"]}}"#)
@@ -160,7 +160,7 @@ struct SoormaRegistryTests {
         #expect(agents(0, id: "w", name: "W").count == 1 && agents(0, id: "w", name: "V").isEmpty)
     }
 
-    @Test("After 300 s without heartbeat an agent is hidden unless asked for; one with an open session is not")
+    @Test("After 300 s without a heartbeat an agent is hidden by default, unless it has an open session")
     mutating func expiry() {
         world.link(0, 1)
         _ = register(0, Self.agent)
@@ -176,7 +176,7 @@ struct SoormaRegistryTests {
         #expect(ids(0) == ["v", "w"])
     }
 
-    @Test("Heartbeats answer 200, are written every ten seconds at most, and 404 for nobody")
+    @Test("Heartbeats get 200, are written at most every ten seconds, and get 404 for an unknown agent")
     mutating func heartbeats() {
         #expect(world.soorma(0, .heartbeat(agent: "w")).status == 404)
         _ = register(0, Self.agent)
@@ -190,7 +190,7 @@ struct SoormaRegistryTests {
         #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""last_seen":"2025-02-19T21:20:50.122Z""#))
     }
 
-    @Test("Removed, an agent has retired everywhere, and a second removal finds nobody")
+    @Test("A removed agent is retired at every node, and a second removal does not find it")
     mutating func removal() {
         world.link(0, 1)
         _ = register(0, Self.agent)
@@ -203,7 +203,7 @@ struct SoormaRegistryTests {
     }
 
     @Test(
-        "What is no agent is refused with 422",
+        "An invalid agent is refused with 422",
         arguments: [
             #"{"agent":[]}"#, #"{"agent":null}"#, #"{"agent":{"name":"W"}}"#, #"{"agent":{"agentId":"w"}}"#,
             #"{"agent":{"agentId":"","name":"W"}}"#, #"{"agent":{"agentId":"w","name":7}}"#,
@@ -221,7 +221,7 @@ struct SoormaRegistryTests {
     }
 
     @Test(
-        "The later registration of two sides of a partition stays, and so do capabilities that another protocol added")
+        "The later registration in a partition wins, and capabilities that another protocol added are kept")
     mutating func sides() {
         world.link(0, 1)
         _ = register(0, Self.agent)

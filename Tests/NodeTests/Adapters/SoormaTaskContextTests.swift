@@ -42,11 +42,11 @@ extension NodeWorld {
     }
 }
 
-@Suite("What a Soorma worker keeps of a task")
+@Suite("A Soorma task context")
 struct SoormaTaskContextTests {
     private var world = NodeWorld.linked(2)
 
-    @Test("is answered at any node as it was said, to the byte")
+    @Test("is returned byte for byte at any node")
     mutating func layout() {
         let made = world.soorma(
             0, .storeTaskContext, of: Tenancy(tenant: "a/b", user: "ada"),
@@ -74,7 +74,7 @@ struct SoormaTaskContextTests {
         #expect(world.soorma(1, .storeTaskContext, #"{"taskId":"v","eventType":"e"}"#).text.contains(#""state":{}"#))
     }
 
-    @Test("is merged where two replicas of a worker write it at once, and what is over stays over")
+    @Test("is merged if two replicas of a worker write it concurrently, and finished sub-tasks stay finished")
     mutating func merging() {
         #expect(world.save(0, ["a": "pending", "b": "pending"]).status == 200)
         world.later()
@@ -112,7 +112,7 @@ struct SoormaTaskContextTests {
         #expect(world.context(0).text == world.context(1).text)
     }
 
-    @Test("made under one id at both sides is one context afterwards")
+    @Test("that both sides create under one id is one context afterwards")
     mutating func madeTwice() {
         world.unlink(0, 1)
         _ = (world.save(0, ["a": "completed"]), world.save(1, ["a": "pending", "b": "pending"]))
@@ -120,7 +120,7 @@ struct SoormaTaskContextTests {
         for i in 0...1 { #expect(world.subTasks(i) == ["a completed", "b pending"]) }
     }
 
-    @Test("writes only what differs, and nothing where nothing does")
+    @Test("writes only the differences, and nothing if there are none")
     mutating func differences() {
         _ = world.save(0, ["a": "pending"], state: #""k":{"v":1},"#)
         world.later()
@@ -156,7 +156,7 @@ struct SoormaTaskContextTests {
         #expect(world.soorma(1, .updateTaskContext("u"), "{}").message.contains("POST /v1/memory/task-context"))
     }
 
-    @Test("is gone once deleted, and made anew has nothing of before")
+    @Test("is gone once deleted, and inherits nothing when re-created")
     mutating func deletion() {
         _ = world.save(0, ["a": "completed", "b": "pending"], state: #""k":1,"#)
         world.later()
@@ -173,7 +173,7 @@ struct SoormaTaskContextTests {
         for i in 0...1 { #expect(world.subTasks(i) == ["c pending"] && world.state(i)["k"] == nil) }
     }
 
-    @Test("deleted at one side is gone afterwards, whatever the other side posted that had not read of it")
+    @Test("that one side deleted stays deleted, despite concurrent posts on the other side")
     mutating func deletedAtOneSide() {
         _ = world.save(0, ["a": "pending"])
         world.later()
@@ -217,7 +217,7 @@ struct SoormaTaskContextTests {
     }
 
     @Test(
-        "is refused with what to do",
+        "is refused with advice if it is invalid",
         arguments: [
             (#"{"eventType":"e"}"#, 422, "taskId: required"),
             (#"{"taskId":"","eventType":"e"}"#, 422, "taskId: expected a string of 1 to"),
@@ -244,7 +244,7 @@ struct SoormaTaskContextTests {
         #expect(world.written(0) == 0)
     }
 
-    @Test("made larger by two sides than either may make it, can still be worked off, if not all of it at once")
+    @Test("that exceeds its limits after a merge can still be worked off, in several requests")
     mutating func overBounds() {
         func all(_ prefix: String, _ value: (String) -> String) -> String {
             (0..<1_000).map { "\"\(prefix)\($0)\":\(value("\(prefix)\($0)"))" }.joined(separator: ",")
@@ -276,7 +276,7 @@ struct SoormaTaskContextTests {
         #expect(world.state(0).count == 1 && world.subTasks(0).allSatisfy { $0.hasSuffix("completed") })
     }
 
-    @Test("has bounds, and says which one is met")
+    @Test("has limits, and the error names the one that was reached")
     mutating func bounds() {
         func many(_ count: Int, _ make: (Int) -> String) -> String { (0..<count).map(make).joined(separator: ",") }
         func ids(_ range: Range<Int>) -> String { range.map { "\"s\($0)\"" }.joined(separator: ",") }

@@ -64,7 +64,7 @@ struct SoormaTrackerTests {
         actions().map { "\($0["task_id"] ?? "") \($0["event_type"] ?? "") \($0["state"] ?? "")" }
     }
 
-    @Test("Nothing is known of what nobody said anything of")
+    @Test("Unknown ids have no tracking data")
     mutating func unknown() {
         for request: SoormaRequest in [
             .plan("p"), .actions(plan: "p"), .timeline(plan: "p"), .delegationGroup("g"),
@@ -75,7 +75,7 @@ struct SoormaTrackerTests {
     }
 
     @Test(
-        "A planner's plan: its goal is no action, each answer ends the action that waits for it, its context says the rest"
+        "In a planner's plan the goal is no action, each response ends its action, and the context gives the rest"
     )
     mutating func planner() {
         plan()
@@ -104,7 +104,7 @@ struct SoormaTrackerTests {
         #expect(types == ["goal", "first.do", "first.done", "second.do", "second.done", "goal.done"])
     }
 
-    @Test("Requests that name their plan and carry an id of their own are found, and what was answered under that id")
+    @Test("Requests that name their plan and have their own id are found, together with their responses")
     mutating func choreography() {
         let ids = #"{"action_id":"a1","task_id":"t1"}"#
         publish("action-requests", "do", ids, correlation: "c1", more: #","plan_id":"p","trace_id":"tr""#)
@@ -133,7 +133,7 @@ struct SoormaTrackerTests {
         #expect(progress(of: .init(tenant: "x"))["task_count"] as? Int == 1)
     }
 
-    @Test("A delegated task, its sub-tasks and their group are known while its context is there")
+    @Test("A delegated task, its sub-tasks and their group are tracked while its context exists")
     mutating func delegation() {
         world.link(0, 1)
         plan()
@@ -156,7 +156,7 @@ struct SoormaTrackerTests {
         #expect(states().first == "t work pending")
     }
 
-    @Test("Of a plan with very many delegated tasks, some are shown, and names of any length are refused or unknown")
+    @Test("A plan with very many delegated tasks shows some of them, and overlong names are refused or unknown")
     mutating func muchOfIt() {
         plan()
         for n in 0..<300 {
@@ -178,7 +178,7 @@ struct SoormaTrackerTests {
         #expect(world.soorma(0, .startPlan, of: long, "{\(name)}").status == 422)
     }
 
-    @Test("Plans are found by their parent and their session, the oldest first, and no longer once they are gone")
+    @Test("Plans are found by parent and by session, oldest first, until they are deleted")
     mutating func families() {
         plan("p", #","sessionId":"s""#)
         for id in ["b", "a"] {
@@ -201,7 +201,7 @@ struct SoormaTrackerTests {
         #expect(world.metric(0, "tracker_links") == 1)
     }
 
-    @Test("SDK 0.7 begins a plan and reports its tasks; once all it named have ended, so has the plan")
+    @Test("SDK 0.7 begins a plan and reports its tasks; the plan ends when all its named tasks have ended")
     mutating func oldSDK() {
         world.link(0, 1)
         let body = #"{"plan_id":"p","agent_id":"pl","goal":"g","tasks":[{"n":1},{"n":2}],"metadata":{"m":1}}"#
@@ -231,7 +231,7 @@ struct SoormaTrackerTests {
         #expect(shown["completed_at"] as? String == "2025-02-19T21:20:33.123Z")
     }
 
-    @Test("What SDK 0.7 may not say is refused, and so are more plans than may be")
+    @Test("Invalid reports of SDK 0.7 are refused, and so are plans beyond the limit")
     mutating func refusals() {
         for body in ["{}", #"{"plan_id":""}"#, #"{"plan_id":"p","tasks":1}"#, #"{"plan_id":"p","goal":1}"#] {
             #expect(world.soorma(0, .startPlan, body).status == 422)
@@ -246,7 +246,7 @@ struct SoormaTrackerTests {
         #expect(world.metric(0, "memory_refused_total") == 1)
     }
 
-    @Test("An agent is measured by what it answered and reported in the period, under its id or its name")
+    @Test("An agent's metrics count its responses and reports in the period, under its id or its name")
     mutating func metrics() {
         _ = world.soorma(
             0, .registerAgent, #"{"agent":{"agentId":"w-1","name":"Worker:1.0.0","description":""}}"#)

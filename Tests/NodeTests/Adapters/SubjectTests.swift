@@ -48,7 +48,7 @@ extension NodeWorld {
 struct SubjectTests {
     private var world = NodeWorld.linked(3)
 
-    @Test("reach all who want them, at any node, and nobody else")
+    @Test("reach all subscribers at any node, and no other client")
     mutating func everybody() {
         for i in 0..<3 { world.connect(UInt64(i), at: i) }
         world.subscribe(0, "jobs.*", at: 0)
@@ -72,7 +72,7 @@ struct SubjectTests {
         #expect(world.told(0, at: 0).count == 2)
     }
 
-    @Test("go to one member of each queue in the cluster, whatever its pattern, one here first")
+    @Test("go to one member of each queue in the cluster, regardless of its pattern, preferably a local one")
     mutating func queues() {
         for session in 0..<6 { world.connect(UInt64(session), at: session % 3) }
         // Sessions 1, 2, 4 and 5 share the work; 3 is another queue.
@@ -89,7 +89,7 @@ struct SubjectTests {
         #expect(["1", "4"].contains { world.told(UInt64($0)!, at: 1).last?.hasSuffix("here/") ?? false })
     }
 
-    @Test("that nobody wants are answered at once, if the client knows what that means")
+    @Test("without a subscriber get an immediate `no responders` reply, if the client supports it")
     mutating func nobody() {
         world.connect(1, at: 0)
         world.connect(2, at: 0) { $0.wantsNoResponders = false }
@@ -101,7 +101,7 @@ struct SubjectTests {
         #expect(world.told(2, at: 0) == [])
     }
 
-    @Test("end after as many as the client wants")
+    @Test("stop after the number of messages that the client requested")
     mutating func most() {
         world.connect(1, at: 0)
         world.subscribe(1, "a", at: 0)
@@ -110,7 +110,7 @@ struct SubjectTests {
         #expect(world.told(1, at: 0).count == 2 && world.metric(0, "nats_subscriptions") == 0)
     }
 
-    @Test("that are told become events, and all events are heard; each once, by one member of a queue")
+    @Test("that are stored become events, and each event reaches subscribers once and one member of a queue")
     mutating func events() {
         for i in 0..<3 { world.connect(UInt64(i), at: i) { $0.hasEcho = i != 0 } }
         for i in 0..<3 { world.subscribe(UInt64(i), "jobs.>", at: i) }
@@ -135,7 +135,7 @@ struct SubjectTests {
         #expect(world.told(0, at: 0).count == 1 && world.told(0, at: 0)[0].contains("\"pattern\":\"p\""))
     }
 
-    @Test("that nodes say of themselves go to those who name them, at any node, also in queues")
+    @Test("of the system reach only subscriptions that name them, at any node and also in queues")
     mutating func own() {
         for i in 0..<3 { world.connect(UInt64(i), at: i) }
         world.subscribe(0, "$HYPHA.scope.ui", queue: "q", at: 0)
@@ -147,7 +147,7 @@ struct SubjectTests {
         #expect(told.count == 3 && told.allSatisfy { $0.hasPrefix("1: HMSG $HYPHA.scope.ui ") }, "\(told)")
     }
 
-    @Test("end after as many as the client wants, and peers know")
+    @Test("stop after the requested number of messages, and peers learn that the subscription has ended")
     mutating func ended() {
         for i in 0..<2 { world.connect(UInt64(i), at: i) }
         world.subscribe(0, "a", at: 0)
@@ -158,7 +158,7 @@ struct SubjectTests {
         #expect(world.told(0, at: 0).count == 1 && world.told(1, at: 1).count == 1, "the second is answered with 503")
     }
 
-    @Test("are heard by thousands of subscriptions, also by a node that links later")
+    @Test("reach thousands of subscriptions, also at a node that links later")
     mutating func many() {
         world.connect(0, at: 0)
         for number in 0..<2_500 { world.subscribe(0, "s.\(number)", as: UInt32(number), at: 0) }
@@ -185,7 +185,7 @@ struct SubjectTests {
         #expect(world.told(2, at: 2).count == 4)
     }
 
-    @Test("are found by patterns as fast as by name, and just as a comparison with each would")
+    @Test("are matched by patterns as fast as by name, with the same result as a linear search")
     func tree() {
         var (random, tree) = (SystemRandomNumberGenerator(), SubjectTree<Int>())
         var patterns: [Int: AddressPattern] = [:]

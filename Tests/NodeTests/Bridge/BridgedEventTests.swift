@@ -7,7 +7,7 @@ import Testing
 struct BridgedEventTests {
     private static func value(_ text: String) throws -> JSONValue { try JSONValue(Array(text.utf8)) }
 
-    @Test("stay the same whichever way they take, and never come back")
+    @Test("are the same on every path, and never loop back")
     func ways() throws {
         let event = try Self.value(
             #"{"id":"i","topic":"t","data":{"seq":1},"timestamp":"then","origin":"n1","replica":"r","seq":7,"stamp":"s"}"#

@@ -68,7 +68,7 @@ private func failure(_ body: () throws -> Void) -> ClientError? {
 
 @Suite("Clients of a node")
 struct ClientTests {
-    @Test("A request is well formed, and its answer is read in however many pieces it comes")
+    @Test("A request is well formed, and its response is read in any number of pieces")
     func post() throws {
         let whole = answer("HTTP/1.1 201 Created\nContent-Length: 9\nHypha-Tick: 17", #"{"id":1}"# + " trailing")
         for cut in [1, 20, whole.count - 3] {
@@ -82,7 +82,7 @@ struct ClientTests {
         }
     }
 
-    @Test("The body of an answer ends by its length, by chunks or with the connection; an incomplete answer is refused")
+    @Test("A response body ends by its length, by chunks or with the connection; an incomplete one is refused")
     func answers() throws {
         let rows: [([UInt8], status: Int, body: String)] = [
             (answer("HTTP/1.1 200 OK\nContent-Length: 2", "{}"), 200, "{}"),
@@ -112,7 +112,7 @@ struct ClientTests {
         }
     }
 
-    @Test("The node's own message is what the user reads")
+    @Test("The user sees the node's own error message")
     func refused() throws {
         let body = #"{"message":"scope\u0007empty"}"#
         let server = try OneShotServer { _ in
@@ -123,7 +123,7 @@ struct ClientTests {
         #expect(error?.description == "scope\\u{7}empty (HTTP 400)")
     }
 
-    @Test("A program that is no node is reported as such; if none answers, the error says how to start a node")
+    @Test("A server that is not a node is reported as such; if none responds, the error says how to start a node")
     func strangers() throws {
         let strange = try OneShotServer { _ in [Array("220 smtp ready\r\n\r\n".utf8)] }
         let node = strange.node
@@ -164,14 +164,14 @@ struct ClientTests {
         #expect(ending == .brokenOff(server.node, reason: "bye, close code 1001"))
     }
 
-    @Test("A server without the WebSocket of a node is refused")
+    @Test("A server without a node's WebSocket endpoint is refused")
     func noWebSocket() throws {
         let server = try OneShotServer { _ in [answer("HTTP/1.1 404 Not Found\nContent-Length: 0")] }
         let error = failure { _ = try WebSocketClient(to: server.node, path: "/ws") }
         #expect(error == .notANode(server.node, reason: "the server answered 404 instead of 101"))
     }
 
-    @Test("Waits double from one second to thirty, and start again after a success")
+    @Test("The backoff doubles from one second to thirty, and resets after a success")
     func backoff() {
         var backoff = Backoff()
         #expect((0..<8).map { _ in backoff.next() } == [1, 2, 4, 8, 16, 30, 30, 30])

@@ -54,7 +54,7 @@ struct QuantityTests {
         #expect(try HostPort(host: "::1", port: 1).resolve().map(\.description) == ["[::1]:1"])
     }
 
-    @Test("Near is at most a third of the letters, a swap counting once; or the beginning of a longer word")
+    @Test("A near miss differs in at most a third of its letters (a swap counts once), or is a prefix")
     func near() {
         let words = ["--http", "--join", "--log-level", "--log-format"]
         let rows: [(String, String?)] = [

@@ -4,7 +4,7 @@ import Testing
 
 @Suite("Streams of lines and events")
 struct StreamTests {
-    @Test("A stream of bytes is split into lines, in whatever pieces it comes; an endless line comes in parts")
+    @Test("A byte stream in any pieces is split into lines, and an endless line is delivered in parts")
     func lines() {
         let text = Array("one\n\ntwo and\nthree".utf8)
         for cut in 0...text.count {
@@ -24,7 +24,7 @@ struct StreamTests {
         #expect(sizes == [6, 3])
     }
 
-    @Test("A stream is split into events, in whatever pieces it comes")
+    @Test("A stream in any pieces is split into events")
     func events() {
         let stream = Array(
             "data: one\n\n: hello\r\ndata: two\r\ndata:more\r\n\r\nevent: x\ndata: {}\n\ndata: half".utf8)

@@ -5,7 +5,7 @@ import Testing
 @testable import Client
 @testable import Commands
 
-@Suite("The tools of the benchmarks")
+@Suite("Benchmark tools")
 struct BenchTests {
     @Test("Small values are exact, percentiles count whole values")
     func smallValues() {
@@ -16,7 +16,7 @@ struct BenchTests {
         #expect(histogram.count == 10 && histogram.maximum == 10 && histogram.mean == 5.5)
     }
 
-    @Test("Every value falls into a bucket that holds it and is at most a 64th wide; buckets follow each other")
+    @Test("Every value falls into a bucket that contains it and is at most a 64th wide; buckets are contiguous")
     func buckets() {
         var value: UInt64 = 0
         while value < .max / 3 {
@@ -31,7 +31,7 @@ struct BenchTests {
         #expect(DelayHistogram.largest(in: DelayHistogram.bucket(of: .max)) == .max)
     }
 
-    @Test("Percentiles of many values are at most 1.6 % above the sorted truth")
+    @Test("Percentiles of many values are at most 1.6 % above the exact ones")
     func manyValues() {
         var dice = Dice(seed: 3)
         var histogram = DelayHistogram()
@@ -49,7 +49,7 @@ struct BenchTests {
         }
     }
 
-    @Test("A number is in order, late or a duplicate, and what never came is counted")
+    @Test("A number is in order, late or a duplicate, and missing numbers are counted")
     func sequences() {
         var check = SequenceCheck()
         let rows: [(UInt32, SequenceCheck.Verdict, Int)] = [
@@ -62,7 +62,7 @@ struct BenchTests {
         }
     }
 
-    @Test("Every order of six arrivals, some of them twice, ends with nothing missing and the duplicates counted")
+    @Test("Every order of six arrivals with repetitions ends with nothing missing and the duplicates counted")
     func everyOrder() {
         var dice = Dice(seed: 5)
         for _ in 0..<500 {
@@ -74,7 +74,7 @@ struct BenchTests {
         }
     }
 
-    @Test("A mark is found wherever it stands, by its run only")
+    @Test("A mark is found at any position, and only by its own run")
     func marks() {
         let mark = Mark(run: 0xdead_beef, publisher: 63, sequence: 1_000_000, nanoseconds: .max - 7)
         for offset in [0, 1, 40, 100] {
@@ -114,7 +114,7 @@ struct BenchTests {
         }
     }
 
-    @Test("The merge benchmark's result reads well and is one line of JSON")
+    @Test("The merge benchmark's result is printed as readable text and as one line of JSON")
     func mergeResult() {
         var settings = BenchMergeCommand()
         (settings.documents, settings.entries) = (10, 2_000)

@@ -7,9 +7,9 @@ import Testing
 
 private func json(_ text: String) throws -> JSONValue { try JSONValue(Array(text.utf8)) }
 
-@Suite("What clients print")
+@Suite("Output of the client commands")
 struct DisplayTests {
-    @Test("Columns are as wide as their widest cell; control characters from elsewhere are escaped")
+    @Test("Columns are as wide as their widest cell, and control characters in the data are escaped")
     func table() {
         var table = Table(["A", "LONG", "N"], rightAligned: [2])
         table.add(["x\u{1b}[31m", "y", "5"])
@@ -17,7 +17,7 @@ struct DisplayTests {
         #expect(table.text == "A            LONG    N\nx\\u{1b}[31m  y       5\né                  123\n")
     }
 
-    @Test("Members, with the asked node marked and how much each has read")
+    @Test("The member list marks the queried node and shows how much each member has read")
     func members() throws {
         let text = membersText(
             try json(
@@ -39,7 +39,7 @@ struct DisplayTests {
                 """)
     }
 
-    @Test("Signals with bars and the moment they were read at")
+    @Test("Signals are shown with bars and the time of the reading")
     func signals() throws {
         let signals = [try json(#"{"scope":"ui","pattern":"p","strength":0.52499,"last_updated":"t"}"#)]
         #expect(
@@ -52,7 +52,7 @@ struct DisplayTests {
         #expect(signalsText([], tick: nil) == "no signals\n")
     }
 
-    @Test("An event is one line, whatever is in it, and a long payload is cut")
+    @Test("An event is always one line, and a long payload is truncated")
     func event() throws {
         let text = eventText(
             try json(
@@ -77,7 +77,7 @@ struct DisplayTests {
         }
     }
 
-    @Test("Decimals are cut and padded, halves rounded away from zero")
+    @Test("Decimals are shortened and padded, and halves are rounded away from zero")
     func decimals() {
         let rows: [(Double, Int, String)] = [
             (0, 3, "0.000"), (0.5, 0, "1"), (1.0005, 2, "1.00"), (-0.125, 2, "-0.13"), (-0.001, 2, "0.00"),
@@ -90,7 +90,7 @@ struct DisplayTests {
                 && bar(-1, width: 2) == "")
     }
 
-    @Test("A benchmark's result reads well and is one line of JSON")
+    @Test("A benchmark's result is printed as readable text and as one line of JSON")
     func benchResult() throws {
         var delays = DelayHistogram()
         for value in [1_000_000, 2_000_000, 3_000_000] as [UInt64] { delays.record(value) }
@@ -114,7 +114,7 @@ struct DisplayTests {
         #expect(grouped(0) == "0" && grouped(999) == "999" && grouped(-1_234_567) == "-1,234,567")
     }
 
-    @Test("A benchmark's request is well formed, and its changing places keep its length")
+    @Test("A benchmark's request is well formed, and its variable parts keep its length constant")
     func template() throws {
         var template = EventTemplate(run: 0xab, host: "h:1")
         let length = template.bytes.count

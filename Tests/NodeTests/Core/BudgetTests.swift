@@ -69,7 +69,7 @@ struct BudgetTests {
         #expect(sum.promptTokens == Usage.maximum && sum.tokens == 2 * Usage.maximum)
     }
 
-    @Test("say which node holds the rest, and name none once everything is spent")
+    @Test("report which node holds the rest, and name none once everything is spent")
     func refusal() {
         var world = Self.world()
         let name = world.nodes[2].engine.settings.name

@@ -60,7 +60,7 @@ private func pair(durable: Set<Int> = []) -> NodeWorld {
 
 @Suite("Requests that another node decides")
 struct ForwardTests {
-    @Test("The node that was asked answers once it has read what was decided, with its place and its level")
+    @Test("The receiving node responds after it has read the decision, with its clock and acknowledgement level")
     func answered() {
         var world = pair()
         #expect(world.task(0, .post("/api/tasks/t/claim"), claim("ada")) == nil, "n1 decides")
@@ -84,7 +84,7 @@ struct ForwardTests {
         #expect(world.metric(0, "forwards_waiting") == 0)
     }
 
-    @Test("What cannot be right is refused at once, wherever it is asked")
+    @Test("An invalid request is refused at once at any node")
     func refusedAtOnce() {
         var world = pair()
         world.silent = [1]
@@ -95,7 +95,7 @@ struct ForwardTests {
         #expect(world.ask(0, .post("/api/tasks/t/claim"), by: "bob", claim("ada")).status == 403)
     }
 
-    @Test("Whoever decides must have read what the asked node has")
+    @Test("The coordinator must have read everything that the receiving node has")
     func causes() {
         var world = pair()
         world.silent = [0]
@@ -106,7 +106,7 @@ struct ForwardTests {
         #expect(world.answers(0).last?.status == 200, "the agent came with the question")
     }
 
-    @Test("A request is decided once, however often it is asked")
+    @Test("A request is decided once, however often it is sent")
     func once() {
         var world = pair()
         // The answer is late, so it is asked again and again.
@@ -121,7 +121,7 @@ struct ForwardTests {
         #expect(world.metric(1, "forward_decisions_remembered") == 1)
     }
 
-    @Test("If the node that decides does not answer, the client is told who it is, and nothing waits for ever")
+    @Test("If the coordinator does not respond, the error names it, and no request waits forever")
     func silentDecider() {
         var world = pair()
         world.silent = [1]
@@ -137,7 +137,7 @@ struct ForwardTests {
         #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada")).status == 200, "again by the same agent")
     }
 
-    @Test("When the node that decides dies while it is asked, another one follows it and decides")
+    @Test("If the coordinator dies during a request, its successor decides")
     func deciderDies() {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
@@ -171,7 +171,7 @@ struct ForwardTests {
         #expect(world.taskAnswer(2, .post("/api/tasks/t/complete"), finish("ada", answer)).status == 200)
     }
 
-    @Test("A forwarded request is never forwarded again: who does not decide says so, and the asker asks whoever does")
+    @Test("A request is never forwarded twice: a node that does not coordinate refuses it, and the sender retries")
     func noLoops() {
         var world = NodeWorld.linked(3)
         for agent in ["boss", "ada"] { world.introduce(agent, at: 0) }
@@ -185,7 +185,7 @@ struct ForwardTests {
         #expect(world.ask(2, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
-    @Test("A node that leaves answers who waits; one whose client is gone forgets it")
+    @Test("A leaving node responds to waiting requests, and a request whose client is gone is forgotten")
     func leaving() {
         var world = pair()
         world.silent = [1]
@@ -226,7 +226,7 @@ struct ForwardTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
-    @Test("Too many that wait are refused before anything is asked")
+    @Test("Requests beyond the waiting limit are refused before they are forwarded")
     func bound() throws {
         var requests = ForwardedRequests()
         let now = Instant(milliseconds: 0)
@@ -251,7 +251,7 @@ struct ForwardTests {
         requests.checkInvariants()
     }
 
-    @Test("Remembered decisions are bounded, and go with time")
+    @Test("Remembered decisions have a limit, and expire")
     func remembered() {
         var decisions = RememberedDecisions()
         func at(_ ms: UInt64) -> Instant { Instant(milliseconds: ms) }
@@ -278,7 +278,7 @@ struct ForwardTests {
         #expect([0, 1].map { decisions.decision(for: $0, of: peer)?.0.head.status } == [200, 503])
     }
 
-    @Test("Frames say all they mean; cut, lengthened or of a later version they do no harm")
+    @Test("Frames are encoded and decoded; truncated, extended or newer ones do no harm")
     func frames() throws {
         var read = VersionVector()
         read.advance(ReplicaID(9), to: 4)
@@ -343,7 +343,7 @@ struct ForwardTests {
         }
     }
 
-    @Test("A bad frame closes its link; an answer that nobody waits for, or of somebody else, is ignored")
+    @Test("A bad frame closes its link; an unexpected response, or one from the wrong node, is ignored")
     func hostilePeer() throws {
         var world = pair()
         world.silent = [1]

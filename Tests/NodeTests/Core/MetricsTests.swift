@@ -70,7 +70,7 @@ struct MetricsTests {
         return shell
     }
 
-    @Test("The page names every family that a node shows, with its type and labels, and no other")
+    @Test("The docs list exactly the metric families that a node exports, with their types and labels")
     func page() throws {
         var store = try StoreWorld()
         // A member with a link: what is told by peer needs one.
@@ -98,7 +98,7 @@ struct MetricsTests {
         }
     }
 
-    @Test("A node in memory shows nothing of a disk")
+    @Test("An in-memory node exports no disk metrics")
     func inMemory() throws {
         var world = NodeWorld()
         let names = Set(shown(world.ask(0, .get("/metrics")).text).map(\.name))
@@ -125,7 +125,7 @@ struct MetricsTests {
         #expect(sizes.count(inBucket: 0) == 3 && sizes.count(inBucket: 1) == 1 && sizes.sum == 257 && sizes.count == 4)
     }
 
-    @Test("Text is as the format wants it: escapes, seconds, cumulative buckets, each family named once")
+    @Test("The text follows the format: escapes, seconds, cumulative buckets, each family named once")
     func text() {
         var out = MetricsWriter()
         out.counter("a_total", "Back\\slash and\nline.", 3)
@@ -156,7 +156,7 @@ struct MetricsTests {
             ])
     }
 
-    @Test("A request counts from the turn that brought it to the end of the one that answered it")
+    @Test("A request is timed from the turn that received it to the end of the turn that responded")
     func requestTimes() {
         var http = HTTPMetrics(labels: ["other", "events", "events_write", "signals"])
         http.answered(1, status: 200, since: 1_000, turn: 1_000)
@@ -179,7 +179,7 @@ struct MetricsTests {
         #expect(!lines.contains { $0.contains("signals") }, "nobody asked for signals")
     }
 
-    @Test("A commit is timed from its job to its answer, and its size is that of the job")
+    @Test("A commit is timed from its job to its result, and its size is that of the job")
     func commits() throws {
         var store = try StoreWorld()
         store.isPrompt = false
@@ -195,7 +195,7 @@ struct MetricsTests {
         #expect(after.commitSizes.sum == before.commitSizes.sum + UInt64(size))
     }
 
-    @Test("Writes that wait for other nodes are timed, whether these came or not")
+    @Test("Writes that wait for other nodes are timed, whether or not those confirm")
     func ackWaits() {
         var world = NodeWorld.linked(2)
         #expect(world.write(0, "mem:2") == nil)

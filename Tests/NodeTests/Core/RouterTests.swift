@@ -52,7 +52,7 @@ struct RouterTests {
         }
     }
 
-    @Test("Slashes in a value are percent-encoded, or plain where the template allows several segments")
+    @Test("Slashes in a value are percent-encoded, or plain if the template allows several segments")
     func slashes() {
         #expect(entry(.get, "/api/events/scope/a/b%2Fc")?.values == ["scope": "a/b/c"])
         #expect(entry(.get, "/api/events/scope//a")?.values == ["scope": "/a"])
@@ -63,7 +63,7 @@ struct RouterTests {
         #expect(refusal("GET", "/api/signals/a/b/c")?.error.status == 404)
     }
 
-    @Test("A written-out segment is preferred to a value, and a value to several segments")
+    @Test("A literal segment is preferred to a value, and a value to several segments")
     func precedence() {
         #expect(entry(.get, "/api/bus/history")?.template == "/api/bus/history")
         #expect(entry(.get, "/api/events/scope")?.values == ["id": "scope"])
@@ -74,7 +74,7 @@ struct RouterTests {
     }
 
     @Test(
-        "A method that a path does not serve is 405, with those that it does",
+        "An unsupported method gets 405 with the list of supported ones",
         arguments: ["/api/nodes", "/api/%6eodes"])
     func methods(path: String) {
         let refusal = refusal("PUT", path)
@@ -83,7 +83,7 @@ struct RouterTests {
     }
 
     @Test(
-        "An unknown path is 404",
+        "An unknown path gets 404",
         arguments: [
             "//", "/api", "/api/", "/api//events", "/Api/events", "/api/event", "/api/eventss", "/api/events/a/b",
             "/ws/echo", "/ws/echo/x", "/api/groups//ack", "/api/events/scope//",
@@ -135,7 +135,7 @@ struct RouterTests {
 
 @Suite("Input that a route does not know is refused")
 struct UnknownInputTests {
-    @Test("A parameter that is misspelt, or appears twice where one value is taken")
+    @Test("A parameter that is misspelt, or appears twice although it takes one value, is refused")
     func parameters() {
         let unknown = problem(.get("/api/stream?topics=a"))
         #expect(unknown?.status == 400)
@@ -157,7 +157,7 @@ struct UnknownInputTests {
         #expect(try layout.read(found.parameters, body: RawSpan(), .strict).types == ["a", "b"])
     }
 
-    @Test("A field of a body whose shape is closed")
+    @Test("An unknown field in a body with a closed schema is refused")
     func fields() {
         let unknown = problem(.post("/api/groups/g/ack"), #"{"id":"\#(id(1))","idd":1}"#)
         #expect(unknown?.problem == "idd: unknown field; the known ones are id, ids")

@@ -16,7 +16,7 @@ struct AcceptTests {
     private static let texts = #""scope":"s","trace_id":"t","agent_id":"a""#
 
     @Test(
-        "says which field is wrong and what was expected",
+        "reports the invalid field and the expected value",
         arguments: [
             ("[1]", "[0]: expected an event, which is an object"),
             (" 7 ", "an event must be one JSON object, not a number"),
@@ -100,7 +100,7 @@ struct AcceptTests {
     }
 
     @Test(
-        "takes what cannot name a signal, null above all, for a payload's own business",
+        "treats a pattern or action that cannot name a signal, such as null, as ordinary payload",
         arguments: [
             (#""payload":{"pattern":null,"action":"a"}"#, ["a"]),
             (#""payload":{"pattern":"","action":"a"}"#, ["a"]), (#""payload":{"pattern":{"x":1},"action":7}"#, []),
@@ -117,7 +117,7 @@ struct AcceptTests {
         #expect(world.strengths(0)["s/r"] == 0.5 * 1.2)
     }
 
-    @Test("bounds every text and list")
+    @Test("limits every text and list")
     func bounds() {
         var world = NodeWorld()
         func event(scope: Int = 1, parents: Int = 0, parent: Int = 36, extras: Int = 0) -> String {
@@ -137,7 +137,7 @@ struct AcceptTests {
         #expect(world.post(0, event(extras: 257)).message.contains("more than 256 unknown fields"))
     }
 
-    @Test("writes it in one layout, to the byte")
+    @Test("writes it in one exact layout")
     func layout() {
         var world = NodeWorld()
         let answer = world.post(
@@ -159,7 +159,7 @@ struct AcceptTests {
         #expect(world.ask(0, .get("/api/events?limit=1")).text == "[\(expected)]")
     }
 
-    @Test("keeps fields that it does not know, and replaces those that are its own")
+    @Test("keeps unknown fields, and replaces those that the node sets")
     func fields() {
         var world = NodeWorld()
         let answer = world.post(
@@ -181,7 +181,7 @@ struct AcceptTests {
         }
     }
 
-    @Test("makes an id of its own where none is given, and never the same twice")
+    @Test("generates a unique id if none is given")
     func ownIDs() {
         var world = NodeWorld()
         let ids = (0..<50).map { _ in world.post(0, "test", "{}").id }
@@ -189,7 +189,7 @@ struct AcceptTests {
         #expect(ids.allSatisfy { UUID($0) != nil && Array($0)[14] == "4" && "89ab".contains(Array($0)[19]) })
     }
 
-    @Test("accepts nothing while the node leaves, and says so")
+    @Test("accepts nothing while the node leaves, and gives that reason")
     func leaving() {
         var world = NodeWorld()
         world.give(.leave, [], to: 0)

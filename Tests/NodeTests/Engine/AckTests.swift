@@ -16,7 +16,7 @@ import Testing
 
 @Suite("Acknowledgement levels")
 struct AckTests {
-    @Test("answer a write once so many nodes hold it, as it would have been answered at once")
+    @Test("delay the response to a write until enough nodes hold it, and do not change the response")
     func memory() throws {
         var world = NodeWorld.linked(3)
         let plain = world.ask(0, .postEvent, event(1))
@@ -45,7 +45,7 @@ struct AckTests {
         #expect(world.write(0, as: 9, "mem:1")?.ack == "mem:1", "this node holds it")
     }
 
-    @Test("count only durable nodes for a number and a majority, this one if it is durable")
+    @Test("count only durable nodes for a number and a majority, including this one if it is durable")
     func disks() throws {
         var world = NodeWorld.linked(4, durable: [0, 1, 2])
         world.silent = [1, 2]
@@ -66,7 +66,7 @@ struct AckTests {
         #expect(world.answers(0, to: 10).map(\.status) == [201])
     }
 
-    @Test("that the members known cannot reach are refused at once, and nothing is written")
+    @Test("that the known members cannot reach are refused at once, and nothing is written")
     func unreachable() {
         var world = NodeWorld.linked(3, durable: [1])
         world.open(1, at: 0)
@@ -124,7 +124,7 @@ struct AckTests {
         #expect(world.write(0, as: 10, "mem:2")?.status == 409, "it is removed")
     }
 
-    @Test("that are not reached in time are answered with what was, and the write stays")
+    @Test("that are not reached in time report the level that was reached, and the write stays")
     func timeout() throws {
         var world = NodeWorld.linked(3, durable: [0, 1, 2])
         world.silent = [2]
@@ -162,7 +162,7 @@ struct AckTests {
         #expect(world.answers(0).count == 1)
     }
 
-    @Test("of a repetition are about the copy that is stored, whoever wrote it")
+    @Test("of a repeated write refer to the stored copy, whichever node wrote it")
     func repetition() throws {
         var world = NodeWorld.linked(3)
         _ = world.ask(1, .postEvent, event(1))
@@ -191,7 +191,7 @@ struct AckTests {
         #expect(world.answers(0, to: 9).map(\.ack) == ["mem:3"])
     }
 
-    @Test("of a write that changes nothing are about all that this node has read")
+    @Test("of a write that changes nothing refer to everything that this node has read")
     func nothingToWrite() throws {
         var world = NodeWorld.linked(3)
         _ = world.ask(1, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
@@ -224,7 +224,7 @@ struct AckTests {
         for i in again.indices { #expect(world.answers(0, to: UInt64(20 + i)).map(\.ack) == ["mem:3"]) }
     }
 
-    @Test("do not count a peer that holds the entry back, and hear of it as soon as its cause has come")
+    @Test("do not count a peer that holds the entry back, and count it as soon as the cause has arrived")
     func causes() {
         var world = NodeWorld.linked(3)
         // Who has nothing would join the first peer that it meets.
@@ -243,7 +243,7 @@ struct AckTests {
         #expect(world.answers(0).map(\.status) == [201])
     }
 
-    @Test("are reached by a peer whose link comes up while they wait, too")
+    @Test("also count a peer whose link opens during the wait")
     func newLink() {
         var world = NodeWorld.linked(3, durable: [0, 1, 2])
         world.unlink(0, 2)
@@ -259,7 +259,7 @@ struct AckTests {
         world.deliver()
     }
 
-    @Test("count a disk whose node is gone since, and no memory of one")
+    @Test("count a copy on the disk of a node that has since disconnected, but not a copy in its memory")
     func gone() throws {
         var world = NodeWorld.linked(3, durable: [0, 1, 2])
         world.silent = [2]

@@ -11,9 +11,9 @@ import Testing
 @testable import Mailboxes
 @testable import NodeCore
 
-@Suite("Waiting for an acknowledgement level")
+@Suite("Writes that wait for an acknowledgement level")
 struct AckWaitTests {
-    @Test("are answered with the truth by a node that takes a new id or leaves")
+    @Test("get the level reached so far from a node that takes a new id or leaves")
     func ending() throws {
         for leaves in [false, true] {
             var world = NodeWorld.linked(3)
@@ -43,7 +43,7 @@ struct AckWaitTests {
         }
     }
 
-    @Test("are forgotten with a client that is gone; what it wrote stays")
+    @Test("are forgotten when their client disconnects, and their data stays")
     func abandoned() {
         var world = NodeWorld.linked(2)
         world.open(1, at: 0)
@@ -63,7 +63,7 @@ struct AckWaitTests {
         #expect(world.written(0) == 4)
     }
 
-    @Test("of messages on /ws are met one by one, whichever is first")
+    @Test("on /ws are acknowledged one by one, in any order")
     func sessions() throws {
         var world = NodeWorld.linked(3)
         world.open(1, at: 0)
@@ -90,7 +90,7 @@ struct AckWaitTests {
         #expect(world.written(0) == 6)
     }
 
-    @Test("of a write that waits for its clock first count from when it is written")
+    @Test("start to wait only when they are written, if they wait for their clock first")
     func afterClock() throws {
         var world = NodeWorld.linked(2)
         _ = world.ask(1, .postEvent, event(1))
@@ -117,7 +117,7 @@ struct AckWaitTests {
         #expect(world.write(0, as: 10, "majority", after: far)?.status == 409)
     }
 
-    @Test("are not waited for by more writes than the bound: those are refused before they are written")
+    @Test("are refused beyond the limit, before they are written")
     func bound() throws {
         var world = NodeWorld.linked(2)
         world.silent = [1]
@@ -148,7 +148,7 @@ struct AckWaitTests {
         #expect(world.write(0, as: 20_000, "mem:2", long) == nil)
     }
 
-    @Test("of many writes are met in any order, and each write is answered once")
+    @Test("reach their levels in any order, and each gets one response")
     func anyOrder() {
         var world = NodeWorld.linked(4)
         _ = world.ask(3, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
@@ -197,7 +197,7 @@ struct AckWaitTests {
         #expect(world.write(0, "mem:2", event(1))?.status == 200)
     }
 
-    @Test("have names, and nothing else is one")
+    @Test("accept only the known names of levels")
     func names() {
         let rows: [(String, AckLevel?)] = [
             ("local", .local), ("1", .local), ("2", .disks(2)), ("1024", .disks(1_024)), ("majority", .majority),

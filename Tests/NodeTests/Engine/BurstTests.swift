@@ -8,7 +8,7 @@ import Testing
 @testable import Events
 @testable import NodeCore
 
-@Suite("Posts that come in one burst")
+@Suite("Posts that arrive in one burst")
 struct BurstTests {
     private static func event(_ number: Int, _ payload: String = "{}", type: String = "test") -> String {
         #"{"id":"\#(id(number))","type":"\#(type)","scope":"s","trace_id":"t","agent_id":"a","payload":\#(payload)}"#
@@ -36,7 +36,7 @@ struct BurstTests {
         return world
     }
 
-    @Test("are answered, shown and replicated as if they had come one by one")
+    @Test("are answered, delivered and replicated as if they had arrived one by one")
     func likeSingles() {
         var (single, burst) = (Self.pair(), Self.pair())
         for body in Self.bodies {

@@ -37,7 +37,7 @@ extension NodeWorld {
 struct BusEventTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    @Test("are stored as they were sent, beside what the node adds, and have lists of their own")
+    @Test("are stored unchanged with the fields that the node adds, and have their own lists")
     mutating func stored() {
         let event =
             #"{"topic":"tasks.build","type":"done","source":"ada","data":[1,{"x":null}],"correlation_id":"c\u0031","#
@@ -59,7 +59,7 @@ struct BusEventTests {
         #expect(world.ask(1, .get("/api/events/topic/tasks.build?limit=9")).text == "[\(answer.text)]")
     }
 
-    @Test("come once under one id, and differ from what else is sent under it")
+    @Test("are stored once per id, and differ from other content that is sent under that id")
     mutating func again() {
         let event = #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s","data":1.0}"#
         #expect(world.post(0, event).status == 201)
@@ -89,7 +89,7 @@ struct BusEventTests {
         #expect(answer.message.hasPrefix("Validation error: \(message)"), "\(answer.message)")
     }
 
-    @Test("reach those who asked for their topic, and nobody who hears SEMP")
+    @Test("reach the subscribers of their topic, and no SEMP subscriber")
     mutating func surfaces() {
         for session in 1...4 as ClosedRange<UInt64> { world.open(session, at: 0) }
         world.say(2, #"{"type":"subscribe","filter":{"topic":"tasks.>"}}"#, to: 0)
@@ -141,7 +141,7 @@ struct CursorTests {
         #expect(world.tuned[1][SessionID(2)] != nil, "it has joined a channel")
     }
 
-    @Test("in the middle of what came at once leaves out nothing behind it")
+    @Test("in the middle of a batch of events skips none of the later ones")
     mutating func batch() {
         for n in 0..<50 { _ = world.post(0, id: id(n), "test", scope: "s\(n % 3)", "{}") }
         world.subscribe(1, at: 1, #"{"scope":"s1"}"#, cursor: "")
@@ -155,7 +155,7 @@ struct CursorTests {
         }
     }
 
-    @Test("ahead of its new node hides what the client has seen until the node has caught up")
+    @Test("ahead of its new node hides the events that the client has seen until the node has caught up")
     mutating func ahead() {
         world.link(0, 1)
         _ = world.post(0, id: id(1), "test", "{}")
@@ -180,7 +180,7 @@ struct CursorTests {
         #expect(world.shown(3, at: 0) == [id(6)])
     }
 
-    @Test("stays ahead of a node that has found the others dead: a partition loses nothing")
+    @Test("stays ahead of a node that has declared the others dead, so a partition loses nothing")
     mutating func aheadInPartition() {
         world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
@@ -227,7 +227,7 @@ struct CursorTests {
         #expect(world.shown(4, at: 1).sorted() == [id(1), id(2)])
     }
 
-    @Test("says what is gone for good, and only that")
+    @Test("reports exactly the events that are permanently lost")
     mutating func gaps() throws {
         world = NodeWorld(clocksAheadMs: [0, 0], replication: .init(retention: .init(bytes: 1 << 30, entries: 64)))
         world.subscribe(1, at: 0, #"{"scope":"a"}"#, cursor: "")
@@ -250,7 +250,7 @@ struct CursorTests {
         #expect(world.shown(4, at: 0).count == 401 - to)
     }
 
-    @Test("from before the first event says what is gone, too")
+    @Test("from before the first event also reports lost events")
     mutating func gapFromTheBeginning() throws {
         world = NodeWorld(clocksAheadMs: [0], replication: .init(retention: .init(bytes: 1 << 30, entries: 64)))
         world.subscribe(1, at: 0, "{}", cursor: "")
@@ -262,7 +262,7 @@ struct CursorTests {
         #expect((resumed["gaps"] as? [[String: Any]])?.first?["from"] as? Int == 1)
     }
 
-    @Test("of a quiet stream moves on by itself every 15 seconds")
+    @Test("of a quiet stream advances every 15 seconds")
     mutating func heartbeat() {
         world.subscribe(1, at: 0, #"{"scope":"rare"}"#, cursor: "")
         let first = world.cursor(1, at: 0)
@@ -278,7 +278,7 @@ struct CursorTests {
         world.run(milliseconds: 30_000)
     }
 
-    @Test("of a long history comes in pieces that the client takes one by one")
+    @Test("of a long history is served in pieces that the client reads one by one")
     mutating func pieces() {
         let filler = String(repeating: "x", count: 10_000)
         for n in 0..<100 { _ = world.post(0, id: id(n), "test", #"{"text":"\#(filler)"}"#) }
@@ -296,7 +296,7 @@ struct CursorTests {
         #expect(world.shown(2, at: 0) == (first...100).map(id))
     }
 
-    @Test("is for a whole connection: a second one is refused where there are subscriptions")
+    @Test("applies to a whole connection, so a second one is refused if there are subscriptions")
     mutating func once() {
         world.subscribe(1, at: 0, "{}", cursor: "")
         world.say(1, #"{"type":"subscribe","filter":{"scope":"a"},"cursor":"earliest"}"#, to: 0)
@@ -304,11 +304,11 @@ struct CursorTests {
     }
 }
 
-@Suite("Clients that cannot stay")
+@Suite("Clients that are disconnected")
 struct DismissalTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
-    @Test("who read too slowly are told from where to go on, exactly")
+    @Test("for reading too slowly are told exactly where to resume")
     mutating func overrun() throws {
         world.open(1, at: 0)
         for n in 0..<5 { _ = world.post(0, id: id(n), "test", "{}") }
@@ -323,7 +323,7 @@ struct DismissalTests {
         #expect(world.metric(0, "sessions") == 1)
     }
 
-    @Test("whose node leaves are sent to the others, with how far they have come")
+    @Test("by a leaving node are redirected to the other nodes, with their cursor")
     mutating func drain() throws {
         world.hasNetwork = true
         world.link(0, 1)
@@ -373,7 +373,7 @@ struct EventStreamTests {
         #expect(world.nodes[0].engine.sessions.count == 0)
     }
 
-    @Test("is refused with what to do about it")
+    @Test("is refused with advice if the request is invalid")
     mutating func refused() {
         #expect(stream(1, ["cursor": "nonsense!"])?.message.contains("send it back unchanged") == true)
         #expect(stream(1, ["types": "joke"])?.message.contains("filter.types") == true)
@@ -383,7 +383,7 @@ struct EventStreamTests {
     }
 }
 
-@Suite("Signals as they change")
+@Suite("Signal updates")
 struct SignalWatchTests {
     private var world = NodeWorld(clocksAheadMs: [0, 0])
 
@@ -391,7 +391,7 @@ struct SignalWatchTests {
         world.messages(session, at: 1).compactMap { ($0["data"] as? [String: Any])?["strength"] as? Double }
     }
 
-    @Test("are told where the client is, of the scopes that it asked for, with the value that all nodes show")
+    @Test("are sent by the client's node for the subscribed scopes, with the value that all nodes show")
     mutating func told() {
         world.link(0, 1)
         world.open(1, at: 1)
@@ -411,7 +411,7 @@ struct SignalWatchTests {
         #expect(strengths(1).count == 3)
     }
 
-    @Test("are told once, with the last value, to who takes them slowly")
+    @Test("are coalesced to the latest value for a slow client")
     mutating func conflated() {
         world.open(1, at: 1)
         world.say(1, #"{"type":"subscribe","signals":true}"#, to: 1)

@@ -35,7 +35,7 @@ private let event = #"{"type":"test","scope":"ui","trace_id":"t","agent_id":"a",
 
 @Suite("Hypha-Clock")
 struct ClockTests {
-    @Test("is the write's place in the answer to a write, and the whole vector in the answer to a read")
+    @Test("is the position of the write in a write's response, and the whole vector in a read's response")
     func given() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         #expect(clock(world.ask(0, anyEvents).clock)?.isEmpty == true)
@@ -74,7 +74,7 @@ struct ClockTests {
         #expect(world.metric(1, "clock_waits_total") == 0)
     }
 
-    @Test("that is ahead waits until the entry comes, and is answered once")
+    @Test("that is ahead waits until the entry arrives, and is answered once")
     func later() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -111,7 +111,7 @@ struct ClockTests {
         #expect(world.metric(1, "clock_waiting") == 0)
     }
 
-    @Test("of several answers, joined, waits for all of them")
+    @Test("joined from several responses waits for all of them")
     func joined() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
         let (ab, cb) = (world.link(0, 1), world.link(2, 1))
@@ -130,7 +130,7 @@ struct ClockTests {
         #expect(world.answers(1, to: 9).map(\.status) == [200])
     }
 
-    @Test("of an entry that does not come ends a read with 503, and lets a write through")
+    @Test("of an entry that never arrives ends a read with 503, and lets a write through")
     func timeout() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -165,7 +165,7 @@ struct ClockTests {
         #expect(world.ask(1, .postEvent, after: written, event)?.status == 201)
     }
 
-    @Test("drops what only a dead log held, and names it")
+    @Test("drops entries that only a dead log held, and reports them")
     func lost() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
         world.link(0, 1)
@@ -201,7 +201,7 @@ struct ClockTests {
         #expect(world.metric(0, "clock_lost_total") == 2)
     }
 
-    @Test("calls no entry lost on the strength of a report that is older than the request")
+    @Test("declares no entry lost based on a report that is older than the request")
     func staleReport() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -210,7 +210,7 @@ struct ClockTests {
         #expect(world.answers(0).map(\.status) == [503])
     }
 
-    @Test("calls no entry lost while a linked peer has it, a peer is ahead, or none is linked")
+    @Test("declares no entry lost while a linked peer has it, a peer is ahead, or none is linked")
     func notLost() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let link = world.link(0, 1)
@@ -244,7 +244,7 @@ struct ClockTests {
         #expect(world.answers(0, to: 9).map(\.status) == [503])
     }
 
-    @Test("is not waited for by more requests than the bound, nor with more bytes")
+    @Test("has limits on the number and the bytes of waiting requests")
     func bound() throws {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -277,7 +277,7 @@ struct ClockTests {
         #expect(world.ask(1, as: 20_000, .postEvent, after: last, body) == nil)
     }
 
-    @Test("is forgotten with a client that is gone")
+    @Test("is forgotten when its client disconnects")
     func abandoned() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -307,7 +307,7 @@ struct ClockTests {
         #expect(world.ask(1, after: written)?.status == 503)
     }
 
-    @Test("lets answers of many bytes out over several turns")
+    @Test("spreads large responses over several turns")
     func turns() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         let text = String(repeating: "x", count: 1 << 19)

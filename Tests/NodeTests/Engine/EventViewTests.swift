@@ -11,7 +11,7 @@ import Testing
 @testable import NodeCore
 @testable import Queues
 
-@Suite("What a node knows of an event")
+@Suite("The parsed view of an event")
 struct EventViewTests {
     /// A text in JSON, in one of many spellings.
     private static func text(_ dice: inout Dice) -> String {
@@ -59,7 +59,7 @@ struct EventViewTests {
         return "{" + members.shuffled(using: &dice).joined(separator: ",\n") + "}"
     }
 
-    @Test("while writing it is what reading it back would say", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("is the same when the event is written and when it is read back", arguments: 1...4 as ClosedRange<UInt64>)
     func rendered(seed: UInt64) throws {
         var dice = Dice(seed: seed)
         for _ in 0..<1_000 {
@@ -96,7 +96,7 @@ struct EventViewTests {
         #""timestamp":"x""#, #""signals":[]"#,
     ]
 
-    @Test("is nothing where a part is missing, or is no node's writing")
+    @Test("is nil if a field is missing or invalid")
     func malformed() {
         func view(_ members: [String]) -> EventView? {
             EventView(Array("{\(members.joined(separator: ","))}".utf8).span.bytes)
@@ -119,7 +119,7 @@ struct EventViewTests {
         for text in ["", "[]", "{", "7"] { #expect(EventView(Array(text.utf8).span.bytes) == nil) }
     }
 
-    @Test("has its fields where a scan that expects no order finds them, whichever byte is changed or ends the text")
+    @Test("finds the same fields as an order-independent scan, for any changed byte or truncation")
     func expectedKeys() {
         let stored = SEMPFields.Name.allCases.map { name in
             let values: [SEMPFields.Name: String] = [.parentIDs: #"["p"]"#, .payload: #"{"v":1}"#, .seq: "7"]
@@ -156,7 +156,7 @@ struct EventViewTests {
         #expect(found == expected && foundError == expectedError, "\(String(decoding: text, as: UTF8.self))")
     }
 
-    @Test("never ends a node, in whatever order its members stand")
+    @Test("never crashes a node, for any order of the fields")
     func anyOrder() {
         var dice = Dice(seed: 9)
         for _ in 0..<500 {
@@ -187,7 +187,7 @@ struct PeerEntryTests {
         return frame + rest
     }
 
-    @Test("that are no events, no puts, or of no known kind are passed over, and the node goes on")
+    @Test("that are invalid events or puts, or of an unknown kind, are skipped, and the node continues")
     func malformed() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.checksResponses = false
@@ -218,7 +218,7 @@ struct PeerEntryTests {
         #expect(world.strengths(0) == ["s/p": 0.3])
     }
 
-    @Test("cannot end the node, however their bytes are changed", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("cannot crash the node, however their bytes are changed", arguments: 1...4 as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
         var dice = Dice(seed: seed)
         let samples: [(EntryKind, [UInt8])] = [

@@ -48,7 +48,7 @@ struct FilterIndexTests {
     }
 
     @Test(
-        "finds whom trying every filter would find, each once and in order, whatever comes and goes", arguments: 1...6)
+        "matches a linear search, once each and in order, through additions and removals", arguments: 1...6)
     func model(seed: UInt64) throws {
         var dice = Dice(seed: seed)
         var index = FilterIndex<Int>()
@@ -74,7 +74,7 @@ struct FilterIndexTests {
         #expect(index.nodeCount == FilterIndex<Int>().nodeCount, "what nobody wants any more takes no room")
     }
 
-    @Test("tells filters by their texts where their hashes are equal")
+    @Test("distinguishes filters with equal hashes by their texts")
     func bare() throws {
         var index = FilterIndex<Int>()
         var filter = Filter()

@@ -12,7 +12,7 @@ import Testing
 @testable import Events
 @testable import NodeCore
 
-@Suite("What a partition leaves behind") struct HealingTests {
+@Suite("Reports after a partition") struct HealingTests {
     /// Three nodes that know each other; the third is cut off long enough that both sides call the other dead.
     private func divided(durable: Bool = false) -> (NodeWorld, node: String) {
         var world = NodeWorld(clocksAheadMs: [])
@@ -41,7 +41,7 @@ import Testing
 
     private func conflicts(_ heal: [String: Any]) -> [[String: Any]] { heal["conflicts"] as? [[String: Any]] ?? [] }
 
-    @Test("A heal is told once, by one node, to all")
+    @Test("One node reports a heal once, to all nodes")
     func once() {
         var (world, _) = divided()
         heal(&world)
@@ -57,7 +57,7 @@ import Testing
         #expect(sides?.map { $0.map { $0["name"] } } == [["n0", "n1"], ["n2"]])
     }
 
-    @Test("A field written on both sides is told with what stays and what does not")
+    @Test("A field written on both sides is reported with the winning and the losing value")
     func field() {
         var (world, node) = divided()
         _ = world.ask(2, .patch("/api/nodes/\(node)"), #"{"data":{"a":3,"c":3}}"#)
@@ -75,7 +75,7 @@ import Testing
         #expect(found.first?["lost"] as? String == "3")
     }
 
-    @Test("What a caller wrote whose last token another side had revoked is told", arguments: [0, 2])
+    @Test("Writes of a caller whose last token the other side had revoked are reported", arguments: [0, 2])
     func revoked(at side: Int) {
         var (world, _) = divided()
         let digest = [UInt8](repeating: 7, count: 32)
@@ -101,7 +101,7 @@ import Testing
         #expect(found.first?["detail"] as? String == "ada")
     }
 
-    @Test("What one side wrote before it could know the other's later write is no conflict", arguments: [false, true])
+    @Test("Sequential writes and concurrent writes of the same value are no conflicts", arguments: [false, true])
     func causes(isOld: Bool) {
         var (world, node) = divided()
         // The side of two writes twice; what the lost one wrote before the cut, all had read.
@@ -130,7 +130,7 @@ import Testing
         #expect(found.first?["kept"] as? String == "removed")
     }
 
-    @Test("If the node that would tell is gone, the next one does")
+    @Test("If the reporting node is gone, the next one reports")
     func succession() {
         var (world, _) = divided()
         world.cutOff = []
@@ -143,7 +143,7 @@ import Testing
             world.nodes[1].engine.partitions.counters.reports + world.nodes[2].engine.partitions.counters.reports >= 1)
     }
 
-    @Test("Clients cannot say that something has healed")
+    @Test("Clients cannot publish a report of a heal")
     func reserved() {
         var world = NodeWorld()
         for topic in ["ClusterEvents", "AgentLifecycle", "Messages", "ContextEvents.a"] {

@@ -15,7 +15,7 @@ import Testing
 @Suite("Positions in stamp order")
 struct StampOrderTests {
     @Test(
-        "are what sorting gives, whatever the order in which they come and go", arguments: 1...4 as ClosedRange<UInt64>)
+        "match a sorted list, for any order of insertions and removals", arguments: 1...4 as ClosedRange<UInt64>)
     func againstSorting(seed: UInt64) {
         var dice = Dice(seed: seed)
         var order = StampOrder()
@@ -102,7 +102,7 @@ struct EventIndexTests {
     }
 
     @Test(
-        "finds what a list would, through copies, growth and dropping",
+        "matches a plain list through copies, growth and dropping",
         arguments: [(1, 1 << 30), (2, 1 << 30), (3, 3 << 20), (4, 3 << 20)] as [(UInt64, Int)])
     func againstList(seed: UInt64, logBytes: Int) {
         var dice = Dice(seed: seed)
@@ -184,7 +184,7 @@ struct EventIndexTests {
         return (view, json)
     }
 
-    @Test("calls the same copies events in every order in which they come")
+    @Test("chooses the same canonical copies for every arrival order")
     func everyOrder() {
         // Minutes after the start: the second is a copy of the first, the third a new event, the fourth its copy, and
         // the fifth ties with the first but for its replica.
@@ -216,14 +216,14 @@ struct EventIndexTests {
     }
 }
 
-@Suite("A node at its bound")
+@Suite("A node at its retention limit")
 struct BoundTests {
     private static func event(_ number: Int, type: String = "proposal") -> String {
         #"{"id":"\#(id(number))","type":"\#(type)","scope":"ui","trace_id":"t","agent_id":"a","payload":{"action":"p\#(number)","value":1,"fill":""#
             + String(repeating: ".", count: 400_000) + #""}}"#
     }
 
-    @Test("answers from what it still has, right after the write that dropped the rest")
+    @Test("responds from the remaining events, right after the write that dropped the others")
     func reads() {
         var world = NodeWorld(logBytes: 3 << 20)
         world.open(1, at: 0)
@@ -246,7 +246,7 @@ struct BoundTests {
         #expect(world.delivered(1, at: 0) == (1...30).map(id))
     }
 
-    @Test("takes a copy from a peer of an event that it has dropped for a copy, not for another event")
+    @Test("recognises a peer's copy of a dropped event as a duplicate, not as a new event")
     func copies() {
         var world = NodeWorld(clocksAheadMs: [0, 0], logBytes: 3 << 20)
         for number in 1...20 { _ = world.post(0, Self.event(number)) }

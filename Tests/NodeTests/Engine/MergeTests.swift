@@ -77,7 +77,7 @@ struct MergeTests {
                 == ["missed", "own 20", "own 21", "own 22", "own 23", "shared"].map { "ui/\($0)" })
     }
 
-    @Test("serves reads, writes and sessions while a snapshot arrives, and loses nothing if it breaks off")
+    @Test("serves reads, writes and sessions while a snapshot arrives, and loses nothing if it is interrupted")
     func meanwhile() {
         var settings = Replication.Settings(retention: .init(entries: 20))
         settings.snapshotBytesPerMs = 16
@@ -108,7 +108,7 @@ struct MergeTests {
         }
     }
 
-    @Test("joins what both sides wrote into one document")
+    @Test("joins the writes of both sides to one document")
     func document() {
         var world = trio()
         for number in 1...2 { _ = world.makeNode(2, number) }
@@ -149,9 +149,9 @@ struct MergeTests {
     }
 }
 
-@Suite("Signals of long ago")
+@Suite("Old signals")
 struct ReadableTests {
-    @Test("can be read back to the moment up to which they are folded, and before that it is said since when")
+    @Test("can be read back to the time up to which they are folded; an earlier read reports that time")
     func gone() throws {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true

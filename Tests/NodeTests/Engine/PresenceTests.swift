@@ -37,7 +37,7 @@ struct PresenceTests {
         return found
     }
 
-    @Test("A peer's roster comes in frames of bounded size, and only the whole of it counts")
+    @Test("A peer's roster arrives in frames of limited size, and applies only when it is complete")
     func chunks() throws {
         let many = (0..<3_000).map { "agent-with-a-rather-long-name-\($0)" }
         let frames = node(bob, many).whole()
@@ -55,7 +55,7 @@ struct PresenceTests {
         #expect(mine.remoteCount == 3_000)
     }
 
-    @Test("Sessions of a node that starts again are shown for a grace, and an agent that is back never goes")
+    @Test("Sessions of a restarting node stay for a grace period, and an agent that reconnects never goes offline")
     func restart() throws {
         var mine = Presence(me: ada, profile: .lan)
         mine.linked(bob, nonce: 1, now: at(0))
@@ -74,7 +74,7 @@ struct PresenceTests {
         #expect(mine.wake == nil)
     }
 
-    @Test("Sessions of a dead node go after the grace; what it is not dead for comes back")
+    @Test("Sessions of a dead node disappear after the grace period, and return if the node is alive after all")
     func death() throws {
         var mine = Presence(me: ada, profile: .lan)
         for peer in [bob, cyd] { mine.linked(peer, nonce: 1, now: at(0)) }
@@ -95,7 +95,7 @@ struct PresenceTests {
         #expect(mine.peers[bob] == nil)
     }
 
-    @Test("What changed is told once, and an unnamed session not at all")
+    @Test("A change is reported once, and an unnamed session is not reported")
     func deltas() throws {
         var theirs = Presence(me: bob, profile: .lan)
         var mine = Presence(me: ada, profile: .lan)
@@ -118,7 +118,7 @@ struct PresenceTests {
         #expect(agents(mine, at(1)).isEmpty)
     }
 
-    @Test("Hostile rosters are refused before anything is made of them")
+    @Test("Hostile rosters are refused before they are used")
     func hostile() throws {
         var mine = Presence(me: ada, profile: .lan)
         mine.linked(bob, nonce: 1, now: at(0))
@@ -136,7 +136,7 @@ struct PresenceTests {
         #expect(mine.remoteCount == 0)
     }
 
-    @Test("Who is connected is seen at every node, until its node is dead and the grace is over")
+    @Test("Every node sees a connected agent, until the agent's node is dead and the grace period is over")
     func cluster() {
         var it = GroupWorld(nodes: 3)
         it.world.give(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)

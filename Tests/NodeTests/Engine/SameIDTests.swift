@@ -9,12 +9,12 @@ import Testing
 @testable import Events
 @testable import JSON
 
-@Suite("The same id again")
+@Suite("A repeated event id")
 struct SameIDTests {
     private static let body = #"{"value":0.5,"pattern":"p","list":[1,2]}"#
 
     @Test(
-        "at one node is the event as first stored, however it is spelt",
+        "at one node returns the event as first stored, however it is spelt",
         arguments: [
             #"{"id":"ID","type":"reward","scope":"ui","trace_id":"t","agent_id":"a","parent_ids":[],"payload":{"value":0.5,"pattern":"p","list":[1,2]}}"#,
             #"{"payload":{"list":[1.0,20e-1],"pattern":"\u0070","value":5e-1},"agent_id":"a","trace_id":"t","scope":"\u0075i","type":"reward","id":"ID"}"#,
@@ -33,7 +33,7 @@ struct SameIDTests {
     }
 
     @Test(
-        "with another content is a mistake of the client's",
+        "with different content is a client error",
         arguments: [
             #"{"id":"ID","type":"penalty","scope":"ui","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2]}}"#,
             #"{"id":"ID","type":"reward","scope":"ui2","trace_id":"t","agent_id":"a","payload":{"value":0.5,"pattern":"p","list":[1,2]}}"#,
@@ -51,7 +51,7 @@ struct SameIDTests {
         #expect(world.ask(0, .get("/api/events?limit=9")).text == "[\(first.text)]")
     }
 
-    @Test("texts that only look alike are different contents")
+    @Test("with look-alike texts counts as different content")
     func normalization() {
         var world = NodeWorld()
         // é as one scalar, and as e with a combining accent: equal for Swift's String, not for a client.

@@ -59,7 +59,7 @@ struct SnapshotStateTests {
         return world
     }
 
-    @Test("brings a newcomer what is below the floor while writes go on, and reads answer 503 until it is whole")
+    @Test("gives a new node the state below the floor while writes continue; reads get 503 until it is complete")
     func newcomer() {
         var world = Self.old(bytesPerMs: 64)
         #expect(world.nodes[0].engine.cluster.log.dropped > 200)
@@ -91,7 +91,7 @@ struct SnapshotStateTests {
         #expect(world.metric(0, "state_comparisons_total")! + world.metric(1, "state_comparisons_total")! > 0)
     }
 
-    @Test("shows subscribers of the newcomer no event that it held only as a part of the state")
+    @Test("delivers no event to the new node's subscribers that arrived only as part of the state")
     func quiet() {
         var world = Self.old()
         world.add(replication: .short(), profile: .fast)
@@ -119,7 +119,7 @@ struct SnapshotStateTests {
         for i in 0..<2 { #expect(world.ask(i, .get("/api/nodes/\(id(5_002))")).text.contains("later")) }
     }
 
-    @Test("brings the ids of dropped events: posted again they are known, at the sender and at the newcomer")
+    @Test("carries the ids of dropped events, so the sender and the new node recognise them when posted again")
     func ids() {
         var world = Self.old()
         world.add(replication: .short(), profile: .fast)
@@ -142,7 +142,7 @@ struct SnapshotStateTests {
         #expect(world.post(0, id: id(0), "reward", #"{"pattern":"p0","value":0.2}"#).status == 201)
     }
 
-    @Test("that breaks off leaves nothing half: another peer's is read to the end", arguments: [20, 60, 150])
+    @Test("that is interrupted leaves no partial state, and another peer's completes", arguments: [20, 60, 150])
     func brokenOff(afterMs: UInt64) {
         var world = Self.old(bytesPerMs: 64)
         world.add(replication: .short(), profile: .fast)
@@ -183,7 +183,7 @@ struct SnapshotStateTests {
     }
 }
 
-@Suite("States that differ though the logs are equal")
+@Suite("States that differ although the logs are equal")
 struct StateComparisonTests {
     private static func pair() -> NodeWorld {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)

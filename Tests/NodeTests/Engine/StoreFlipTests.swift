@@ -9,7 +9,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 
-@Suite("One bit that is wrong") struct StoreFlipTests {
+@Suite("A flipped bit on disk") struct StoreFlipTests {
     /// What a start on a directory came to.
     private enum Outcome: Equatable {
         case same
@@ -50,7 +50,7 @@ import Testing
         return worlds
     }
 
-    @Test("Flipping any bit of any file leaves the answers as they were, or is told")
+    @Test("Flipping a bit in any file either leaves the responses unchanged or is reported")
     func flips() throws {
         var dice = Dice(seed: 7)
         var outcomes: [String: Int] = [:]

@@ -35,7 +35,7 @@ import Testing
         #expect(silent.kinds.contains("datagram"))
     }
 
-    @Test("A reply leaves when its event is on the disk, and what one turn brought goes there together")
+    @Test("A reply is sent when its event is on the disk, and the events of one turn are committed together")
     func groupCommit() throws {
         var world = try StoreWorld()
         world.isPrompt = false
@@ -61,7 +61,7 @@ import Testing
         #expect(world.replies.suffix(2).map(\.request) == [910, 911])
     }
 
-    @Test("A refusal passes the disk, but no earlier reply to the same connection")
+    @Test("A refusal does not wait for the disk, but never overtakes an earlier reply on its connection")
     func refusalsKeepTheirPlace() throws {
         var world = try StoreWorld()
         world.isPrompt = false
@@ -89,7 +89,7 @@ import Testing
         #expect(statuses(902) == [201, 400, 400])
     }
 
-    @Test("An answer that came too late for its client names what was published, so it waits for the disk, too")
+    @Test("The timeout of a request names the published event, so it also waits for the disk")
     func lateAnswer() throws {
         var world = try StoreWorld()
         world.isPrompt = false
@@ -102,7 +102,7 @@ import Testing
         #expect(world.replies.last?.status == 504)
     }
 
-    @Test("A datagram tells the digest of what is on the disk")
+    @Test("A datagram carries the digest of the data on the disk")
     func digest() throws {
         var world = try StoreWorld()
         #expect(world.post(1) == 201)
@@ -114,7 +114,7 @@ import Testing
         #expect(world.node.engine.cluster.syncedDigest == world.node.engine.cluster.log.digest)
     }
 
-    @Test("A restart goes on under the same id with the next epoch, and shows what it showed")
+    @Test("A restart continues under the same id with the next epoch, and serves the same data")
     func restart() throws {
         var world = try StoreWorld()
         for i in 0..<50 { #expect(world.post(i, ["proposal", "reward", "penalty"][i % 3]) == 201) }
@@ -149,7 +149,7 @@ import Testing
         #expect(world.directory.contents.keys.contains { $0.kind == .snapshot })
     }
 
-    @Test("What was not committed is not there after a crash")
+    @Test("Uncommitted data is gone after a crash")
     func crash() throws {
         var world = try StoreWorld()
         #expect(world.post(1) == 201)
@@ -160,7 +160,7 @@ import Testing
         #expect(world.everything()[0].contains("000000000001\""))
     }
 
-    @Test("Snapshots take the place of old segments, and a restart from them shows the same")
+    @Test("Snapshots replace old segments, and a restart from them serves the same data")
     func snapshots() throws {
         var world = try StoreWorld(segmentBytes: 16 << 10, retention: .init(bytes: 48 << 10))
         var most = 0
@@ -186,7 +186,7 @@ import Testing
         #expect(world.post(600) == 201)
     }
 
-    @Test("A slow disk gets the segment behind a snapshot before the snapshot is complete")
+    @Test("A slow disk gets the segment that follows a snapshot before the snapshot is complete")
     func segmentBehindSnapshot() throws {
         var world = try StoreWorld(segmentBytes: 4 << 10)
         world.isPrompt = false
@@ -207,7 +207,7 @@ import Testing
         #expect(snapshots > 3)
     }
 
-    @Test("A full disk refuses writes with 507, reads go on, and writes come back by themselves")
+    @Test("A full disk refuses writes with 507, reads continue, and writes resume automatically")
     func full() throws {
         var world = try StoreWorld()
         #expect(world.post(1) == 201)

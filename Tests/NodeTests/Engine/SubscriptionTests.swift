@@ -14,7 +14,7 @@ import Testing
 @Suite("A scope pattern")
 struct ScopePatternTests {
     @Test(
-        "fits whole segments, `*` one, `>` the rest",
+        "matches whole segments: `*` matches one, `>` the rest",
         arguments: [
             ("ui", "ui", true), ("ui", "uix", false), ("ui", "u", false), ("ui", "ui.x", false), ("ui.x", "ui", false),
             ("ui.*", "ui.x", true), ("ui.*", "ui", false), ("ui.*", "ui.x.y", false), ("*", "ui", true),
@@ -32,7 +32,7 @@ struct ScopePatternTests {
     }
 
     @Test(
-        "is refused where a segment is empty or something follows the tail",
+        "is refused if a segment is empty or follows `>`",
         arguments: ["", ".", "a.", ".a", "a..b", ">.a", "a.>.b", ">.>"])
     func refused(pattern: String) {
         #expect(AddressPattern(Array(pattern.utf8)) == nil)
@@ -49,7 +49,7 @@ struct SubscriptionTests {
         return world.sent[0][before...].map(\.text)
     }
 
-    @Test("hear everything until they subscribe, in one frame for all of them")
+    @Test("receive everything until they subscribe, in one frame shared by all of them")
     mutating func everything() {
         for session in 1...3 as ClosedRange<UInt64> { world.open(session, at: 0) }
         let event = world.post(0, id: id(1), "test", "{}")
@@ -58,7 +58,7 @@ struct SubscriptionTests {
         for session in 1...3 as ClosedRange<UInt64> { #expect(world.delivered(session, at: 0) == [id(1)]) }
     }
 
-    @Test("nobody listening costs nothing")
+    @Test("cost nothing if there are none")
     mutating func silence() {
         world.open(1, at: 0)
         world.close(1, at: 0)
@@ -68,7 +68,7 @@ struct SubscriptionTests {
     }
 
     @Test(
-        "hear what any of their filters wants, once",
+        "receive each event that matches any of their filters once",
         arguments: [
             (#"{"scope":"ui.>"}"#, [1, 2, 5]), (#"{"scope":"*"}"#, [3, 4]),
             (#"{"types":["reward","penalty"]}"#, [2, 4]),
@@ -98,7 +98,7 @@ struct SubscriptionTests {
     }
 
     @Test(
-        "are told what is wrong with a filter",
+        "get an error that explains an invalid filter",
         arguments: [
             ("7", "filter: expected an object with scope, types or agents, found a number"),
             (#"{"scope":7}"#, "filter.scope: expected segments between dots"),
@@ -117,7 +117,7 @@ struct SubscriptionTests {
         #expect(world.tuned[0][SessionID(1)] == ChannelID(0), "nothing changed")
     }
 
-    @Test("share a channel when they want the same, and close it when the last one leaves")
+    @Test("share a channel if their filters are equal, and the last one to leave closes it")
     mutating func channels() {
         for session in 1...4 as ClosedRange<UInt64> { world.open(session, at: 0) }
         let ui = #"{"type":"subscribe","filter":{"scope":"ui.>"}}"#
@@ -163,7 +163,7 @@ struct SubscriptionTests {
             ])
     }
 
-    @Test("publish, and hear under which id; the ref comes back as it was sent")
+    @Test("publish and receive the event's id, with their ref unchanged")
     mutating func publish() {
         world.open(1, at: 0)
         let event = #"{"id":"\#(id(9))","type":"test","scope":"ui","trace_id":"t","agent_id":"a","payload":{}}"#
@@ -180,7 +180,7 @@ struct SubscriptionTests {
     }
 
     @Test(
-        "are answered when they ping, and told what a message may be",
+        "get a reply to a ping, and the list of valid types for an unknown message",
         arguments: [
             (#"{"type":"ping"}"#, #"{"type":"pong"}"#),
             (#"{"type":"ping","ref":null}"#, #"{"type":"pong","ref":null}"#),
@@ -226,7 +226,7 @@ struct SubscriptionTests {
         #expect(answers(1, to: text) == [answer])
     }
 
-    @Test("may not send a ref that every answer would suffer from")
+    @Test("may not send an overlong ref")
     mutating func longRef() {
         world.open(1, at: 0)
         let answer = answers(1, to: #"{"type":"ping","ref":"\#(String(repeating: "r", count: 255))"}"#)

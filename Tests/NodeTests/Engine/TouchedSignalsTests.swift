@@ -10,12 +10,12 @@ import Testing
 @testable import SoormaMemory
 @testable import SoormaRegistry
 
-@Suite("Which signals an event touches")
+@Suite("The signals that an event touches")
 struct TouchedSignalsTests {
     private var world = NodeWorld()
 
     @Test(
-        "those of its own pattern, else its action; else none",
+        "are those of its own pattern, or else of its action, or else none",
         arguments: [
             ("proposal", #"{"pattern":"p","action":"a"}"#, ["p"]), ("proposal", #"{"action":"a"}"#, ["a"]),
             ("ready", #"{"status":"done"}"#, []), ("test", #"{"status":"ok","pattern":"\u0070"}"#, ["p"]),
@@ -26,7 +26,7 @@ struct TouchedSignalsTests {
         #expect(world.post(0, type, payload).signals == expected)
     }
 
-    @Test("those of the nearest ancestors that have any, in the order of the parents")
+    @Test("are those of the nearest ancestors that have any, in the order of the parents")
     mutating func ancestors() {
         let far = world.post(0, "proposal", #"{"action":"far"}"#).id
         let a = world.post(0, "proposal", parents: [far], #"{"action":"a"}"#).id
@@ -47,7 +47,7 @@ struct TouchedSignalsTests {
         #expect(touched([a.uppercased()]) == ["a"])
     }
 
-    @Test("none where a parent is unknown here, for it could be the nearest")
+    @Test("are none if a parent is unknown at this node, because it could be the nearest")
     mutating func unknown() {
         let known = world.post(0, "proposal", #"{"action":"a"}"#).id
         for parents in [[id(9)], [id(9), known], [known, id(9)], ["no uuid", known]] {
@@ -57,7 +57,7 @@ struct TouchedSignalsTests {
         #expect(world.post(0, "reward", parents: [child], #"{"value":1}"#).signals == [])
     }
 
-    @Test("asks at most 64 ancestors, each once")
+    @Test("are searched in at most 64 ancestors, each once")
     mutating func sixtyFour() {
         var last = world.post(0, "proposal", #"{"action":"root"}"#).id
         for _ in 1..<64 { last = world.post(0, "ready", parents: [last, last], #"{"status":"x"}"#).id }
@@ -66,14 +66,14 @@ struct TouchedSignalsTests {
         #expect(world.post(0, "reward", parents: [last], #"{"value":0.1}"#).signals == [])
     }
 
-    @Test("ends where events name each other as parents")
+    @Test("are found even if events name each other as parents")
     mutating func cycle() {
         _ = world.post(0, id: id(1), "ready", parents: [id(2)], #"{"status":"x"}"#)
         _ = world.post(0, id: id(2), "ready", parents: [id(1), id(2)], #"{"status":"x"}"#)
         #expect(world.post(0, "penalty", parents: [id(1)], #"{"value":1}"#).signals == [])
     }
 
-    @Test("without parents the strongest of its scope, at most 256")
+    @Test("are the strongest of its scope if it has no parents, at most 256")
     mutating func strongest() {
         for (pattern, value) in [("b", 0.1), ("c", 0.5), ("a", 0.1)] {
             _ = world.post(0, "reward", #"{"pattern":"\#(pattern)","value":\#(value)}"#)
@@ -86,7 +86,7 @@ struct TouchedSignalsTests {
         #expect(touched == (44..<300).reversed().map { "p\($0)" })
     }
 
-    @Test("and changes them by the formulas: α and its spellings, and a penalty's size")
+    @Test("change by the formulas, including the spellings of α and the size of a penalty")
     mutating func formulas() {
         for (pattern, payload) in [
             ("default", #""value":0.5"#), ("greek", #""value":0.5,"α":0.5"#), ("latin", #""value":0.5,"alpha":0.4"#),
@@ -105,7 +105,7 @@ struct TouchedSignalsTests {
             ])
     }
 
-    @Test("are read at any moment, and the answer says at which")
+    @Test("can be read at any time, and the response gives that time")
     mutating func reading() {
         _ = world.post(0, "proposal", #"{"action":"a\"b"}"#)
         let now = world.ask(0, .get("/api/signals/ui/\("a\"b")"))

@@ -7,13 +7,13 @@ import Testing
 private func json(_ text: String) -> JSONValue { try! JSONValue(Array(text.utf8)) }
 private func text(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) }
 
-@Suite("The gateway to models")
+@Suite("The model gateway")
 struct ModelTests {
     private func configuration(_ text: String) throws -> GatewayConfiguration {
         try GatewayConfiguration(text) { $0 == "KEY" ? "secret" : nil }
     }
 
-    @Test("finds what stands behind a name")
+    @Test("resolves a model name to its providers")
     func routes() throws {
         let found = try configuration(
             #"{"providers":{"a":{"url":"https://a.example/v1/","key_env":"KEY"},"b":{"url":"http://127.0.0.1:1/v1"}},"#
@@ -26,7 +26,7 @@ struct ModelTests {
     }
 
     @Test(
-        "says what is wrong with its file",
+        "explains errors in its configuration file",
         arguments: [
             ("{", "at byte"), ("{}", "providers: required"), (#"{"providers":{"a":{}}}"#, "providers.a.url: required"),
             (#"{"providers":{"a":{"url":"x"}}}"#, "expected http:// or https://"),
@@ -51,7 +51,7 @@ struct ModelTests {
         #expect { try configuration(file) } throws: { "\($0)".contains(message) }
     }
 
-    @Test("takes its limits from its file")
+    @Test("reads its limits from its configuration file")
     func limits() throws {
         let found = try configuration(
             #"{"providers":{"a":{"kind":"anthropic"}},"retry":{"attempts":2,"delays_ms":[50]},"timeout_ms":1500}"#)
@@ -59,7 +59,7 @@ struct ModelTests {
         #expect(found.providers["a"]?.node.description == "https://api.anthropic.com:443")
     }
 
-    @Test("lets providers rest that have failed three times in a row")
+    @Test("tries a provider last for a while after three failures in a row")
     func rest() throws {
         var router = ModelRouter(
             try configuration(

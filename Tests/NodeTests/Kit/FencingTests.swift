@@ -28,7 +28,7 @@ private struct Held: FencedDecision {
 
 @Suite("Fencing tokens, and the decisions of several nodes")
 struct FencingTests {
-    @Test("Tokens rise with each grant, and their term when another node begins to decide")
+    @Test("Tokens increase with each grant, and their term increases when the coordinator changes")
     func tokens() {
         let rows: [(highest: (token: FencingToken, node: ReplicaID)?, me: ReplicaID, next: FencingToken)] = [
             (nil, ada, token(1, 1)), ((token(1, 1), ada), ada, token(1, 2)), ((token(1, 7), ada), bob, token(2, 1)),
@@ -48,14 +48,14 @@ struct FencingTests {
         }
     }
 
-    @Test("The highest token counts, of two equal ones the higher node's")
+    @Test("The highest token wins, and the higher node id breaks a tie")
     func highest() {
         #expect([Held]().highest == nil)
         #expect([Held(node: ada, token: token(1, 5)), Held(node: bob, token: token(2, 1))].highest?.node == bob)
         #expect([Held(node: bob, token: token(2, 1)), Held(node: ada, token: token(2, 1))].highest?.node == bob)
     }
 
-    @Test("Superseded is what still holds under a lower token, unknown to whoever decided what counts")
+    @Test("A grant is superseded if it is still valid under a lower token and the winning grant has not seen it")
     func superseded() {
         var knows = SeenTokens()
         knows[ada] = token(1, 5)
@@ -69,7 +69,7 @@ struct FencingTests {
         #expect([newer, knowing].superseded(at: 50).map(\.node) == [ada], "it was granted since")
     }
 
-    @Test("Whoever decides next takes account of everything but what is superseded and not yet revoked")
+    @Test("The next coordinator marks all grants as seen, except superseded ones that are not yet revoked")
     func seen() throws {
         let all = [Held(node: ada, token: token(1, 5)), Held(node: bob, token: token(2, 1))]
         let seen = all.seen(by: cyd, at: 50)
@@ -80,7 +80,7 @@ struct FencingTests {
         #expect(try SeenTokens(json: seen.json) == seen)
     }
 
-    @Test("Timers are due in order, at the moment first seen, and the last word of a document counts")
+    @Test("Timers fire in order at the time first computed, and a document's latest deadline applies")
     func timers() {
         func at(_ ms: UInt64) -> Instant { Instant(milliseconds: ms) }
         var timers = LeaseTimers()
@@ -109,7 +109,7 @@ struct FencingTests {
         #expect([grant].proposalToken(token(1, 2), by: ada) == token(1, 2))
     }
 
-    @Test("What was decided before another node's confirmation neither replaces that grant nor voids its renewal")
+    @Test("A decision made before another node's confirmation neither replaces that grant nor voids its renewal")
     func confirmations() throws {
         let first = Held(node: ada, token: token(1, 1))
         let seen = [first].seen(by: cyd, at: 0)
@@ -147,7 +147,7 @@ struct FencingTests {
         #expect(try Ending(json: ended.ending?.json ?? .null) == ended.ending)
     }
 
-    @Test("Of a thousand timers that move all the time each is due once")
+    @Test("Each of a thousand constantly rescheduled timers fires once")
     func manyTimers() {
         var timers = LeaseTimers()
         var dice = Dice(seed: 3)

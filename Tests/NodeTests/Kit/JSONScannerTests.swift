@@ -24,7 +24,7 @@ private func refusal(_ bytes: [UInt8]) -> JSONError? {
 @Suite("The JSON scanner")
 struct JSONScannerTests {
     @Test(
-        "takes what RFC 8259 allows",
+        "accepts the texts that RFC 8259 allows",
         arguments: [
             ("{}", .object), (" [ ] ", .array), ("\"\"", .string), ("0", .number), ("-0", .number),
             ("-0.0e-0", .number),
@@ -41,7 +41,7 @@ struct JSONScannerTests {
     }
 
     @Test(
-        "refuses everything else, and says where and why",
+        "refuses everything else, with the position and the reason",
         arguments: [
             ("", 0, "the text ends where a value should be"), ("  ", 2, "the text ends where a value should be"),
             ("x", 0, "expected a value"), ("nul", 0, "expected a value"), ("True", 0, "expected a value"),
@@ -84,7 +84,7 @@ struct JSONScannerTests {
     }
 
     @Test(
-        "knows valid UTF-8 at every boundary (Unicode, table 3-7)",
+        "validates UTF-8 at every boundary (Unicode, table 3-7)",
         arguments: [
             ([0xc2, 0x80], true), ([0xdf, 0xbf], true), ([0xe0, 0xa0, 0x80], true), ([0xed, 0x9f, 0xbf], true),
             ([0xee, 0x80, 0x80], true), ([0xef, 0xbf, 0xbf], true), ([0xf0, 0x90, 0x80, 0x80], true),
@@ -112,7 +112,7 @@ struct JSONScannerTests {
         }
     }
 
-    @Test("takes 128 levels and not 129", arguments: [("[", "]"), ("{\"a\":", "}")])
+    @Test("accepts 128 levels and refuses 129", arguments: [("[", "]"), ("{\"a\":", "}")])
     func depth(open: String, close: String) {
         func nested(_ levels: Int) -> [UInt8] {
             Array(
@@ -131,7 +131,7 @@ struct JSONScannerTests {
     private static let sample = Array(
         #"{"a":[1,-2.5e+3,true,false,null,"\u00e9\ud83d\ude00 é😀 plain"],"b":{"c":{},"d":[]}, "e\n":"\\"}"#.utf8)
 
-    @Test("refuses every beginning of a text, and finds all of it")
+    @Test("refuses every prefix of a text, and accepts the whole")
     func prefixes() throws {
         for cut in 0..<Self.sample.count {
             let error = refusal(Array(Self.sample[..<cut]))
@@ -141,7 +141,7 @@ struct JSONScannerTests {
         #expect(try scan(Self.sample).get().range == 0..<Self.sample.count)
     }
 
-    @Test("agrees with Foundation about a hundred thousand mutations", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("agrees with Foundation on mutated texts", arguments: 1...4 as ClosedRange<UInt64>)
     func mutations(seed: UInt64) {
         var dice = Dice(seed: seed)
         let bytes: [UInt8] = Array("{}[]\",:\\u/0123456789eE+-.tfnabdr \n".utf8) + [0x80, 0xc3, 0xa9, 0xed, 0xf0, 0x1f]

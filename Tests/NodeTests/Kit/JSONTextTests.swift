@@ -35,7 +35,7 @@ struct JSONTextTests {
     }
 
     @Test(
-        "loses white space between values, and none inside a text",
+        "drops white space between values, but not inside a string",
         arguments: [
             (" [ 1 , { \"a b\" : \" c \\\" d \" } ]\n", #"[1,{"a b":" c \" d "}]"#), (#"{"a":[]}"#, #"{"a":[]}"#),
             ("{ \"\\\\\" : 1 }", #"{"\\":1}"#), ("\" x \"", "\" x \""), ("[ ]", "[]"),
@@ -47,7 +47,7 @@ struct JSONTextTests {
         #expect(String(decoding: out, as: UTF8.self) == expected)
     }
 
-    @Test("reads numbers to the bit", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test("parses numbers bit-exactly", arguments: 1...4 as ClosedRange<UInt64>)
     func doubles(seed: UInt64) {
         var dice = Dice(seed: seed)
         func digits(_ most: UInt64) -> String {
@@ -74,7 +74,7 @@ struct JSONTextTests {
     }
 
     @Test(
-        "reads numbers at the edges of its shortcut to the bit",
+        "parses numbers at the edges of its fast path bit-exactly",
         arguments: [
             "0", "-0", "-0.0", "999999999999999", "9999999999999999", "9007199254740993", "0.1",
             "0.000000000000000000000001",
@@ -111,7 +111,7 @@ struct JSONTextTests {
     }
 
     @Test(
-        "is compared as a tree: order, spelling and white space do not count, everything else does",
+        "is compared as a tree: only order, spelling and white space are ignored",
         arguments: [
             (#"{"a":1,"b":[true,null]}"#, #" { "b" : [ true , null ] , "a" : 1.0 } "#, true),
             (#""\u00e9""#, "\"é\"", true), ("1e2", "100", true), ("-0", "0", true), ("[1,2]", "[2,1]", false),

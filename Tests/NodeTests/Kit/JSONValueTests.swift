@@ -36,7 +36,7 @@ struct JSONValueTests {
         ("[1]]", 3), ("'a'", 0),
     ]
 
-    @Test("Malformed text is refused where it goes wrong", arguments: malformed.indices)
+    @Test("Malformed text is refused with the position of the error", arguments: malformed.indices)
     func refused(_ index: Int) {
         let (text, offset) = Self.malformed[index]
         do throws(JSONValue.Malformed) {
@@ -55,7 +55,7 @@ struct JSONValueTests {
         }
     }
 
-    @Test("Nesting to 192 is read, beyond it is refused; invalid UTF-8 is refused")
+    @Test("Nesting up to 192 levels is accepted; deeper nesting and invalid UTF-8 are refused")
     func bounds() throws {
         let nested = { (depth: Int) in String(repeating: "[", count: depth) + String(repeating: "]", count: depth) }
         _ = try parse(nested(192))

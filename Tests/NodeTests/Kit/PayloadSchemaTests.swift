@@ -1,7 +1,7 @@
 import JSON
 import Testing
 
-@Suite("What the payload of an event has to be like")
+@Suite("Payload schemas")
 struct PayloadSchemaTests {
     private static func value(_ text: String) throws -> JSONValue { try JSONValue(Array(text.utf8)) }
 
@@ -28,14 +28,14 @@ struct PayloadSchemaTests {
         #expect(problem.map { found?.contains($0) ?? false } ?? (found == nil), "\(found ?? "fits")")
     }
 
-    @Test("A schema that nodes cannot check whole is refused, with the place")
+    @Test("A schema that nodes cannot fully check is refused")
     func unknown() throws {
         for schema in [#"{"items":{"pattern":"x+"}}"#, #"{"$ref":"other.json"}"#, #"{"type":"text"}"#, "3"] {
             #expect(throws: NodeError.self) { try PayloadSchema(Self.value(schema)) }
         }
     }
 
-    @Test("What would take a node for ever is refused")
+    @Test("A validation that would never end or take too long is refused")
     func endless() throws {
         let loop = try PayloadSchema(Self.value(##"{"$ref":"#"}"##))
         #expect(throws: NodeError.self) { try loop.problem(in: .null, within: Meter()) }

@@ -29,7 +29,7 @@ private func order(_ text: String, _ strictness: Strictness = .strict) throws ->
 @Suite("Records")
 struct RecordTests {
     @Test(
-        "An error names the path of the field at fault",
+        "An error names the path of the invalid field",
         arguments: [
             ("{}", "id: required, a string of 1 to 1024 bytes"),
             (#"{"id":null}"#, "id: required, a string of 1 to 1024 bytes"),
@@ -50,7 +50,7 @@ struct RecordTests {
     }
 
     @Test(
-        "A patch tells a missing field from null, also after it is written and read again",
+        "A patch distinguishes a missing field from null, also after encoding and decoding",
         arguments: ["", #","note":null"#, #","note":"x""#])
     func patches(note: String) throws {
         let read = try order(#"{"id":"a"\#(note)}"#)

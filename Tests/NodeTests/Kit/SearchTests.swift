@@ -48,7 +48,7 @@ struct SearchTests {
     }
 
     @Test(
-        "A text is taken apart at what is no letter or digit, and case and marks do not matter",
+        "A text is split at characters other than letters and digits, ignoring case and diacritics",
         arguments: [
             ("Don't PANIC: order_id=42", ["42", "don", "id", "order", "panic", "t"]),
             ("É é e\u{301} Ñandú Łódź İstanbul", ["e", "istanbul", "nandu", "łodz"]),
@@ -60,7 +60,7 @@ struct SearchTests {
         #expect(terms(text) == expected.sorted { $0.utf8.lexicographicallyPrecedes($1.utf8) })
     }
 
-    @Test("A very long run counts by its beginning, and of a long query its first words")
+    @Test("Only the start of a very long word and the first words of a long query are used")
     func lengths() {
         let long = String(repeating: "x", count: 10_000)
         #expect(terms(long) == [String(repeating: "x", count: SearchTerms.longest)])
@@ -73,7 +73,7 @@ struct SearchTests {
     }
 
     @Test(
-        "An index after many changes is as one made anew, and its scores are what the formula says", arguments: 1...20)
+        "After many changes an index equals a rebuilt one, and its scores follow the formula", arguments: 1...20)
     func likeNaive(seed: Int) {
         var dice = Dice(seed: UInt64(seed))
         let vocabulary = (0..<40).map { "w\($0)" } + ["É", "東京", "Ünï-cödé"]
@@ -112,7 +112,7 @@ struct SearchTests {
         }
     }
 
-    @Test("Terms that stand nowhere any more are forgotten, and those that stay are found")
+    @Test("Terms that no longer occur are removed, and the remaining ones are found")
     func renumbered() {
         var index = TextIndex()
         for number in 0..<UInt32(20_000) { index.set(number % 10, ["once\(number) always"]) }
@@ -121,7 +121,7 @@ struct SearchTests {
         #expect(index.termCount == 11 && found == 10 && index.byteCount < 2_000_000)
     }
 
-    @Test("The best come first, as many as are wanted, and equals as the caller says")
+    @Test("The requested number of results is returned, best first, and the caller breaks ties")
     func best() {
         var index = SearchIndex()
         for number in 0..<UInt32(50) {
@@ -134,7 +134,7 @@ struct SearchTests {
         #expect(index.search(.init(words: "..."), most: 5, where: { _ in true }, isBefore: { $0 > $1 }).isEmpty)
     }
 
-    @Test("Vectors are found by their angle, words and vectors by the mean of both")
+    @Test("Vectors are ranked by their angle, and words with vectors by the mean of both scores")
     func vectors() {
         var index = SearchIndex()
         index.set(0, ["red apple"], vector: [1, 0, 0])
@@ -163,7 +163,7 @@ struct SearchTests {
         #expect(index.vectors.byteCount == 0 && found("", [1, 0, 0]).isEmpty)
     }
 
-    @Test("Vectors of many dimensions are moved whole when others go", arguments: [1, 7, 8, 9, 100])
+    @Test("Vectors with many dimensions are moved intact when others are removed", arguments: [1, 7, 8, 9, 100])
     func moved(dimension: Int) {
         var dice = Dice(seed: 9)
         var (index, kept): (VectorIndex, [UInt32: [Float]]) = (VectorIndex(), [:])
@@ -183,7 +183,7 @@ struct SearchTests {
             #expect(abs(seen[number]! - max(0, dot / (lengths[0] * lengths[1]))) < 1e-5)
         }
     }
-    @Test("Of many vectors, the nearest are found among the wanted ones, however few of them are wanted")
+    @Test("The nearest vectors are found among those that pass a filter, however few pass")
     func nearest() {
         var dice = Dice(seed: 3)
         var index = VectorIndex()

@@ -19,7 +19,7 @@ private func iso(_ milliseconds: UInt64) -> String {
 
 @Suite("ISO 8601 times")
 struct ISOTimeTests {
-    @Test("are written and read as Foundation does, for moments of eight thousand years")
+    @Test("are formatted and parsed like Foundation's, for times across eight thousand years")
     func againstFoundation() {
         var dice = Dice(seed: 2)
         let style = Date.ISO8601FormatStyle(includingFractionalSeconds: true)
@@ -34,7 +34,7 @@ struct ISOTimeTests {
     }
 
     @Test(
-        "are right at the edges",
+        "are correct at the boundaries",
         arguments: [
             (0, "1970-01-01T00:00:00.000Z"), (951_782_400_000, "2000-02-29T00:00:00.000Z"),
             (4_107_542_399_999, "2100-02-28T23:59:59.999Z"), (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
@@ -46,7 +46,7 @@ struct ISOTimeTests {
     }
 
     @Test(
-        "are read in the spellings that clients use",
+        "are parsed in the formats that clients use",
         arguments: [
             ("2026-11-21T09:45:00Z", 0), ("2026-11-21t09:45:00z", 0), ("2026-11-21 09:45:00Z", nil),
             ("2026-11-21T09:45:00.5Z", 500), ("2026-11-21T09:45:00.123456789Z", 123), ("2026-11-21T11:45:00+02:00", 0),
@@ -67,7 +67,7 @@ struct ISOTimeTests {
 
 @Suite("UUIDs")
 struct UUIDTests {
-    @Test("are read and written as Foundation does")
+    @Test("are parsed and formatted like Foundation's")
     func againstFoundation() {
         var dice = Dice(seed: 3)
         for _ in 0..<2_000 {
@@ -78,7 +78,7 @@ struct UUIDTests {
         }
     }
 
-    @Test("say their version and variant (RFC 9562)")
+    @Test("carry their version and variant (RFC 9562)")
     func versions() {
         for (low, high) in [(0, 0), (.max, .max)] as [(UInt64, UInt64)] {
             let (random, computed) = (EventID(random: low, high).text, EventID(computed: low, high).text)
@@ -96,7 +96,7 @@ struct UUIDTests {
     }
 
     @Test(
-        "are nothing else",
+        "are not parsed from any other text",
         arguments: [
             "", "0190b5e2", "0190b5e27c1a4d3e9f001234567890ab", "0190b5e2-7c1a-4d3e-9f00-1234567890a",
             "0190b5e2-7c1a-4d3e-9f00-1234567890abc", "0190b5e2-7c1a-4d3e-9f00-1234567890ag",

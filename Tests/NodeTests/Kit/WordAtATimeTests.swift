@@ -2,9 +2,9 @@ import Testing
 
 @testable import JSON
 
-@Suite("What reads many bytes at once")
+@Suite("Word-at-a-time parsing")
 struct WordAtATimeTests {
-    @Test("An id is read as digit by digit, with any byte at any place")
+    @Test("An id is parsed as it would be digit by digit, with any byte at any position")
     func ids() {
         let text = Array("0190b5e2-7C1a-4d3e-9F00-1234567890ab".utf8)
         for at in text.indices {
@@ -18,7 +18,7 @@ struct WordAtATimeTests {
         }
     }
 
-    @Test("The plain part of a string ends at the first byte that needs a closer look, wherever it stands")
+    @Test("The plain part of a string ends at the first special byte, at any position")
     func strings() {
         for at in 0..<35 {
             for byte in UInt8.min...UInt8.max {

@@ -6,13 +6,13 @@ import Testing
 
 private func json(_ text: String) -> JSONValue { try! JSONValue(Array(text.utf8)) }
 
-@Suite("Agents of a folder")
+@Suite("Agents in a folder")
 struct AgentProgramTests {
     private func read(_ text: String, isExecutable: Bool = true) throws -> AgentProgram {
         try AgentProgram(program: "/a/b.py", named: "b", Array(text.utf8), isExecutable: isExecutable)
     }
 
-    @Test("say what they can do in one of the first lines")
+    @Test("declare their capabilities in a comment near the top of the file")
     func settings() throws {
         let found = try read(
             "#!/bin/sh\n# hypha: capabilities=a,b max=3 timeout=2s mode=serve description=does this, and that\n")
@@ -64,7 +64,7 @@ struct AgentProgramTests {
         }
     }
 
-    @Test("How a child ended is read from the system's status")
+    @Test("report how a child process ended from its wait status")
     func childEnds() {
         #expect(ChildProcess.End(waitStatus: 0) == .exited(0))
         #expect(ChildProcess.End(waitStatus: 3 << 8) == .exited(3))
@@ -82,7 +82,7 @@ struct AgentProgramTests {
         #expect(TaskOutcome(exitCode: 75, output: [], lastError: "") == .failure("exit code 75"))
     }
 
-    @Test("may be servers of MCP, and agents elsewhere")
+    @Test("may be MCP servers or remote agents")
     func descriptions() throws {
         func read(_ type: String, _ text: String) throws -> AgentProgram {
             try AgentProgram(file: "/x", named: "x", type: type, Array(text.utf8))

@@ -59,7 +59,7 @@ struct InvocationTests {
         #expect(printed("--version") == "hypha \(Engine.version)\n")
     }
 
-    @Test("A flag's column is aligned whatever the length of the others")
+    @Test("The flag column is aligned regardless of the flags' lengths")
     func alignment() throws {
         let lines = try #require(printed("emit --help")).split(separator: "\n").filter { $0.hasPrefix("  --") }
         let columns = zip(lines, EmitCommand.flags).map { line, flag in
@@ -68,7 +68,7 @@ struct InvocationTests {
         #expect(lines.count == EmitCommand.flags.count && Set(columns).count == 1 && columns.first != .some(nil))
     }
 
-    @Test("The message for an unknown command names the nearest one, or all")
+    @Test("The message for an unknown command names the nearest one, or lists all")
     func unknown() {
         #expect(refusal("sreve")?.message == "'sreve' is not a command; did you mean serve?")
         #expect(refusal("emitt --type x")?.message == "'emitt' is not a command; did you mean emit?")
@@ -101,7 +101,7 @@ struct InvocationTests {
         }
     }
 
-    @Test("emit makes the event of its flags; value and pattern go into the payload, over what is there")
+    @Test("emit builds the event from its flags; value and pattern override those in the payload")
     func emit() throws {
         let line = [
             "emit", "--type", "reward", "--scope", "ui.login", "--agent", "a1", "--parent", "p1", "--parent", "p,2",
@@ -118,7 +118,7 @@ struct InvocationTests {
                 + #""agent_id":"a1","parent_ids":["p1","p,2"],"payload":{"why":"x","value":0.50,"pattern":"fast"}}"#)
     }
 
-    @Test("emit says what is missing or wrong before it asks a node")
+    @Test("emit reports missing or invalid flags before it contacts a node")
     func emitMistakes() {
         let start = "emit --type reward --scope s --agent a "
         #expect(refusal("emit --agent a")?.message.hasPrefix("--type and --scope are missing; for example") == true)
@@ -165,7 +165,7 @@ struct InvocationTests {
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
     }
 
-    @Test("The data commands take their directories as words, and say which one is missing or unexpected")
+    @Test("The data commands take directories as positional arguments, and name a missing or unexpected one")
     func data() throws {
         let backup = try read(DataBackupCommand.self, "data backup d t")
         let restore = try read(DataRestoreCommand.self, "data restore s --accept-loss d")
@@ -192,7 +192,7 @@ struct InvocationTests {
         #expect(printed("data --help")?.contains("usage: hypha data restore [flags] SOURCE DIR\n") == true)
     }
 
-    @Test("The lists take one thing as a word, which may be left out, and say what goes together")
+    @Test("The list commands take an optional positional argument, and refuse flags that do not go together")
     func lists() throws {
         #expect(try read(AgentsCommand.self, "agents").agent == "")
         #expect(try read(AgentsCommand.self, "agents --capability x ada").agent == "ada")
@@ -211,7 +211,7 @@ struct InvocationTests {
         #expect(refusal("chats --say hi")?.message.hasPrefix("--say needs a chat and --agent") == true)
     }
 
-    @Test("Completions and the manual page have every command and every flag that the help has, and no other")
+    @Test("Completions and the manual page list exactly the commands and flags of the help")
     func tables() throws {
         let man = ManPage.text(Invocation.commands, version: "1").replacing("\\-", with: "-")
         let scripts = Completions.shells.map { Completions.script($0, for: Invocation.commands) }
@@ -228,7 +228,7 @@ struct InvocationTests {
         }
     }
 
-    @Test("Benchmarks take several nodes and bounded sizes")
+    @Test("Benchmarks accept several nodes, and limit their sizes")
     func bench() throws {
         let fanout = try read(BenchFanoutCommand.self, "bench fanout --node a:1,b:2 --rate 200 --seconds 0.5")
         #expect(fanout.load.nodes.map(\.description) == ["http://a:1", "http://b:2"])

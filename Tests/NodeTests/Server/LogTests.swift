@@ -13,7 +13,7 @@ struct LogTests {
     /// 2026-11-21T09:45:00.123Z
     let moment: UInt64 = 1_795_254_300_123
 
-    @Test("A text line is time, level, name and message")
+    @Test("A text line has the time, level, name and message")
     func textLine() {
         let log = Log(name: "node-1", format: .text)
         #expect(
@@ -25,7 +25,7 @@ struct LogTests {
             "one record is one line, and steers no terminal")
     }
 
-    @Test("A JSON line is read back by another reader of JSON")
+    @Test("A JSON line can be read by another JSON parser")
     func jsonLine() throws {
         let line = Log(name: "node \"1\"", format: .json).line(.warning, "a\nb\u{7f}é", wallMilliseconds: moment)
         #expect(line.count { $0 == 0x0a } == 1 && line.last == 0x0a)
@@ -36,7 +36,7 @@ struct LogTests {
             ])
     }
 
-    @Test("Below the level nothing is written, and the message is not even made")
+    @Test("Below the level nothing is written, and the message is not even built")
     func levels() {
         let lines = Guarded([String]())
         let log = Log(name: nil, minimum: .warning) { bytes in lines.withLock { $0.append(text(bytes)) } }

@@ -144,7 +144,7 @@ struct ServeCommandTests {
         #expect(refusal(["--config", "f"], files: ["f": "obey-stdin = true"])?.contains("unknown key") == true)
     }
 
-    @Test("--lan opens the port for peers alone, and needs a directory for the key")
+    @Test("--lan opens only the peer port, and needs a directory for the key")
     func lan() throws {
         let options = try parse(["--lan", "--data", "d"])
         #expect(options.gossip == HostPort(host: "0.0.0.0", port: 7946) && options.discovers)
@@ -154,7 +154,7 @@ struct ServeCommandTests {
         #expect(refusal(["--lan"])?.contains("--data") == true)
     }
 
-    @Test("A port for peers that other machines reach needs a key, or somebody who does without")
+    @Test("A peer port that other machines can reach needs a key or --insecure")
     func exposedPeers() throws {
         func refusal(_ arguments: [String], haveKey: Bool) throws -> String? {
             let options = try parse(arguments)
@@ -261,7 +261,7 @@ struct ServeCommandTests {
     ]
 
     @Test(
-        "The message for a mistake says where it is, what is expected and what was probably meant",
+        "An error message gives the location, the expected value and a likely correction",
         arguments: refusals.indices)
     func mistakes(_ index: Int) {
         let row = Self.refusals[index]

@@ -18,7 +18,7 @@ struct GrantTests {
         grants.allows(verb, kind, JSONText.canonical(name).span.bytes)
     }
 
-    @Test("A denial is stronger than any grant, and what is not granted is refused")
+    @Test("A denial overrides any grant, and anything that is not granted is refused")
     func denial() throws {
         let some = try grants(
             "read topic jobs.>", "not read topic jobs.pay.*", "write topic jobs.done", "act agent {me}")
@@ -30,7 +30,7 @@ struct GrantTests {
     }
 
     @Test(
-        "A filter passes only if all that it may let through is granted",
+        "A filter is allowed only if everything that it can match is granted",
         arguments: [
             ("jobs.a", true), ("jobs.*", false), ("jobs.>", false), ("jobs.pay.x", false), ("jobs.b.>", true),
             (">", false),
@@ -65,14 +65,14 @@ struct GrantTests {
         #expect(ada != bob && ada?.withoutAgentNamespaces == bob?.withoutAgentNamespaces)
     }
 
-    @Test("A name with a star in it grants nothing more")
+    @Test("A star in a name does not act as a wildcard")
     func star() throws {
         let own = Grants([try Grant("act agent {me}", me: "*.>")])
         #expect(!allows(own, .act, .agent, "a.b") && allows(own, .act, .agent, "*.>"))
     }
 
     @Test(
-        "What is no grant is refused with what would be one",
+        "An invalid grant is refused with the expected form",
         arguments: [
             "", "read topic", "see topic a", "read things a", "read topic a..b", "read topic >.a", "not",
             "read topic a b",
@@ -103,7 +103,7 @@ struct AccessTests {
     }
 
     @Test(
-        "A token acts at every node, and no longer once it is revoked, though a snapshot with its document comes later")
+        "A token works at every node until it is revoked, even if a snapshot with its document arrives later")
     func everywhere() {
         var world = NodeWorld(clocksAheadMs: [0, 0])
         world.link(0, 1)
@@ -121,7 +121,7 @@ struct AccessTests {
         #expect(ask(&world, 2, .get("/api/events?limit=1")).status == 401)
     }
 
-    @Test("A false secret, an unknown token and one that has expired are refused, each for its reason")
+    @Test("A wrong secret, an unknown token and an expired one are refused, each with its reason")
     func refusals() {
         var world = NodeWorld()
         let until = NodeWorld.startMs + 10_000
@@ -135,7 +135,7 @@ struct AccessTests {
         #expect(reason(token).contains("has expired"))
     }
 
-    @Test("A session that may not see a topic gets its other events, and the report of a hidden thing is hidden, too")
+    @Test("A session that is denied a topic gets its other events, and no events about hidden resources")
     func sessions() {
         var world = NodeWorld()
         _ = create(
@@ -157,7 +157,7 @@ struct AccessTests {
         #expect(world.closedSessions[0].map(\.code) == [1_008])
     }
 
-    @Test("A role that changes acts at once, and a removed one gives nothing more")
+    @Test("A change to a role applies at once, and a removed role grants nothing")
     func roles() {
         var world = NodeWorld()
         #expect(
@@ -175,7 +175,7 @@ struct AccessTests {
         #expect(world.ask(0, .put("/api/access/roles/agent"), #"{"grants":[]}"#).status == 409)
     }
 
-    @Test("A caller gets as much as its role may ask for in a while, and is told when to come back")
+    @Test("A caller is limited to its role's rate, and is told when to retry")
     func limits() {
         var world = NodeWorld()
         _ = world.ask(

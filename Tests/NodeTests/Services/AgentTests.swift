@@ -27,7 +27,7 @@ struct AgentTests {
         world.ask(i, .put("/api/manifests/\(agent)"), body)
     }
 
-    @Test("A manifest shows its fields as the seed names them, to the byte, at every node")
+    @Test("A manifest has exactly the fields of the specification, byte for byte at every node")
     mutating func layout() {
         world.link(0, 1)
         let made = introduce(0, "agent/é", Self.alpha)
@@ -45,7 +45,7 @@ struct AgentTests {
         #expect(world.ask(1, .get("/api/manifests/\("agent/e\u{301}")")).status == 404)
     }
 
-    @Test("PUT lets the manifest be what it says, writes only what differs, and leaves the registry's part")
+    @Test("PUT replaces the manifest, writes only the differences, and keeps the registry's fields")
     mutating func replacing() throws {
         _ = world.ask(0, .post("/api/registry/agents"), #"{"name":"a","capabilities":["x"],"metadata":{"m":1}}"#)
         _ = introduce(0, "a", Self.alpha)
@@ -67,7 +67,7 @@ struct AgentTests {
         #expect(world.nodes[0].engine.cluster.log.end == entries)
     }
 
-    @Test("PATCH is RFC 7396 for each field; what is only removed counts as a change, too")
+    @Test("PATCH follows RFC 7396 for each field, and a removal alone also counts as a change")
     mutating func patching() {
         _ = introduce(0, "a", Self.alpha)
         func patch(_ world: inout NodeWorld, _ body: String) -> Answer {
@@ -91,7 +91,7 @@ struct AgentTests {
         #expect(patch(&world, #"{"capabilities":null}"#).text.contains(#""capabilities":[]"#))
     }
 
-    @Test("Edits of different fields at two sides of a partition both survive; of one field the later stays")
+    @Test("Edits of different fields on two sides of a partition both survive; for one field the later wins")
     mutating func partition() {
         var world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
@@ -143,7 +143,7 @@ struct AgentTests {
         #expect(world.found(0) == ["a"])
     }
 
-    @Test("What happens to agents is told on the seed's topics with the seed's fields")
+    @Test("Lifecycle events of agents are published with the specified topics and fields")
     mutating func lifecycle() throws {
         world.link(0, 1)
         _ = world.ask(0, .put("/api/manifests/a"), by: "a", #"{"status":"idle"}"#)
@@ -163,7 +163,7 @@ struct AgentTests {
         #expect(text.contains(#""source":"a","data":{"eventType":"AgentStatusUpdated","agentId":"a","#))
     }
 
-    @Test("A manifest too long to be told is left out of its agent's introduction")
+    @Test("An oversized manifest is omitted from its agent's introduction event")
     mutating func longManifest() {
         let text = String(repeating: "x", count: 70_000)
         #expect(introduce(0, "a", #"{"note":"\#(text)"}"#).status == 201)
@@ -171,7 +171,7 @@ struct AgentTests {
         #expect(told.count == 1 && told[0]["agentId"] as? String == "a" && told[0]["manifest"] == nil)
     }
 
-    @Test("Retiring ends an agent's sessions at every node, and nobody else's")
+    @Test("Retiring an agent ends its sessions at every node, and no other sessions")
     mutating func sessionsEnd() {
         world.link(0, 1)
         _ = introduce(0, "a")
@@ -231,7 +231,7 @@ struct AgentTests {
         #expect(world.nodes[0].engine.cluster.log.end == strangers && strangers > entries)
     }
 
-    @Test("Of agents whose node is gone, one of the others writes down that they were seen")
+    @Test("If an agent's node is gone, one other node records when the agent was last seen")
     mutating func gone() throws {
         var world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
@@ -250,7 +250,7 @@ struct AgentTests {
         #expect(fields.filter { $0.name == "last_seen" }.count == 1)
     }
 
-    @Test("Finding goes by status, resource and capability together, in the order of ids, page by page")
+    @Test("Agents are filtered by status, resource and capability together, and paged in the order of their ids")
     mutating func finding() {
         for (id, body) in [
             ("c", #"{"status":"busy","available_resources":["x","y"]}"#), ("a", #"{"available_resources":["x"]}"#),
@@ -270,7 +270,7 @@ struct AgentTests {
         #expect(world.found(0, resource: "y") == ["c", "é"] && world.found(0, status: "idle") == ["c"])
     }
 
-    @Test("What is found is the same after however many changes, and after everything is read anew")
+    @Test("Search results after many changes equal those of a rebuilt index")
     mutating func index() {
         var dice = Dice(seed: 7)
         var model: [String: (status: String, resources: Set<String>)] = [:]
@@ -307,7 +307,7 @@ struct AgentTests {
         check(&world)
     }
 
-    @Test("The public page shows the profile escaped and without scripts; programs get JSON")
+    @Test("The public page shows the profile escaped and without scripts; other clients get JSON")
     mutating func page() {
         let nasty = #"<script>alert('x')</script>\"&"#
         _ = introduce(
@@ -330,7 +330,7 @@ struct AgentTests {
         #expect(world.ask(0, .make(.get, "/agents/nobody", headers: ["Accept": "text/html"])).status == 404)
     }
 
-    @Test("An agent changes its own manifest alone; whoever names no agent may change all")
+    @Test("An agent can change only its own manifest; a caller that names no agent can change all")
     mutating func permission() {
         _ = introduce(0, "a")
         for request in [
@@ -347,7 +347,7 @@ struct AgentTests {
     }
 
     @Test(
-        "says what is wrong",
+        "An invalid request is refused with the reason",
         arguments: [
             ("[]", 400, "the body"), ("", 400, "invalid JSON"),
             (#"{"status":3}"#, 400, "status: expected a string of 1 to 1024 bytes, found the number 3"),
@@ -368,7 +368,7 @@ struct AgentTests {
         }
     }
 
-    @Test("Everything has a bound, and says so")
+    @Test("Every field has a limit, and the error names it")
     mutating func bounds() {
         func texts(_ prefix: String, _ count: Int) -> String {
             (0..<count).map { "\"\(prefix)\($0)\"" }.joined(separator: ",")

@@ -45,7 +45,7 @@ struct AttentionTests {
     }
 
     @Test(
-        "Priority is 4 for importance, 3 for the deadline, 2 for the relation, 1 for waiting",
+        "Priority weighs importance by 4, the deadline by 3, the relation by 2 and the waiting time by 1",
         arguments: [
             // importance, deadline in ms from now, relation, waiting ms, priority
             (5, nil, 0.5, 0, 3.0), (10, nil, 0, 0, 4.0), (0, nil, 1, 0, 2.0), (0, nil, 0, 3_600_000, 1.0),
@@ -62,7 +62,7 @@ struct AttentionTests {
         #expect(abs(dialogue.priority(at: UInt64(now)) - priority) < 1e-9)
     }
 
-    @Test("The queue is ordered by priority; of those that tie the one that waits longest comes first, then by id")
+    @Test("The queue is ordered by priority, then by longest wait, then by id")
     mutating func ordering() {
         _ = (set(0, "b"), set(0, "a"))
         #expect(order(1) == ["a", "b"])
@@ -73,7 +73,7 @@ struct AttentionTests {
         #expect(order(1) == ["b", "z", "a", "0"])
     }
 
-    @Test("A queue shows its dialogues, to the byte")
+    @Test("A queue returns its dialogues byte for byte")
     mutating func layout() {
         let made = set(0, "d/1", #"{"deadline":"2025-02-20T21:20:30.123Z","importance":7.5,"state":{"at":[1]}}"#)
         #expect(made.status == 201 && !made.stamp.isEmpty)
@@ -91,7 +91,7 @@ struct AttentionTests {
         #expect(reset.text.contains(#""importance":5.0,"deadline":null,"relation":0.5,"state":null"#))
     }
 
-    @Test("next keeps the state of what is left, turns to the most urgent of the others, and tells everybody")
+    @Test("next saves the state of the current dialogue, switches to the most urgent other one, and publishes that")
     mutating func switching() {
         #expect(next(0).text.contains(#""current_focus":null,"dialogue":null,"attention_queue":[]"#))
         _ = (set(0, "x", #"{"importance":9,"state":"new"}"#), set(0, "y"), set(0, "z", #"{"importance":1}"#))
@@ -112,7 +112,7 @@ struct AttentionTests {
         #expect(told.allSatisfy { $0["newStatus"] as? String == "active" && $0["oldStatus"] as? String == "active" })
     }
 
-    @Test("With nothing else to turn to, the focus stays, and its state is kept all the same")
+    @Test("Without another dialogue the focus stays, and its state is still saved")
     mutating func alone() {
         _ = set(0, "x")
         _ = next(0)
@@ -122,7 +122,7 @@ struct AttentionTests {
         #expect(next(0, #"{"state":null}"#).text.contains(#""state":null"#))
     }
 
-    @Test("Dropping the focus leaves none, also where one side dropped what the other turned to")
+    @Test("Dropping the focused dialogue clears the focus, even if the other side of a partition focused it")
     mutating func dropping() {
         _ = (set(0, "x"), set(0, "y", #"{"importance":9}"#))
         _ = next(0)
@@ -143,7 +143,7 @@ struct AttentionTests {
         }
     }
 
-    @Test("Dialogues that two sides add or weigh at once all stay")
+    @Test("Dialogues that two sides add or reweight concurrently are all kept")
     mutating func concurrent() {
         _ = (set(0, "x"), set(0, "y"))
         _ = world.ask(0, .put("/api/agents/a/attention/x"), #"{"importance":6}"#)
@@ -155,7 +155,7 @@ struct AttentionTests {
         for i in 0...1 { #expect(order(i) == ["y", "x", "r", "l"]) }
     }
 
-    @Test("A retired agent attends to nothing, and introduced anew it has forgotten what it did")
+    @Test("A retired agent has no dialogues, and starts without any when it is introduced again")
     mutating func retiring() {
         _ = set(0, "x")
         _ = next(0)
@@ -167,7 +167,7 @@ struct AttentionTests {
     }
 
     @Test(
-        "says what is wrong",
+        "An invalid request is refused with the reason",
         arguments: [
             (#"{"importance":11}"#, "importance: expected a number from 0.0 to 10.0"),
             (#"{"relation":"x"}"#, "relation: expected a number from 0.0 to 1.0"),
@@ -187,7 +187,7 @@ struct AttentionTests {
         #expect(world.ask(0, .get("/api/agents/nobody/attention")).status == 404)
     }
 
-    @Test("An agent has a thousand dialogues at most")
+    @Test("An agent has at most a thousand dialogues")
     mutating func bound() {
         // In one write, because each answer lists all dialogues.
         world.put(

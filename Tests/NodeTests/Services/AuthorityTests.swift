@@ -49,7 +49,7 @@ struct AuthorityTests {
         }
     }
 
-    @Test("A signed credential and its session end with the trust in its key")
+    @Test("A signed credential and its session end when its key is no longer trusted")
     func signers() {
         var world = NodeWorld(clocksAheadMs: [0])
         let claim = Claim(nil, .statement(.init(subject: "ada", roles: ["agent"], untilMs: 1 << 50, signers: ["k"])))

@@ -46,7 +46,7 @@ extension NodeWorld {
 struct BatchTests {
     private var world = NodeWorld.linked(2)
 
-    @Test("writes events, context and the graph, and answers for each")
+    @Test("writes events, context and the graph, and returns a result for each write")
     mutating func everyKind() {
         _ = world.ask(0, .put("/api/context/a/old"), #"{"value":{"x":1}}"#)
         _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
@@ -107,7 +107,7 @@ struct BatchTests {
     }
 
     @Test(
-        "is refused as a whole, with the write that is wrong",
+        "is refused as a whole, and the error names the invalid write",
         arguments: [
             ("3", 400, "Validation error: writes[2]: expected an object, found a number"),
             ("{}", 400, "Validation error: writes[2]: expected one of event, context, node, edge, found 0"),
@@ -204,7 +204,7 @@ struct BatchTests {
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }
 
-    @Test("counts what it adds against the bounds of shared context")
+    @Test("counts its additions against the limits of shared context")
     mutating func bounds() {
         world.tamper(0) {
             let contexts = $0.services.directory[Contexts.self]
@@ -236,7 +236,7 @@ struct BatchTests {
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }
 
-    @Test("lets rewards find the signals of events that come before them")
+    @Test("lets rewards find the signals of earlier events in the batch")
     mutating func signals() {
         let proposal = """
             {"event":{"id":"\(id(1))","type":"proposal","scope":"ui","trace_id":"t","agent_id":"a","payload":{"pattern":"p"}}}
@@ -252,7 +252,7 @@ struct BatchTests {
 
     // MARK: - All or nothing
 
-    @Test("is whole at every peer after every frame, whatever arrives first", arguments: 1...12 as ClosedRange<UInt64>)
+    @Test("is atomic at every peer after every frame, for any arrival order", arguments: 1...12 as ClosedRange<UInt64>)
     func everyOrder(seed: UInt64) {
         var dice = Dice(seed: seed)
         var world = NodeWorld(clocksAheadMs: [0, 0, 0])
@@ -297,7 +297,7 @@ struct BatchTests {
         for i in 0..<3 { for number in 1...12 { #expect(shown(number, at: i) == 4) } }
     }
 
-    @Test("is on the disk as a whole: a torn end leaves nothing of it")
+    @Test("is atomic on the disk: a torn write leaves nothing of it")
     func torn() throws {
         var world = try StoreWorld()
         _ = world.ask(.put("/api/context/a/before"), #"{"value":1}"#)

@@ -10,7 +10,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 
-@Suite("Chats in bad weather")
+@Suite("Chats under faults")
 struct ChatFaultTests {
     private static func trio() -> NodeWorld {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
@@ -67,7 +67,7 @@ struct ChatFaultTests {
     }
 
     @Test(
-        "What was said on behalf of an agent that another side had retired or removed is kept, tagged, for admins alone"
+        "Messages of an agent that another side had retired or removed are kept, tagged and shown only to admins"
     )
     func spokeAfterRemoval() {
         for retires in [false, true] {
@@ -105,7 +105,7 @@ struct ChatFaultTests {
         }
     }
 
-    @Test("Members of both sides see what the other said, and marks of both count")
+    @Test("Members on both sides see each other's messages, and the marks of both sides count")
     func bothSides() {
         var world = Self.trio()
         Self.inChat(&world)
@@ -150,7 +150,7 @@ struct ChatFaultTests {
         Self.checkAgreement(&world)
     }
 
-    @Test("Whoever comes later reads the same chat, from a snapshot if need be")
+    @Test("A node that joins later reads the same chat, from a snapshot if necessary")
     func newcomer() {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
@@ -180,7 +180,7 @@ struct ChatFaultTests {
         #expect(Set((0..<3).map { world.chats($0, .get("/api/chats/c")).text }).count == 1)
     }
 
-    @Test("Chats, marks and messages are on the disk")
+    @Test("Chats, marks and messages are stored on the disk")
     func restarted() throws {
         for withSnapshot in [false, true] {
             var world = try StoreWorld(segmentBytes: withSnapshot ? 4_096 : nil)

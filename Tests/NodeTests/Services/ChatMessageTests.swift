@@ -21,7 +21,7 @@ struct ChatMessageTests {
         return world
     }
 
-    @Test("are answered as stored, and are the same at every node")
+    @Test("are returned as stored, and are the same at every node")
     func stored() {
         var world = Self.world(2)
         let posted = world.chats(
@@ -39,7 +39,7 @@ struct ChatMessageTests {
         #expect(world.speak(0, "b").object["message_type"] as? String == "text")
     }
 
-    @Test("refuse what is none, and whoever may not")
+    @Test("are refused if they are invalid or the sender lacks permission")
     func refused() {
         var world = Self.world()
         for (agent, body, status, part) in [
@@ -66,7 +66,7 @@ struct ChatMessageTests {
         #expect(world.page(as: "a", after: "x").status == 400 && world.page(as: "a", before: id(9)).status == 400)
     }
 
-    @Test("have ids of their own: repeated they are the same, with another content refused")
+    @Test("have ids: a repetition returns the same message, and different content is refused")
     func ids() {
         var world = Self.world(2)
         let first = world.speak(0, "a", 1)
@@ -89,7 +89,7 @@ struct ChatMessageTests {
         #expect(world.page(0, as: "a").text == world.page(1, as: "a").text)
     }
 
-    @Test("come by pages: the last ones, before one, after one, by id, stamp and time")
+    @Test("are paged: the latest, or before or after a message, by id, stamp and time")
     func pages() {
         var world = Self.world()
         var stamps: [String] = []
@@ -111,7 +111,7 @@ struct ChatMessageTests {
         #expect(world.said(as: "c", after: id(7), before: id(4)).isEmpty)
     }
 
-    @Test("Late ones and many: pages and counts are what a plain list says")
+    @Test("match a plain list in pages and counts, even if there are many and some arrive late")
     func manyOfThem() {
         var world = Self.world(2)
         world.unlink(0, 1)
@@ -152,7 +152,7 @@ struct ChatMessageTests {
         }
     }
 
-    @Test("are sent, then delivered, then read, by all others or the one they are to; marks may come from any node")
+    @Test("are sent, then delivered, then read, by all others or by their recipient; marks may come from any node")
     func status() {
         var world = Self.world(3)
         func status(_ i: Int = 2) -> [String] {
@@ -190,7 +190,7 @@ struct ChatMessageTests {
         #expect(status() == ["read", "read"] && world.unread(1, "eve") == 0)
     }
 
-    @Test("Marks of many members are written together, at most a hundred in a second")
+    @Test("have the marks of many members written together, at most a hundred per second")
     func marks() {
         var world = NodeWorld()
         let names = (0..<300).map { "m\($0)" }

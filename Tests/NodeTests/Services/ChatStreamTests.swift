@@ -33,7 +33,7 @@ struct ChatStreamTests {
         world.say(session, #"{"type":"subscribe","ref":1,"filter":\#(filter)\#(cursor)}"#, to: i)
     }
 
-    @Test("reach the members who said who they are, at any node, as events with the seed's fields")
+    @Test("reach identified members at any node, as events with the specified fields")
     func live() throws {
         var world = Self.world()
         Self.listen(&world, 1, at: 0, as: "b")
@@ -67,7 +67,7 @@ struct ChatStreamTests {
         .get("/api/stream?topic=Messages", query: ["agent": agent, "cursor": cursor])
     }
 
-    @Test("reach nobody else: no list, no wildcard, no group, no agent outside, no third one if private")
+    @Test("reach no list, wildcard, group or non-member, and no third agent if the message is private")
     func secret() {
         var world = Self.world()
         for i in 0..<2 {
@@ -97,7 +97,7 @@ struct ChatStreamTests {
         #expect(world.tuned[0][SessionID(4)] != world.tuned[0][SessionID(5)])
     }
 
-    @Test("are refused to nobody in particular, and to queue groups")
+    @Test("are refused to anonymous clients and to queue groups")
     func refused() {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: nil)
@@ -123,7 +123,7 @@ struct ChatStreamTests {
         #expect(world.shownMessages(1, at: 0) == [id(1)])
     }
 
-    @Test("follow who is in the chat, and who the client says it is")
+    @Test("follow changes to the chat's members and to the client's identity")
     func following() {
         var world = Self.world(1)
         Self.listen(&world, 1, at: 0, as: "eve")
@@ -141,7 +141,7 @@ struct ChatStreamTests {
         #expect(world.speak(0, "a", 5).status == 404)
     }
 
-    @Test("resume with a cursor at another node: nothing missed, nothing twice, nothing that is another's")
+    @Test("resume with a cursor at another node, without gaps, duplicates or messages for other agents")
     func resumes() {
         var world = Self.world(3)
         world.group(0, "d", ["eve", "b"])

@@ -26,7 +26,7 @@ struct ChatTests {
         return world
     }
 
-    @Test("are made once, with roles, and everybody is told")
+    @Test("are created once, with roles, and the creation is published")
     func made() {
         var world = NodeWorld.linked(2)
         world.introduce(["ada", "bob", "eve"])
@@ -53,7 +53,7 @@ struct ChatTests {
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }
 
-    @Test("refuse what makes no chat, with the field and the reason")
+    @Test("are refused if they are invalid, with the field and the reason")
     func refused() {
         var world = Self.world()
         for (body, status, part) in [
@@ -82,7 +82,7 @@ struct ChatTests {
         #expect(world.told().count == 1)
     }
 
-    @Test("The table of roles, for everybody and everything", arguments: ["open", "invite"])
+    @Test("enforce the permissions of every role for every action", arguments: ["open", "invite"])
     func table(join: String) {
         /// Who asks, then whether it may: read, write, bring in a member, bring in an admin, remove a member, make a member an
         /// admin, make an admin a guest, change the topic, hand over, delete.
@@ -128,7 +128,7 @@ struct ChatTests {
         #expect(world.chats(0, .delete("/api/chats/c")).status == 204)
     }
 
-    @Test("Joining, leaving and coming back; nobody removes the owner, and who was removed needs somebody")
+    @Test("can be joined, left and rejoined; the owner cannot be removed, and a removed agent must be added again")
     func comingAndGoing() {
         var world = Self.world()
         let joined = world.setRole(0, "stranger", nil, by: "stranger")
@@ -154,7 +154,7 @@ struct ChatTests {
             ])
     }
 
-    @Test("Without an admin the longest member counts as one, and writes nothing of it")
+    @Test("without an admin treat the longest-standing member as one, without storing that")
     func acting() {
         var world = NodeWorld()
         world.introduce(["o", "a", "b", "c"])
@@ -177,7 +177,7 @@ struct ChatTests {
         #expect(world.rights() == ["c": "admin"])
     }
 
-    @Test("Of two agents there is one private chat, wherever it is made; nobody else comes, nobody is removed")
+    @Test("that are private exist once per pair of agents, wherever they are created, and their members are fixed")
     func privates() {
         var world = NodeWorld.linked(2)
         world.introduce(["a", "b", "eve"])
@@ -210,7 +210,7 @@ struct ChatTests {
         #expect(world.speak(0, "b", in: id).status == 201, "who had left was brought back")
     }
 
-    @Test("Lists: newest first by pages, an agent's own, and what it may join")
+    @Test("are listed newest first in pages: all, an agent's own, and those that it may join")
     func lists() {
         var world = NodeWorld()
         world.introduce(["a", "b"])
@@ -235,7 +235,7 @@ struct ChatTests {
         #expect(world.nodes[0].core.service(Chats.self).index.count == 5 && world.metric(0, "chats") == 5)
     }
 
-    @Test("What a chat says of itself is changed by a patch")
+    @Test("have details that a patch can change")
     func patched() {
         var world = Self.world()
         _ = world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"topic":"new"}"#)

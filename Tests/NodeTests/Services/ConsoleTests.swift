@@ -6,9 +6,9 @@ import Testing
 @testable import Console
 @testable import Workflows
 
-@Suite("What the console asks for")
+@Suite("The console's requests")
 struct ConsoleTests {
-    @Test("A view of the cluster crosses a link as it is, and a later version's frame is ignored")
+    @Test("A cluster view crosses a link unchanged, and a frame of a later version is ignored")
     func frames() throws {
         let view = NodeView(read: 300, states: [(ReplicaID(1), .alive), (ReplicaID(2), .dead)])
         for frame in [ViewFrame.ask(about: [ReplicaID(7)]), .view(view)] {
@@ -46,7 +46,7 @@ struct TraceTests {
         return try #require(TracedEvent(event, atMs: ms))
     }
 
-    @Test("An event stands below the first parent that came before it, and lasts as long as what it led to")
+    @Test("An event is nested under its first earlier parent, and its duration includes its descendants")
     func tree() throws {
         let events = [
             try event("a", at: 1_000, below: ["c"]), try event("b", at: 1_500, below: ["gone", "a"]),
@@ -58,7 +58,7 @@ struct TraceTests {
         #expect(child["id"] == .string("b") && child["children"]?.elements?.first?["id"] == .string("c"))
     }
 
-    @Test("Several events without a parent have the trace above them, and a long chain stays readable")
+    @Test("Several events without a parent get the trace as their root, and a long chain can still be parsed")
     func roots() throws {
         let two = TraceTree("t", [try event("a", at: 1), try event("b", at: 2)]).json
         #expect(two["rootNode"]?["type"] == .string("trace") && two["rootNode"]?["children"]?.elements?.count == 2)

@@ -21,7 +21,7 @@ extension NodeWorld {
     }
 }
 
-@Suite("Keys of shared context under conditions")
+@Suite("Conditional writes to shared context")
 struct ContextConditionTests {
     private var world = NodeWorld.linked(3)
 
@@ -31,7 +31,7 @@ struct ContextConditionTests {
         return .make(method, "/api/context/a/\(key)", headers: headers)
     }
 
-    @Test("Of several nodes that want to make a key, one does")
+    @Test("Exactly one of several nodes creates a key")
     mutating func create() {
         for key in ["x", "y", "z"] {
             let made = (0..<3).map { i in
@@ -44,7 +44,7 @@ struct ContextConditionTests {
         }
     }
 
-    @Test("A counter that all nodes raise loses no step")
+    @Test("A counter that all nodes increment loses no update")
     mutating func count() {
         var tag = world.decided(0, conditional(.put, "n", noneMatch: "*"), #"{"value":0}"#).tag
         for step in 1...9 {

@@ -46,7 +46,7 @@ struct ContextTests {
         world.now = world.now.advanced(milliseconds: 1)
     }
 
-    @Test("is found by the words of names and values, the best first, as it is now")
+    @Test("is searched by the words of names and current values, best match first")
     func search() {
         var world = NodeWorld.linked(2)
         _ = world.set(0, "colour-of-sky", "\"blue\"")
@@ -68,7 +68,7 @@ struct ContextTests {
         for i in 0..<2 { #expect(find(i, "red") == ["grass"] && find(i, "deep").isEmpty && find(i, "green").isEmpty) }
     }
 
-    @Test("is set, changed in part and deleted at any node, to the byte")
+    @Test("is set, patched and deleted at any node, and is returned byte for byte")
     mutating func life() {
         let made = world.set(0, "plan é/1", #"{ "a" : 1.50, "b" : [null] }"#)
         #expect(made.status == 201 && !made.stamp.isEmpty && !made.clock.isEmpty)
@@ -98,7 +98,7 @@ struct ContextTests {
         }
     }
 
-    @Test("keeps what two sides set under different keys, and of one key the later value")
+    @Test("keeps the values that two sides set under different keys, and the later value for one key")
     mutating func concurrent() {
         _ = (world.set(0, "left", "1"), world.set(0, "both", #""first""#))
         world.now = world.now.advanced(milliseconds: 1)
@@ -112,7 +112,7 @@ struct ContextTests {
         }
     }
 
-    @Test("lists namespaces and keys in the order of their bytes, page by page")
+    @Test("lists namespaces and keys in byte order, page by page")
     mutating func lists() {
         // The first two look alike in Unicode.
         let names = ["e\u{301}", "\u{e9}", "a/b", "a.b", "Z"]
@@ -129,7 +129,7 @@ struct ContextTests {
         #expect(listed.compactMap { $0["namespace"] as? String } == ["global"])
     }
 
-    @Test("tells each change on the namespace's topic, in whichever way one listens")
+    @Test("publishes each change on the namespace's topic, for every kind of subscriber")
     mutating func watching() {
         world.begin(.get("/api/stream", query: ["topic": Contexts.topic(of: "team.alpha")]), at: 1, id: 50)
         #expect(world.streams[1] == [50])
@@ -161,7 +161,7 @@ struct ContextTests {
         #expect(said.status == 400 && said.message.contains("only nodes publish here"))
     }
 
-    @Test("shows its history the newest first, of all keys or of one, page by page")
+    @Test("lists its history newest first, for all keys or for one, page by page")
     mutating func past() {
         for n in 1...5 {
             _ = (world.set(n % 2, "k", "\(n)"), world.set(n % 2, "other", "\(n)"), world.set(0, "k", "0", in: "else"))
@@ -188,7 +188,7 @@ struct ContextTests {
         #expect(wrong.status == 400 && wrong.message.contains("before"))
     }
 
-    @Test("says who writes, once")
+    @Test("records the writer of a change, and refuses one that differs from the caller")
     mutating func writers() {
         let request = Request.put("/api/context/global/k")
         let both = world.ask(0, request, by: "ada", #"{"value":1,"agent_name":"ada"}"#)
@@ -204,7 +204,7 @@ struct ContextTests {
     }
 
     @Test(
-        "says what is wrong, and writes nothing",
+        "refuses an invalid request with the reason, and writes nothing",
         arguments: [
             ("global", "k", "3", "the body must be one JSON object, not the number 3"),
             ("global", "k", "{}", "value: required, a JSON value"),
@@ -239,7 +239,7 @@ struct ContextTests {
         #expect(world.nodes[0].engine.cluster.log.end == before)
     }
 
-    @Test("has bounds, at which nothing is written")
+    @Test("writes nothing beyond its limits")
     mutating func bounds() {
         func text(_ count: Int) -> String { "\"\(String(repeating: "x", count: count))\"" }
         func nested(_ levels: Int) -> String {

@@ -19,7 +19,7 @@ struct GraphTests {
         world.ask(i, .post("/api/nodes/\(id(from))/edges"), #"{"to":"\#(id(to))","type":"\#(type)"}"#)
     }
 
-    @Test("answers with the node and its edges, to the byte")
+    @Test("returns a node and its edges byte for byte")
     mutating func layout() {
         #expect(add(0, 1).text == #"{"id":"\#(id(1))","type":"task","data":{"n":1},"edges":[]}"#)
         let answer = edge(0, 1, 2, #"depends \"on\""#)
@@ -33,7 +33,7 @@ struct GraphTests {
             world.ask(0, .post("/api/nodes"), #"{ "type" : "t" }"#).text.contains(#""type":"t","data":{},"edges":[]"#))
     }
 
-    @Test("keeps edges that were added at two sides at once, in one order")
+    @Test("keeps edges that two sides added concurrently, in one order")
     mutating func concurrent() {
         world.link(0, 1)
         _ = add(0, 1)
@@ -52,7 +52,7 @@ struct GraphTests {
         #expect(world.nodes[0].engine.counters.malformedPuts == 0)
     }
 
-    @Test("merges a node that was made under one id at both sides")
+    @Test("merges a node that both sides created under one id")
     mutating func sameNode() {
         _ = (add(0, 1, type: "here"), edge(0, 1, 2, "a"))
         world.now = world.now.advanced(milliseconds: 1)
@@ -64,7 +64,7 @@ struct GraphTests {
         #expect((answers[0].object["edges"] as? [Any])?.count == 2)
     }
 
-    @Test("takes a node once under its id: the same again is fine, another is not")
+    @Test("creates a node once per id: a repetition is accepted, and different content is refused")
     mutating func repeats() {
         let first = add(0, 1)
         #expect(first.status == 201)
@@ -83,7 +83,7 @@ struct GraphTests {
         world.ask(i, .delete("/api/nodes/\(id(from))/edges/\(id(to))", query: ["type": type]))
     }
 
-    @Test("changes what a patch names, as RFC 7396 has it, and leaves the rest")
+    @Test("changes the fields that a patch names, following RFC 7396, and keeps the rest")
     mutating func patches() {
         _ = world.ask(
             0, .post("/api/nodes"), #"{"id":"\#(id(1))","type":"t","data":{"a":{"x":1,"y":[1]},"b":2,"é":"e"}}"#)
@@ -102,7 +102,7 @@ struct GraphTests {
         #expect(world.nodes[0].engine.cluster.log.end == before, "what changes nothing is not written")
     }
 
-    @Test("keeps both of two patches of different members at two sides, and of one member the later one")
+    @Test("keeps concurrent patches of different fields, and the later patch of one field")
     mutating func concurrentPatches() {
         world.link(0, 1)
         _ = add(0, 1)
@@ -116,7 +116,7 @@ struct GraphTests {
         #expect(answers[0].text.contains(#""type":"u","data":{"both":"second","left":1,"right":2}"#))
     }
 
-    @Test("removes a node everywhere, with what was written to it before; made anew it is empty")
+    @Test("removes a node everywhere with its earlier writes, and a re-created node is empty")
     mutating func removal() {
         world.link(0, 1)
         _ = (add(0, 1), edge(0, 1, 2, "a"), add(0, 2))
@@ -142,7 +142,7 @@ struct GraphTests {
         #expect(world.ask(0, .get("/api/nodes/\(id(1))")).text == text)
     }
 
-    @Test("removes an edge by its target and type, or all to a target")
+    @Test("removes an edge by its target and type, or all edges to a target")
     mutating func edgeRemoval() {
         world.link(0, 1)
         _ = (add(0, 1), edge(0, 1, 2, "a"), edge(0, 1, 2, #"b \"x\""#), edge(0, 1, 2, "ab"), edge(0, 1, 3, "a"))
@@ -166,7 +166,7 @@ struct GraphTests {
         for i in 0...1 { #expect(edges(world.ask(i, .get("/api/nodes/\(id(1))"))) == ["a3"]) }
     }
 
-    @Test("answers each write with its stamp, and what is there already with the stamp of that")
+    @Test("returns the stamp of each write, and the original stamp for a repeated write")
     mutating func stamps() {
         world.link(0, 1)
         let made = add(0, 1)
@@ -178,7 +178,7 @@ struct GraphTests {
     }
 
     @Test(
-        "says what is wrong with a patch",
+        "refuses an invalid patch with the reason",
         arguments: [
             ("3", "the body must be one JSON object, not the number 3"),
             (#"{"type":null}"#, "type: expected a string of 1 to 1024 bytes, found null"),
@@ -193,7 +193,7 @@ struct GraphTests {
         #expect((answer.status, answer.message) == (400, "Validation error: \(message)"))
     }
 
-    @Test("has a bound on the members of a node's data")
+    @Test("limits the number of fields in a node's data")
     mutating func bounds() {
         func members(_ range: Range<Int>) -> String { range.map { #""m\#($0)":1"# }.joined(separator: ",") }
         let full = #"{"id":"\#(id(1))","type":"t","data":{\#(members(0..<4_000))}}"#
@@ -220,7 +220,7 @@ struct GraphTests {
     }
 
     @Test(
-        "says what is wrong",
+        "refuses an invalid node with the reason",
         arguments: [
             ("{}", "type: required, a string of 1 to 1024 bytes"),
             (#"{"type":""}"#, "type: expected a string of 1 to 1024 bytes, found \"\""),
@@ -238,7 +238,7 @@ struct GraphTests {
         #expect((answer.status, answer.message) == (400, "Validation error: \(message)"))
     }
 
-    @Test("says what is wrong with an edge, too")
+    @Test("refuses an invalid edge with the reason")
     mutating func badEdges() {
         #expect(edge(0, 1, 2, "a").status == 404)
         #expect(world.ask(0, .get("/api/nodes/x")).status == 404)

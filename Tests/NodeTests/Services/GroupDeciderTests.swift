@@ -60,9 +60,9 @@ private struct Deciding {
     }
 }
 
-@Suite("The deciding side of a queue group")
+@Suite("The coordinator of a queue group")
 struct GroupDeciderTests {
-    @Test("prefers its own consumers while they have room, then the one with the least")
+    @Test("prefers local consumers while they have capacity, then the least loaded one")
     func fairness() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.joined(seat(bob, 1), limit: 2), .joined(seat(ada, 2), limit: 2), .joined(seat(ada, 3), limit: 1))
@@ -75,7 +75,7 @@ struct GroupDeciderTests {
         #expect(it.decider.joined(ada).open.map(\.sequence) == [1, 3, 4, 5, 6])
     }
 
-    @Test("a bounce is no try, and its consumer gets nothing until there is room")
+    @Test("does not count a bounce as an attempt, and skips that consumer until it has capacity")
     func bounce() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.joined(seat(bob, 1), limit: 5))
@@ -88,7 +88,7 @@ struct GroupDeciderTests {
         #expect(it.decider.counters.rejected == 1)
     }
 
-    @Test("what is not acknowledged in time goes out again until it is exhausted, and not before its delay")
+    @Test("redelivers an unacknowledged event after its delay, until its attempts are exhausted")
     func deadlines() {
         var it = Deciding(ada, present: [ada])
         it.give(.joined(seat(ada, 1), limit: 1), .found(entry(1), position: 1))
@@ -111,7 +111,7 @@ struct GroupDeciderTests {
         #expect(it.decider.isSettled(entry(1)))
     }
 
-    @Test("what a consumer had that goes is given to another; what cannot be delivered any more is passed over")
+    @Test("reassigns the events of a departed consumer, and skips events that can no longer be delivered")
     func gone() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.joined(seat(bob, 1), limit: 9))
@@ -124,7 +124,7 @@ struct GroupDeciderTests {
         #expect(it.decider.isSettled(entry(7)))
     }
 
-    @Test("nothing goes to a node that no frame reaches; what it had is said again when one does")
+    @Test("assigns nothing to an unreachable node, and repeats its assignments when it is reachable again")
     func reach() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.joined(seat(bob, 1), limit: 9))
@@ -135,7 +135,7 @@ struct GroupDeciderTests {
     }
 
     @Test(
-        "a dead node's log is taken over by one node, if the group lets it",
+        "takes over a dead node's log at exactly one node, if the group allows it",
         arguments: [
             (Takeover.afterDead, true, 1), (.afterDead, false, 1), (.majorityOnly, true, 1),
             (.majorityOnly, false, 0), (.never, true, 0),
@@ -152,7 +152,7 @@ struct GroupDeciderTests {
         #expect(sum == deciders)
     }
 
-    @Test("whoever takes over goes on from the join of what all have written, and keeps it until it is done")
+    @Test("resumes after a takeover from the join of all nodes' progress, and keeps that until it is done")
     func records() {
         var dead = Settled()
         dead.tried(4, attempt: 2)
@@ -182,7 +182,7 @@ struct GroupDeciderTests {
         #expect(it.decider.takeProgress().map(\.progress) == [nil], "said by the writer of the log, too")
     }
 
-    @Test("the one that was there first stops when another has taken over more often")
+    @Test("stops when another coordinator has a higher takeover count")
     func stops() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.joined(seat(ada, 1), limit: 9))
@@ -208,7 +208,7 @@ struct GroupDeciderTests {
         #expect(bases.sorted() == (1...3).map { (known / 1_000 + $0) * 1_000 })
     }
 
-    @Test("a nack with a higher attempt of another coordinator raises the next one above it")
+    @Test("raises the next attempt above that of another coordinator in a nack")
     func raisedAttempt() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.joined(seat(bob, 1), limit: 9))
@@ -217,7 +217,7 @@ struct GroupDeciderTests {
         #expect(it.assigned(effects) == ["1@3001 to bob/1"])
     }
 
-    @Test("of two nodes with equal progress, only one removes its record")
+    @Test("removes its progress record at only one of two nodes with equal progress")
     func equalRecords() {
         var done = Settled()
         done.pass(5)
@@ -229,7 +229,7 @@ struct GroupDeciderTests {
         #expect(kept.count == 1)
     }
 
-    @Test("an entry that joins the group late is not settled by a later one that was found first")
+    @Test("does not settle an entry that joins the group late because a later one was found first")
     func earlierCreation() {
         var it = Deciding(ada, present: [ada])
         it.decider.makersRead = [VersionVector([ada: 5])]
@@ -254,7 +254,7 @@ struct GroupDeciderTests {
         #expect(it.decider.joined(bob).open.map(\.sequence) == [5, 6])
     }
 
-    @Test("looks through its own log again after it was impaired, even without progress there")
+    @Test("scans its own log again after it was impaired, even without progress there")
     func impaired() {
         var it = Deciding(ada, present: [ada, bob])
         it.give(.clusterChanged(ClusterView(me: ada, present: [bob], orphans: [], hasMajority: true, log: ada)))
@@ -263,7 +263,7 @@ struct GroupDeciderTests {
         #expect(out.contains { if case .look(entry(1)) = $0 { true } else { false } })
     }
 
-    @Test("holds a bounded window of what waits")
+    @Test("holds a limited window of waiting events")
     func window() {
         var it = Deciding(ada, present: [ada])
         _ = it.find(1...UInt64(GroupDecider.window))
@@ -276,7 +276,7 @@ struct GroupDeciderTests {
         #expect(it.decider.freshCount == it.decider.items.count { !$0.value.wasTried })
     }
 
-    @Test("messages come back from their bytes, and hostile bytes are refused")
+    @Test("encodes and decodes its messages, and refuses hostile bytes")
     func frames() throws {
         let key = EntryKey(log: ReplicaID(.max), sequence: 1 << 40)
         let messages: [GroupMessage] = [

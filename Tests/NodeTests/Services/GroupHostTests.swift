@@ -34,7 +34,7 @@ struct GroupHostTests {
         }
     }
 
-    @Test("bounces what does not fit, and tells who waits when there is room")
+    @Test("bounces events that do not fit, and notifies waiting coordinators when there is capacity")
     func room() {
         var host = LocalConsumers()
         #expect(assign(&host, 1, by: ada) == [.send(ada, .reject(entry(1), attempt: 1, one, isGone: true))])
@@ -51,7 +51,7 @@ struct GroupHostTests {
         #expect(host.consumers[one]?.inFlight == 0)
     }
 
-    @Test("knows what was acknowledged, and says it again to whoever asks or takes over")
+    @Test("remembers acknowledgements, and repeats them to a coordinator that asks or takes over")
     func recent() {
         var host = LocalConsumers()
         _ = give(&host) { $0.open(one, limit: 9, .byClient, into: &$1) }
@@ -65,7 +65,7 @@ struct GroupHostTests {
         #expect(host.recent.count < LocalConsumers.maximumRecent + 256)
     }
 
-    @Test("gives a consumer an event once, whoever decides about it by now")
+    @Test("gives a consumer an event once, even if its coordinator changes")
     func adopted() {
         var host = LocalConsumers()
         _ = give(&host) { $0.open(one, limit: 1, .byClient, into: &$1) }
@@ -81,7 +81,7 @@ struct GroupHostTests {
     }
 
     @Test(
-        "an attempt that a consumer here has failed is refused, and so is a lower one",
+        "refuses an attempt that a local consumer has failed, and any lower one",
         arguments: [1_001, 2_001] as [UInt32])
     func repeatedAttempt(attempt: UInt32) {
         var host = LocalConsumers()
@@ -94,7 +94,7 @@ struct GroupHostTests {
         #expect(assign(&host, 1, attempt: 2_002, by: ada) == [.deliver(entry(1))])
     }
 
-    @Test("lets go by itself when the deadline is over")
+    @Test("releases a delivery when its deadline passes")
     func expiry() {
         var host = LocalConsumers()
         _ = give(&host) { $0.open(one, limit: 1, .byClient, into: &$1) }
@@ -108,7 +108,7 @@ struct GroupHostTests {
         #expect(assign(&host, 2, by: ada, atMs: 100) == [.deliver(entry(2))])
     }
 
-    @Test("acknowledges for a stream what has left the process, and nothing that was sent since it was asked")
+    @Test("acknowledges a stream's events once they have left the process, but none sent after the check began")
     func automatic() {
         var host = LocalConsumers()
         _ = give(&host) { $0.open(one, limit: 9, .onceSent, into: &$1) }

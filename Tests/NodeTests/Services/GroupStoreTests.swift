@@ -31,7 +31,7 @@ struct GroupStoreTests {
         }
     }
 
-    @Test("is there after a restart, with what was not settled and what nobody has had")
+    @Test("survives a restart, with its unsettled and undelivered events")
     func restart() throws {
         var world = try StoreWorld()
         consume(&world, 1)
@@ -54,7 +54,7 @@ struct GroupStoreTests {
         #expect(got(world, 2).count == 4)
     }
 
-    @Test("hands nothing out before the event is on the disk")
+    @Test("delivers no event before it is on the disk")
     func gate() throws {
         var world = try StoreWorld()
         consume(&world, 1)

@@ -69,7 +69,7 @@ struct GroupTests {
         #expect(it.got.map(\.id) == it.posted)
     }
 
-    @Test("shares events among all consumers where only one node accepts them and its own are full")
+    @Test("shares events among all consumers if only one node accepts them and its own consumers are full")
     func spread() {
         var it = GroupWorld(nodes: 3)
         for session in 1...3 as ClosedRange<UInt64> {
@@ -93,7 +93,7 @@ struct GroupTests {
 
     private func options(_ maximum: Int) -> String { ",\"max_in_flight\":\(maximum)" }
 
-    @Test("never gives a consumer more than it takes, however many nodes decide")
+    @Test("never exceeds a consumer's limit, however many nodes coordinate")
     func maximumInFlight() {
         var it = GroupWorld(nodes: 3)
         it.consume(1, at: 0, options: options(3))
@@ -114,7 +114,7 @@ struct GroupTests {
         #expect(it.got.allSatisfy { $0.attempt == 1 })
     }
 
-    @Test("keeps what comes from its making on for consumers that come later")
+    @Test("keeps the events since its creation for consumers that join later")
     func backlog() {
         var it = GroupWorld(nodes: 2)
         it.post(9_999, at: 0)
@@ -136,7 +136,7 @@ struct GroupTests {
         }
     }
 
-    @Test("hands on what a node had that dies, and marks it")
+    @Test("redelivers the events of a node that dies, and marks them")
     func killed() {
         var it = GroupWorld(nodes: 3)
         it.consume(1, at: 0)
@@ -165,7 +165,7 @@ struct GroupTests {
         #expect(it.open(2) == 0)
     }
 
-    @Test("goes on at both sides of a partition, and at one after it heals")
+    @Test("continues on both sides of a partition, and with one coordinator after it heals")
     func partition() {
         var it = GroupWorld(nodes: 3)
         for session in 1...3 as ClosedRange<UInt64> { it.consume(session, at: Int(session) - 1) }
@@ -191,7 +191,7 @@ struct GroupTests {
         for id in it.posted { #expect(it.counts[id]! <= 4) }
     }
 
-    @Test("tries again after a nack, at once or later, and elsewhere after a deadline")
+    @Test("retries after a nack, at once or with a delay, and at another consumer after a deadline")
     func again() {
         var it = GroupWorld(nodes: 2)
         it.consume(1, at: 0, options: ",\"ack_deadline_ms\":500,\"max_attempts\":10")
@@ -219,7 +219,7 @@ struct GroupTests {
         #expect(it.world.metric(0, "group_missed_total") == 1)
     }
 
-    @Test("takes back at once what a consumer had that goes")
+    @Test("reclaims the events of a departed consumer at once")
     func consumerGone() {
         var it = GroupWorld(nodes: 2)
         it.consume(1, at: 1)
@@ -235,7 +235,7 @@ struct GroupTests {
         #expect(it.got.last?.attempt == 2)
     }
 
-    @Test("puts an event that nobody acknowledges to the dead letters, once")
+    @Test("moves an event that is never acknowledged to the dead letters, once")
     func deadLetters() {
         var it = GroupWorld(nodes: 2)
         it.consume(1, at: 0, options: ",\"max_attempts\":3")
@@ -257,7 +257,7 @@ struct GroupTests {
         #expect(it.group(0)["dead_lettered"] as? Int == 1)
     }
 
-    @Test("takes answers at any node")
+    @Test("accepts acknowledgements at any node")
     func answersAnywhere() {
         var it = GroupWorld(nodes: 3)
         it.consume(1, at: 1)
@@ -280,7 +280,7 @@ struct GroupTests {
         #expect(it.world.ask(0, .post("/api/groups/g/ack"), #"{"id":7}"#).status == 400)
     }
 
-    @Test("may be made at two sides of a partition, and is one when it heals")
+    @Test("may be created on two sides of a partition, and is one group when it heals")
     func madeTwice() {
         var it = GroupWorld(nodes: 2)
         it.world.cutOff = [0]
@@ -306,7 +306,7 @@ struct GroupTests {
         }
     }
 
-    @Test("gets nothing from before its making, not even of logs that have ended")
+    @Test("gets no events from before its creation, not even from logs that have ended")
     func endedLogs() {
         var it = GroupWorld(nodes: 2)
         let former = it.world.nodes[1].engine.replica
@@ -322,7 +322,7 @@ struct GroupTests {
         #expect(it.got.map(\.id) == [NodeTests.id(6)])
     }
 
-    @Test("is deleted everywhere, and can be made anew with other options")
+    @Test("is deleted everywhere, and can be re-created with other options")
     func deletion() {
         var it = GroupWorld(nodes: 2)
         it.consume(1, at: 0)
@@ -343,7 +343,7 @@ struct GroupTests {
         #expect(it.world.ask(1, .delete("/api/groups/nobody")).status == 404)
     }
 
-    @Test("refuses who wants something else of it")
+    @Test("refuses a consumer that requests different options")
     func conflicts() {
         var it = GroupWorld(nodes: 1)
         it.consume(1, at: 0, options: ",\"max_attempts\":3")
@@ -372,7 +372,7 @@ struct GroupTests {
         #expect(it.world.ask(0, .get("/api/groups")).text.contains("\"max_attempts\":3"))
     }
 
-    @Test("serves SEMP events as well, and does not show its consumers what was not given to them")
+    @Test("also serves SEMP events, and shows its consumers only the events assigned to them")
     func semp() {
         var it = GroupWorld(nodes: 1)
         it.consume(1, at: 0, filter: #"{"scope":"ui.>"}"#)
@@ -384,10 +384,10 @@ struct GroupTests {
     }
 }
 
-@Suite("Queue groups in random weather")
+@Suite("Queue groups under random faults")
 struct GroupWeatherTests {
     @Test(
-        "give every event to somebody until it is acknowledged, and twice only where something explains it",
+        "deliver every event until it is acknowledged, and twice only if a fault explains it",
         arguments: 1...12 as ClosedRange<UInt64>)
     func weather(seed: UInt64) {
         var dice = Dice(seed: seed)

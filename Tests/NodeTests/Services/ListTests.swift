@@ -33,7 +33,7 @@ struct ListTests {
         }
     }
 
-    @Test("come newest first by stamp, the same at every node")
+    @Test("are sorted newest first by stamp, the same at every node")
     mutating func newestFirst() {
         for i in 0...1 {
             #expect(page(i, 100) == order)
@@ -55,7 +55,7 @@ struct ListTests {
         #expect(page(0, 9, before: order[4].uppercased()) == Array(order[5...]))
     }
 
-    @Test("before a moment are those stamped before it")
+    @Test("before a time contain the events stamped before it")
     mutating func beforeMoment() {
         let list = world.ask(0, .get("/api/events?limit=100")).list
         for (i, event) in list.enumerated() {
@@ -71,7 +71,7 @@ struct ListTests {
     }
 
     @Test(
-        "say what `before` may be",
+        "refuse an invalid `before` with the accepted forms",
         arguments: [
             (id(77), "no event \(id(77)) is stored here"),
             ("yesterday", "an event's id, stamp or timestamp, found \"yesterday\""),
@@ -89,7 +89,7 @@ struct ListTests {
         }
     }
 
-    @Test("by scope or trace hold those alone, page alike, and nothing for a stranger")
+    @Test("by scope or trace contain only matching events, page the same way, and are empty for an unknown one")
     mutating func byScopeAndTrace() {
         func ids(_ request: Request) -> [String] {
             var world = world
@@ -121,7 +121,7 @@ struct ListTests {
             world.ask(0, .get("/api/signals", query: ["scope": text])).list.count == 1)
     }
 
-    @Test("do not have an event that nobody posted")
+    @Test("do not contain an event that was never posted")
     mutating func missing() {
         for text in [id(99), "x", " "] {
             let answer = world.ask(0, .get("/api/events/\(text)"))

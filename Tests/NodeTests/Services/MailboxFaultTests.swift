@@ -21,9 +21,9 @@ private func trio() -> NodeWorld {
     return world
 }
 
-@Suite("Mailboxes in bad weather")
+@Suite("Mailboxes under faults")
 struct MailboxFaultTests {
-    @Test("Both sides of a partition serve; after it nothing that was taken comes back, and nothing is lost")
+    @Test("Both sides of a partition serve; afterwards no taken message returns, and none is lost")
     func partition() {
         var world = trio()
         for number in 1...6 { _ = world.send(number % 3, message(number)) }
@@ -46,7 +46,7 @@ struct MailboxFaultTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
-    @Test("The same id posted at two nodes that do not see each other is one message, and is taken once")
+    @Test("The same id posted at two partitioned nodes is one message, and is taken once")
     func copies() {
         for takesFirst in [false, true] {
             var world = trio()
@@ -67,7 +67,7 @@ struct MailboxFaultTests {
         }
     }
 
-    @Test("When the owner dies another node follows it; until then a taking waits, and then says so")
+    @Test("When the owner dies, a take waits until another node has succeeded it")
     func ownerDies() {
         var world = trio()
         let agent = (0..<50).map { "agent\($0)" }.first { name in
@@ -88,7 +88,7 @@ struct MailboxFaultTests {
         #expect(world.taken(2, agent) == [id(4)])
     }
 
-    @Test("A taking whose owner stays silent ends with 503, and takes nothing")
+    @Test("A take whose owner stays silent ends with 503, and takes nothing")
     func silentOwner() {
         var world = NodeWorld.linked(2)
         let agent = (0..<50).map { "agent\($0)" }.first { name in
@@ -112,7 +112,7 @@ struct MailboxFaultTests {
         #expect(world.taken(0, agent) == [id(1)], "what was set aside waits again")
     }
 
-    @Test("What was set aside for a client that is gone waits again")
+    @Test("Messages reserved for a disconnected client return to the mailbox")
     func abandoned() {
         var world = NodeWorld.linked(2)
         let agent = (0..<50).map { "agent\($0)" }.first { name in
@@ -127,7 +127,7 @@ struct MailboxFaultTests {
         #expect(world.taken(1, agent) == [id(1)])
     }
 
-    @Test("A taking reaches its level, with the clock of the taking, before it is answered")
+    @Test("A take reaches its acknowledgement level before it is answered, and returns its clock")
     func levels() {
         var world = NodeWorld.linked(2)
         for agent in ["p", "q", "r", "s"] {
@@ -167,7 +167,7 @@ struct MailboxFaultTests {
         #expect(world.taken(0) == [])
     }
 
-    @Test("A node that joins is given the mailboxes as they are")
+    @Test("A node that joins receives the current mailboxes")
     func newcomer() {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
@@ -182,7 +182,7 @@ struct MailboxFaultTests {
         #expect(world.taken(2).count == 2 && world.taken(0).isEmpty)
     }
 
-    @Test("Messages and what was taken survive restarts, with and without a snapshot")
+    @Test("Messages and takes survive restarts, with and without a snapshot")
     func restart() throws {
         for segmentBytes in [nil, 4_096] {
             var world = try StoreWorld(segmentBytes: segmentBytes)

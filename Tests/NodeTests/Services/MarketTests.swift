@@ -60,7 +60,7 @@ struct MarketTests {
         return first
     }
 
-    @Test("Signals keep work from an agent that fails, and bring it back after a while")
+    @Test("Signals keep work away from a failing agent, and give it work again after a while")
     mutating func paths() {
         for i in 0..<5 { world.employ("w\(i)", UInt64(i + 1), with: ["sums"]) }
         _ = work(0..<50, isBroken: true)
@@ -72,7 +72,7 @@ struct MarketTests {
         #expect(back >= 5, "\(back) of 50, of which a fifth would be its share")
     }
 
-    @Test("A task goes to nobody who has bid for it and is gone")
+    @Test("A task is not assigned to a bidder that has retired")
     mutating func retiredBidders() {
         let terms = "\"choose\":\"bids\",\"bid_ms\":1000,\"assigned_to\":[\"ada\",\"bob\"]"
         for agent in ["ada", "bob", "eve"] { world.introduce(agent, at: 0) }
@@ -87,7 +87,7 @@ struct MarketTests {
         #expect(world.ask(0, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
-    @Test("Whoever has a name that no topic could have is paid, too")
+    @Test("An agent whose name is not valid in a topic is paid too")
     mutating func strangeNames() {
         world.introduce("Acme, Inc..*", at: 0)
         world.grant("boss", 9)
@@ -116,7 +116,7 @@ struct MarketTests {
             world.ask(0, .post("/api/accounts/bob/transfers"), other).status == 409, "the id is that of something else")
     }
 
-    @Test("Who does its own tasks gets no reputation for them")
+    @Test("An agent gets no reputation for doing its own tasks")
     mutating func ownTasks() {
         _ = world.postTask(0)
         let token =
@@ -155,7 +155,7 @@ struct VoteTests {
         return try VoteState("v", documents)
     }
 
-    @Test("Of several results that with more votes counts, then the earlier one; who is not in it was late")
+    @Test("The result with more votes wins, then the earlier one; votes outside it count as late")
     func results() throws {
         let more = try #require(try Self.state([(1, ["a": 0, "b": 0], 5), (2, ["c": 1, "d": 1, "e": 1], 9)]))
         #expect(more.outcome == "y" && more.late == ["a", "b"] && more.status == .decided)
@@ -169,7 +169,7 @@ struct VoteTests {
         #expect(throws: NodeError.self) { try Self.state([(1, ["a": 7], 1 << 60)]) }
     }
 
-    @Test("Only members see votes in their chat, and only who opened one cancels it")
+    @Test("Only members see the votes in their chat, and only the creator of a vote can cancel it")
     func members() {
         var world = NodeWorld(clocksAheadMs: [0])
         for agent in ["ada", "bob", "eve"] { world.introduce(agent, at: 0) }

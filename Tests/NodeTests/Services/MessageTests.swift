@@ -62,7 +62,7 @@ extension NodeWorld {
 
 @Suite("Direct messages")
 struct MessageTests {
-    @Test("are answered as stored, wait at every node, and are taken once")
+    @Test("are returned as stored, wait at every node, and are taken once")
     func once() {
         var world = NodeWorld.linked(3)
         let posted = world.send(0, message(1, ",\"run_id\":\"r\",\"mine\":[1]"))
@@ -82,7 +82,7 @@ struct MessageTests {
         for i in 0..<3 { #expect(world.history(i) == [id(1)]) }
     }
 
-    @Test("whoever takes, everything is taken once, whichever node is the owner")
+    @Test("are each taken once, whichever node takes them and whichever is the owner")
     func everywhere() {
         var world = NodeWorld.linked(3)
         for agent in ["a", "b", "c", "d", "e", "f"] {
@@ -99,7 +99,7 @@ struct MessageTests {
         #expect((0..<3).reduce(0) { $0 + world.metric($1, "forwards_total")! } > 0)
     }
 
-    @Test("refuse what is no message, with the field and the reason")
+    @Test("are refused if they are invalid, with the field and the reason")
     func refused() {
         var world = NodeWorld()
         let whole = #"{"sender":"a","receiver":"b","message_type":"query","content":1"#
@@ -129,7 +129,7 @@ struct MessageTests {
         #expect(world.take(0, type: "shout").message.contains("query parameter type"))
     }
 
-    @Test("have ids of their own: repeated they are the same, with another content refused")
+    @Test("have ids: a repetition returns the same message, and different content is refused")
     func ids() {
         var world = NodeWorld()
         let first = world.send(0, message(1))
@@ -163,7 +163,7 @@ struct MessageTests {
         }
     }
 
-    @Test("come by priority and then by age, of one type if asked")
+    @Test("are ordered by priority and then by age, and can be filtered by type")
     func order() {
         var world = NodeWorld.linked(2)
         for (number, priority) in [(1, 5), (2, 9), (3, 0), (4, 9), (5, 10)] {
@@ -178,7 +178,7 @@ struct MessageTests {
         #expect(world.taken(0) == [1, 3].map { id($0) })
     }
 
-    @Test("to all wait for every agent whose mailbox was open, but for the sender")
+    @Test("to all wait for every agent whose mailbox was open, except the sender")
     func broadcast() {
         var world = NodeWorld.linked(3)
         _ = world.send(0, message(1, to: "bob"))
@@ -204,7 +204,7 @@ struct MessageTests {
         }
     }
 
-    @Test("of more than a thousand the oldest are dropped and counted, the same everywhere")
+    @Test("beyond a thousand are dropped oldest first and counted, the same at every node")
     func full() {
         var world = NodeWorld.linked(2)
         for number in 1...1_203 {

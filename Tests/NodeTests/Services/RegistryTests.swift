@@ -36,7 +36,7 @@ struct RegistryTests {
             as? String
     }
 
-    @Test("A registration shows what the seed names, to the byte; capabilities stay as they came")
+    @Test("A registration has exactly the specified fields, and capabilities are stored unchanged")
     mutating func layout() {
         let made = register(
             0,
@@ -85,7 +85,7 @@ struct RegistryTests {
         #expect(world.ask(0, .get("/api/manifests/w")).text.contains(#""last_seen":"2025-02-19T21:20:50.123Z""#))
     }
 
-    @Test("Without a heartbeat for 300 seconds an agent is offline, at the next it is active again, and that is told")
+    @Test("An agent is offline after 300 seconds without a heartbeat and active at the next, and that is published")
     mutating func offline() {
         world.link(0, 1)
         _ = register(0, #"{"name":"w","status":"busy","capabilities":["x"]}"#)
@@ -106,7 +106,7 @@ struct RegistryTests {
         #expect(told.map { $0["newStatus"] as? String } == ["active"])
     }
 
-    @Test("Whoever is connected is not offline; whoever says that it is, is")
+    @Test("A connected agent is offline only if it reports that itself")
     mutating func connected() {
         world.link(0, 1)
         _ = register(0, #"{"name":"w"}"#)
@@ -136,7 +136,7 @@ struct RegistryTests {
                 "status: required, one of active, idle, busy, offline"))
     }
 
-    @Test("Finding goes by type, status and capability together, page by page")
+    @Test("Agents are filtered by type, status and capability together, page by page")
     mutating func finding() {
         _ = register(0, #"{"name":"b","agent_type":"coder","capabilities":["x"],"status":"idle"}"#)
         _ = register(0, #"{"name":"a","agent_type":"coder","capabilities":["x","y"]}"#)
@@ -146,7 +146,7 @@ struct RegistryTests {
         #expect(names(0, capability: "y") == ["a"] && names(0, type: "judge", capability: "y").isEmpty)
     }
 
-    @Test("Least busy: not busy before busy, then the fewest messages that wait, then the fewest at all")
+    @Test("Least busy prefers agents that are not busy, then the fewest waiting messages, then the fewest in total")
     mutating func load() {
         world.link(0, 1)
         for (name, status) in [("a", "busy"), ("b", "active"), ("c", "idle"), ("d", "offline")] {
@@ -181,7 +181,7 @@ struct RegistryTests {
     }
 
     @Test(
-        "Of those who tie, a key finds the same one at every node, and keys are spread; a newcomer moves only its own")
+        "A key breaks ties the same way at every node; keys are spread, and a new agent moves only its own keys")
     mutating func ties() {
         world.link(0, 1)
         for n in 0..<8 { _ = register(0, #"{"name":"w\#(n)","capabilities":["x"]}"#) }
@@ -196,7 +196,7 @@ struct RegistryTests {
     }
 
     @Test(
-        "says what is wrong",
+        "An invalid request is refused with the reason",
         arguments: [
             ("{}", 400, "name: required"), (#"{"name":7}"#, 400, "name: expected a string of 1 to 1024 bytes"),
             (#"{"name":"w","status":"odd"}"#, 400, "status: expected one of active, idle, busy, offline"),

@@ -33,7 +33,7 @@ struct ReplyTests {
         )
     }
 
-    @Test("The first event on the topic with the correlation id answers, wherever it is accepted")
+    @Test("The first event on the topic with the correlation id is the reply, at whichever node it is accepted")
     func answered() {
         var world = NodeWorld.linked(3)
         #expect(asked(&world, 0, as: 50, request(1)) == nil)
@@ -53,7 +53,7 @@ struct ReplyTests {
         #expect(world.metric(0, waiting) == 0)
     }
 
-    @Test("Topic, correlation id and type of the answer are the client's, if it names them")
+    @Test("The client can choose the topic, correlation id and type of the reply")
     func named() {
         var world = NodeWorld.linked(2)
         let more = #","response_topic":"mine","correlation_id":"c","response_event":"done""#
@@ -68,7 +68,7 @@ struct ReplyTests {
         #expect(world.answers(0, to: 50).map(\.id) == [id(4)])
     }
 
-    @Test("Without an answer it says so in time, and what was published stays")
+    @Test("A request without a reply times out, and the published event stays")
     func late() {
         var world = NodeWorld()
         #expect(asked(&world, 0, as: 50, request(1), timeoutMs: 700) == nil)
@@ -90,7 +90,7 @@ struct ReplyTests {
         #expect(left.status == 503 && left.object["id"] as? String == id(2))
     }
 
-    @Test("A client that is gone is forgotten; what is no request is refused before it is published")
+    @Test("A disconnected client is forgotten, and an invalid request is refused before it is published")
     func refused() {
         var world = NodeWorld()
         #expect(asked(&world, 0, as: 50, request(1)) == nil)

@@ -83,9 +83,9 @@ private struct Desk {
     }
 }
 
-@Suite("Who does a task, as a value")
+@Suite("The task state machine")
 struct TaskDeciderTests {
-    @Test("Claimed, renewed, completed: once, by who holds the token, and it counts")
+    @Test("The token holder claims, renews and completes a task once, and the completion is counted")
     func work() {
         var desk = Desk()
         #expect(desk.state.status == .open)
@@ -108,7 +108,7 @@ struct TaskDeciderTests {
         #expect(desk.told == ["TaskClaimed x", "TaskCompleted x."] && desk.merits == ["completed x"])
     }
 
-    @Test("What fails is tried again after pauses that double, until it has failed too often")
+    @Test("A failed task is retried with exponential backoff until its attempts are exhausted")
     func retries() {
         var desk = Desk("\"retry_ms\":100")
         for (attempt, pause) in [(1, 100), (2, 200)] as [(Int, UInt64)] {
@@ -134,7 +134,7 @@ struct TaskDeciderTests {
         #expect(desk.told.suffix(2) == ["TaskClaimed y", "TaskFailed y."])
     }
 
-    @Test("The pause doubles up to an hour")
+    @Test("The backoff doubles up to an hour")
     func pauses() {
         let terms = terms("\"retry_ms\":1000,\"max_attempts\":100")
         let rows: [(Int, UInt64)] = [
@@ -143,7 +143,7 @@ struct TaskDeciderTests {
         for (attempt, pause) in rows { #expect(terms.pauseMs(after: attempt) == pause) }
     }
 
-    @Test("A lease that ends counts as a failure; its token is worth nothing afterwards")
+    @Test("An expired lease counts as a failure, and its token becomes invalid")
     func lease() {
         var desk = Desk("\"lease_ms\":500,\"max_attempts\":1")
         _ = desk.claim("x")
@@ -155,7 +155,7 @@ struct TaskDeciderTests {
         #expect(desk.complete("x", token)?.message.contains("the lease of x has ended") == true)
     }
 
-    @Test("After its deadline nobody does it, whoever has claimed it")
+    @Test("A task ends at its deadline, even if it is claimed")
     func deadline() {
         for isClaimed in [false, true] {
             var desk = Desk("\"deadline\":1000400")
@@ -167,7 +167,7 @@ struct TaskDeciderTests {
         }
     }
 
-    @Test("Cancelled is cancelled; what has ended is forgotten after a week")
+    @Test("A cancellation is final, and a finished task is removed after a week")
     func cancelled() {
         var desk = Desk()
         _ = desk.claim("x")
@@ -186,7 +186,7 @@ struct TaskDeciderTests {
         #expect(desk.isForgotten)
     }
 
-    @Test("Only whom it is for may claim it, and strict ones only where more than half of the cluster is")
+    @Test("Only an assignee may claim a task, and a strict task needs a majority of the cluster")
     func mayNot() {
         var desk = Desk("\"assigned_to\":\"y\",\"strict\":true")
         let refusal = desk.claim("x")
@@ -202,7 +202,7 @@ struct TaskDeciderTests {
             "nor may it renew its claim there: the other side may have given the task away")
     }
 
-    @Test("Who did it well is rated once")
+    @Test("A completed task is rated once")
     func rated() {
         var desk = Desk()
         #expect(desk.give(.rate(1, by: "boss"))?.message.contains("is open") == true)
@@ -214,7 +214,7 @@ struct TaskDeciderTests {
         #expect(desk.merits == ["completed x", "down x"])
     }
 
-    @Test("What an agent that retires was doing is open again, by the word of the node that decides")
+    @Test("The coordinator reopens the task of an agent that retires")
     func retired() {
         var desk = Desk()
         _ = desk.claim("x")
@@ -226,7 +226,7 @@ struct TaskDeciderTests {
         #expect(desk.state.status == .open && desk.merits.isEmpty && desk.told.last == "TaskReopened x")
     }
 
-    @Test("A node that takes over goes on under a higher term; who is back reports nothing")
+    @Test("A node that takes over continues in a higher term, and the returning node reports no conflict")
     func takeover() {
         var desk = Desk()
         _ = desk.claim("x")
@@ -243,7 +243,7 @@ struct TaskDeciderTests {
         #expect(desk.complete("x", desk.state.result!.token) == nil)
     }
 
-    @Test("Whoever follows the node of a task that nobody has claimed begins above it")
+    @Test("A node that takes over an unclaimed task starts in a higher term than the task's own node")
     func firstTerm() {
         var here = Desk()
         var there = here
@@ -253,7 +253,7 @@ struct TaskDeciderTests {
         #expect(here.token!.term == 1 && there.token!.term == 2)
     }
 
-    @Test("Both sides let it be claimed: the higher token stays, the other is revoked by who granted it")
+    @Test("If both sides grant a claim, the higher token wins, and the node that granted the other revokes it")
     func bothClaim() {
         var here = Desk()
         var there = here
@@ -279,7 +279,7 @@ struct TaskDeciderTests {
         #expect(here.complete("y", here.token) == nil, "decided by the node whose task it is")
     }
 
-    @Test("One side completed, the other let it be claimed: completed beats claimed, whichever token is higher")
+    @Test("A completion on one side wins over a claim on the other, whichever token is higher")
     func completedBeatsClaimed() {
         for completesHere in [true, false] {
             var here = Desk()
@@ -309,7 +309,7 @@ struct TaskDeciderTests {
         }
     }
 
-    @Test("Both sides completed it: both worked, the result under the higher token counts, and the other is told")
+    @Test("If both sides complete a task, both count as work; the higher token's result wins and revokes the other")
     func bothComplete() {
         var here = Desk()
         var there = here
@@ -334,7 +334,7 @@ struct TaskDeciderTests {
         #expect(here.told.count == 3, "once")
     }
 
-    @Test("An agent that was given a task and is gone has not failed")
+    @Test("An agent whose connection is lost is not counted as having failed its task")
     func goneAgents() {
         var desk = Desk("\"max_attempts\":1")
         let seat = ConsumerID(node: bob, session: SessionID(.max - 5))
@@ -348,7 +348,7 @@ struct TaskDeciderTests {
         #expect(desk.claim("y") == nil && desk.state.claimed?.attempt == 1 && desk.token! > token!)
     }
 
-    @Test("Reputation is the slots of a PN-counter")
+    @Test("Reputation is stored as a PN-counter")
     func reputation() {
         func field(_ name: String, _ value: String) -> DocumentMap.Field {
             DocumentMap.Field(
@@ -367,7 +367,7 @@ struct TaskDeciderTests {
         #expect(found.score == counter.value && found.score == 1)
     }
 
-    @Test("A task keeps what a client says besides, but not what only the node can say")
+    @Test("A task keeps a client's extra fields, but not the fields that only the node may set")
     func keptTerms() throws {
         let all = terms(
             "\"colour\":\"red\",\"status\":\"completed\",\"token\":9,\"skills_required\":[\"a\",\"a\"],\"strict\":true")

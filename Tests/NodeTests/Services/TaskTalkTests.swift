@@ -8,7 +8,7 @@ import Testing
 @testable import Tasks
 @testable import Workflows
 
-@Suite("Talk about tasks")
+@Suite("Task conversations")
 struct TaskTalkTests {
     private var world = NodeWorld.linked(3)
 
@@ -25,7 +25,7 @@ struct TaskTalkTests {
         world.ask(i, .post("/api/tasks/t/\(verb)"), "{\"agent_id\":\"ada\",\(members)}")
     }
 
-    @Test("Whoever waits is told of a question, and of the end, at any node")
+    @Test("A waiting client at any node is notified of a question and of the task's end")
     mutating func waiting() {
         let token =
             world.taskAnswer(2, .post("/api/tasks/t/claim"), "{\"agent_id\":\"ada\"}").object["token"] as? Int ?? 0
@@ -50,7 +50,7 @@ struct TaskTalkTests {
         #expect(world.answers(0, to: 51).first?.object["result"] as? String == "one two three")
     }
 
-    @Test("What happens to a task is read from a cursor on, and waited for")
+    @Test("A task's events are read from a cursor, with long polling")
     mutating func following() {
         let first = world.ask(0, .get("/api/tasks/t/events")).object
         #expect((first["events"] as? [Any])?.count == 1)
@@ -69,7 +69,7 @@ struct TaskTalkTests {
         #expect(world.ask(0, .get("/api/tasks/u/events")).status == 404)
     }
 
-    @Test("Who closes its side of the connection is given nothing that others could have")
+    @Test("A client that closes its side of the connection is given no task or message")
     mutating func gone() {
         world.give(
             .request(RequestID(50), .post("/api/tasks/claim"), by: .local),
@@ -89,7 +89,7 @@ struct TaskTalkTests {
         #expect(world.ask(0, .get("/api/tasks/u")).object["status"] as? String == "open")
     }
 
-    @Test("Messages are waited for, and taken by the first who waits")
+    @Test("A long poll waits for messages, and the first waiting client takes them")
     mutating func mailbox() {
         for id: UInt64 in [50, 51] {
             wait(.post("/api/bus/mailbox/ada/take?max=10&wait_ms=1000"), as: id, at: Int(id) % 3)

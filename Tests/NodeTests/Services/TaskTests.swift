@@ -21,7 +21,7 @@ private func linked(_ terms: String = "") -> NodeWorld {
 
 @Suite("Tasks")
 struct TaskTests {
-    @Test("Posted, claimed, completed and rated, each step at another node; the reputation counts it")
+    @Test("A task is posted, claimed, completed and rated, each at another node, and the reputation counts it")
     func flow() {
         var world = linked()
         let claimed = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada"))
@@ -49,7 +49,7 @@ struct TaskTests {
         #expect(told == ["TaskPosted", "TaskClaimed", "TaskCompleted", "TaskRated"])
     }
 
-    @Test("Skills that are missing are named; capabilities and resources count")
+    @Test("Missing skills are named, and capabilities and resources count as skills")
     func skills() {
         var world = linked("\"skills_required\":[\"sew\",\"é\",\"fly\"]")
         let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able"))
@@ -61,7 +61,7 @@ struct TaskTests {
         #expect(world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("able")).status == 200)
     }
 
-    @Test("Leases, pauses and deadlines end by themselves, at one node, and all see it")
+    @Test("Leases, backoffs and deadlines expire at one node, and all nodes see that")
     func time() {
         var world = linked("\"lease_ms\":1000,\"retry_ms\":500,\"max_attempts\":2")
         _ = world.postTask(2, id: "u", "\"deadline\":\(NodeWorld.startMs + 2_000)")
@@ -92,7 +92,7 @@ struct TaskTests {
         #expect(world.taskAnswer(1, .get("/api/agents/bob/reputation")).object["score"] as? Int == -1)
     }
 
-    @Test("A node that cannot write when it reads of a better result revokes its own as soon as it can")
+    @Test("A node that cannot write when it learns of a better result revokes its own as soon as it can")
     func lateRevocation() {
         var world = NodeWorld(clocksAheadMs: [])
         world.hasNetwork = true
@@ -124,7 +124,7 @@ struct TaskTests {
         #expect(revoked().count == 1)
     }
 
-    @Test("What a retired agent was doing is open again, wherever it retired")
+    @Test("A retired agent's task is reopened, at whichever node the agent retired")
     func retired() {
         for i in 0..<3 {
             var world = linked()
@@ -137,7 +137,7 @@ struct TaskTests {
         }
     }
 
-    @Test("Lists show the newest first, of a status, a skill or an agent, page by page")
+    @Test("Lists are sorted newest first, filtered by status, skill or agent, and paged")
     func lists() {
         var world = linked("\"skills_required\":[\"sew\"]")
         for number in 1...4 {
@@ -171,7 +171,7 @@ struct TaskTests {
         }
     }
 
-    @Test("Posting is checked, and may be repeated under an id")
+    @Test("A posted task is validated, and may be repeated under its id")
     func posting() {
         var world = linked()
         #expect(world.postTask(0).status == 200)

@@ -73,9 +73,9 @@ private struct Table {
     }
 }
 
-@Suite("Who has the turn, as a value")
+@Suite("The speaking-turn state machine")
 struct TurnDeciderTests {
-    @Test("Whoever asks first speaks; the others wait in order, and follow when the turn is given back")
+    @Test("The first requester speaks; the others wait in order, and follow when the turn is released")
     func fifo() {
         var table = Table()
         #expect(table.ask("x") == nil && table.speaker == "x")
@@ -92,7 +92,7 @@ struct TurnDeciderTests {
         #expect(table.give(.release("y", nil)) == nil, "asked again, it was done already")
     }
 
-    @Test("By priority the most urgent is next, then who has waited longest")
+    @Test("By priority the most urgent request is next, then the one that has waited longest")
     func priority() {
         var rules = TurnRules()
         rules.order = .priority
@@ -107,7 +107,7 @@ struct TurnDeciderTests {
         #expect(table.give(.setRules(rules, by: "x")) == nil && table.queue == ["p", "q", "r"])
     }
 
-    @Test("A turn ends with its time, and not before")
+    @Test("A turn ends when its time is up, and not earlier")
     func expiry() {
         var table = Table()
         _ = table.ask("x")
@@ -125,7 +125,7 @@ struct TurnDeciderTests {
             ])
     }
 
-    @Test("With a moderator only a grant grants")
+    @Test("With a moderator, only an explicit grant gives the turn")
     func moderator() {
         var rules = TurnRules()
         rules.moderator = "mo"
@@ -148,7 +148,7 @@ struct TurnDeciderTests {
         #expect(table.give(.setRules(rules, by: "mo")) == nil && table.speaker == "z", "nobody has to grant it now")
     }
 
-    @Test("Giving back what one does not have is refused, and says who has it and until when")
+    @Test("Releasing another agent's turn is refused, with its holder and its expiry")
     func refusals() {
         var table = Table()
         #expect(table.give(.release("x", nil))?.message.contains("nobody has had it yet") == true)
@@ -167,7 +167,7 @@ struct TurnDeciderTests {
         #expect(table.speaker == "y")
     }
 
-    @Test("The queue is bounded")
+    @Test("The queue has a limit")
     func bound() {
         var table = Table()
         for i in 0...TurnState.maximumQueue { _ = table.ask("a\(i)") }
@@ -177,7 +177,7 @@ struct TurnDeciderTests {
         #expect(table.ask("a7", 9) == nil, "who waits already may ask again")
     }
 
-    @Test("Strict turns are granted only where more than half of the cluster is, and the refusal says the numbers")
+    @Test("Strict turns are granted only with a majority of the cluster, and the refusal gives the counts")
     func strict() {
         var rules = TurnRules()
         rules.strict = true
@@ -199,7 +199,7 @@ struct TurnDeciderTests {
         #expect(table.speaker == "y")
     }
 
-    @Test("Who is no member any more has no turn, and waits for none")
+    @Test("A former member loses its turn and its place in the queue")
     func gone() {
         var table = Table()
         for agent in ["x", "y", "z"] {
@@ -215,7 +215,7 @@ struct TurnDeciderTests {
         #expect(table.told.suffix(2) == ["speaker_revoked x", "speaker_granted z"])
     }
 
-    @Test("A node that takes over respects the turn that runs, and goes on under a higher term")
+    @Test("A node that takes over respects the current turn, and continues in a higher term")
     func takeover() {
         var table = Table()
         _ = table.ask("x")
@@ -235,7 +235,7 @@ struct TurnDeciderTests {
         #expect(back.give(.release("y", table.token)) == nil && back.state.highest!.token.term == old.term + 2)
     }
 
-    @Test("Both sides of a partition grant: the lower token is revoked by who granted it, and every node can tell")
+    @Test("If both sides of a partition grant, the lower token is revoked by its node, and every node sees that")
     func partition() {
         var here = Table(ada)
         _ = here.ask("x")
@@ -273,7 +273,7 @@ struct TurnDeciderTests {
         #expect(later.isEmpty, "of what was revoked before nobody is told again")
     }
 
-    @Test("What is revoked is told even if the side that counts has moved on before")
+    @Test("A revocation is published even if the winning side has already moved on")
     func movedOn() {
         var here = Table(ada)
         var there = Table(bob)
@@ -296,7 +296,7 @@ struct TurnDeciderTests {
         #expect(here.told.last == "speaker_revoked h")
     }
 
-    @Test("A document says all of it")
+    @Test("The whole state is stored in one document")
     func document() throws {
         var rules = TurnRules()
         (rules.order, rules.slotMs, rules.moderator, rules.required, rules.strict) = (

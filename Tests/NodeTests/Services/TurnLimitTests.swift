@@ -32,7 +32,7 @@ extension NodeWorld {
 struct TurnLimitTests {
     private func list(_ count: Int) -> String { "[" + (0..<count).map(String.init).joined(separator: ",") + "]" }
 
-    @Test("Background work continues in later turns, and a list waits until it shows what was written before it")
+    @Test("Background work continues in later turns, and a list waits until it includes earlier writes")
     func yielding() {
         var world = NodeWorld(clocksAheadMs: [0])
         _ = world.ask(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
@@ -142,7 +142,7 @@ struct QuarantineTests {
     }
 
     @Test(
-        "Two deaths set a document aside at all nodes, and one does not",
+        "Two crashes quarantine a document at all nodes, and one does not",
         arguments: [[1, 0], [2, 0], [1, 1], [0, 2]])
     func deaths(counts: [Int]) {
         var world = world(deaths: counts)
@@ -159,7 +159,7 @@ struct QuarantineTests {
         }
     }
 
-    @Test("A released document is decided again, and its old deaths count no more")
+    @Test("A released document is decided again, and its earlier crashes no longer count")
     func release() {
         var world = world(deaths: [2, 0])
         #expect(world.ask(1, .post("/api/quarantine/release"), Self.document).status == 204)

@@ -84,7 +84,7 @@ private let revoke = Request.post("/api/chats/c/speaker/revoke")
 
 @Suite("Taking turns in a chat")
 struct TurnTests {
-    @Test("Asked for, granted, given back, each step at another node; the others are told who has it and until when")
+    @Test("A turn is requested, granted and released, each at another node; the others learn its holder and expiry")
     func flow() {
         var world = linked()
         #expect(world.turn(1, .get("/api/chats/c/speaker")).object["queue"] as? [String] == [])
@@ -117,7 +117,7 @@ struct TurnTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
-    @Test("Where turns are required nobody speaks without one; guests never do")
+    @Test("If turns are required, no member speaks without one; guests never speak")
     func required() {
         var world = linked()
         #expect(world.say(0, "gus").message.contains("guests speak only with it"))
@@ -131,7 +131,7 @@ struct TurnTests {
         #expect(unknown.status == 409 && unknown.message.contains("unknown token"))
     }
 
-    @Test("Every refusal says who may")
+    @Test("Every refusal names who has the permission")
     func refusals() {
         var world = linked()
         for i in 0..<3 {
@@ -160,7 +160,7 @@ struct TurnTests {
         }
     }
 
-    @Test("A moderator grants; so may the owner, and nobody else")
+    @Test("Only the moderator and the owner can grant a turn")
     func moderator() {
         var world = linked()
         #expect(world.turn(1, rules, as: "ada", "{\"moderator\":\"bob\",\"slot_ms\":5000}").status == 200)
@@ -174,7 +174,7 @@ struct TurnTests {
         #expect(world.turn(1, grant, as: "ada", "{\"agent_id\":\"gus\"}").object["current_speaker"] as? String == "gus")
     }
 
-    @Test("A turn ends with its time at the node that decides, and the next one follows")
+    @Test("A turn expires at the coordinator, and the next one follows")
     func expiry() {
         var world = linked()
         _ = world.turn(0, rules, as: "ada", "{\"slot_ms\":1000}")
@@ -192,7 +192,7 @@ struct TurnTests {
     }
 
     @Test(
-        "Who is removed, leaves or retires has no turn any more, wherever that is asked; a chat takes its turns with it"
+        "An agent that is removed, leaves or retires loses its turn at every node; deleting a chat deletes its turns"
     )
     func gone() {
         for i in 0..<3 {
@@ -216,7 +216,7 @@ struct TurnTests {
         }
     }
 
-    @Test("When the node that decides is gone another follows it, from what the document says")
+    @Test("When the coordinator is gone, another node resumes from the stored document")
     func takeover() {
         var world = trio()
         _ = world.turn(0, rules, as: "ada", "{\"slot_ms\":8000}")
@@ -239,7 +239,7 @@ struct TurnTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
-    @Test("Both sides of a partition grant: after it the higher token counts, and the other is revoked for all to see")
+    @Test("If both sides of a partition grant, the higher token wins afterwards, and the other is visibly revoked")
     func partition() {
         var world = trio()
         world.cutOff = [2]
@@ -264,7 +264,7 @@ struct TurnTests {
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }
 
-    @Test("Where turns are strict the smaller side refuses, with numbers, and the larger goes on")
+    @Test("With strict turns the minority side refuses and gives the counts, and the majority continues")
     func strict() {
         var world = trio()
         _ = world.turn(0, rules, as: "ada", "{\"strict\":true}")

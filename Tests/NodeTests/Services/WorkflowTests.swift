@@ -10,14 +10,14 @@ import Testing
 @testable import NodeCore
 @testable import Workflows
 
-@Suite("Expressions of workflows")
+@Suite("Workflow expressions")
 struct ExpressionTests {
     private let names: [String: JSONValue] = [
         "input": try! JSONValue(Array(#"{"n":5,"text":"ants","list":[1,2],"empty":[],"a":{"b":{"c":true}}}"#.utf8))
     ]
 
     @Test(
-        "Conditions hold as in CEL, and what does not exist is null",
+        "Conditions evaluate as in CEL, and a missing value is null",
         arguments: [
             ("input.n == 5", true), ("input.n != 5.0", false), ("input.n > 4 && input.n <= 5", true),
             ("input.text == 'ants' || false", true), ("input.missing.deeper", false), ("has(input.a.b)", true),
@@ -31,7 +31,7 @@ struct ExpressionTests {
     }
 
     @Test(
-        "A mistake is named with its place",
+        "An error is reported with its position",
         arguments: [
             ("input =", "expected an operator or the end at byte 6"), ("(input", "expected ) at byte 6"),
             ("'text", "does not end"), ("", "expected a value"), ("input.", "expected a name"),
@@ -41,7 +41,7 @@ struct ExpressionTests {
         #expect { try Expression(text) } throws: { ("\($0)").contains(message) }
     }
 
-    @Test("A text that is one expression becomes its value, and text within a longer one")
+    @Test("A text that is one expression becomes its value, and an expression in a longer text becomes text")
     func templates() throws {
         let value = try JSONValue(
             Array(#"{"a":"{{input.list}}","b":"{{input.n}} {{input.text}}!","c":[1,"{{input.no}}"]}"#.utf8))
@@ -50,7 +50,7 @@ struct ExpressionTests {
     }
 }
 
-@Suite("Executions against an interpreter of ten lines")
+@Suite("Executions compared with a reference interpreter")
 struct ExecutionTests {
     /// What a workflow gives if nothing goes wrong: each step adds its number to what it is given.
     private func oracle(_ steps: [[Int]]) -> [Int] {
@@ -60,7 +60,7 @@ struct ExecutionTests {
     }
 
     @Test(
-        "Random workflows in random order, with lost agents, failures and two deciders, give what the interpreter gives",
+        "Random workflows with random order, lost agents, failures and two coordinators match the interpreter",
         arguments: 0..<200)
     func random(seed: UInt64) throws {
         var dice = Dice(seed: seed)
@@ -177,7 +177,7 @@ extension Array {
     }
 }
 
-@Suite("When schedules are due")
+@Suite("Due times of schedules")
 struct ScheduleTests {
     @Test(arguments: [
         ("30 8 * * 1-5", "2026-12-25T08:30:00.000Z", "2026-12-28T08:30:00.000Z"),
@@ -239,9 +239,9 @@ struct RestartedWorkerTests {
     }
 }
 
-@Suite("What is kept of executions")
+@Suite("Retention of executions")
 struct KeptExecutionTests {
-    @Test("When they take too much memory, those that have ended go, the oldest first")
+    @Test("When executions take too much memory, finished ones are removed, oldest first")
     func memory() {
         var world = NodeWorld(clocksAheadMs: [])
         world.add(documentsBytes: 8 << 20)
@@ -264,7 +264,7 @@ struct KeptExecutionTests {
         #expect(run("no", #""agent":"nobody""#).status == 507)
     }
 
-    @Test("Those that wait no more hold up nobody")
+    @Test("Cancelled executions do not block waiting ones")
     func cancelled() {
         var world = NodeWorld(clocksAheadMs: [])
         world.add()

@@ -36,7 +36,7 @@ extension String {
 
 @Suite("HTTP over sockets")
 struct ClientServerTests {
-    @Test("A connection is kept, and each answer says how long it is")
+    @Test("A connection is kept alive, and each response declares its length")
     func keepAlive() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -55,7 +55,7 @@ struct ClientServerTests {
         #expect(world.server.counters.requests == 3)
     }
 
-    @Test("Requests that come together are answered in order")
+    @Test("Pipelined requests are answered in order")
     func pipelining() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -66,7 +66,7 @@ struct ClientServerTests {
         #expect(world.handler.requests == (0..<50).map { "GET /\($0)" })
     }
 
-    @Test("A request whose head is forgotten while its body arrives waits for the answers before it")
+    @Test("A request whose head is forgotten while its body arrives waits for the earlier responses")
     func forgottenHead() throws {
         let world = try ServerWorld()
         (world.handler.isOrdered, world.handler.holds) = (true, true)
@@ -128,7 +128,7 @@ struct ClientServerTests {
         #expect(world.handler.held.count == 1)
     }
 
-    @Test("A refusal comes behind the answers to earlier requests with the same head")
+    @Test("A refusal follows the responses to earlier requests with the same head")
     func orderedRefusal() throws {
         let world = try ServerWorld { $0.request.body = 100 }
         let peer = world.connect()
@@ -146,7 +146,7 @@ struct ClientServerTests {
         #expect(answers.ranges(of: "<ok>").count == 2 && answers.contains("<ok>HTTP/1.1 413 "))
     }
 
-    @Test("One request is out at a time, however late its answer")
+    @Test("Only one request is in progress at a time, however late its response is")
     func lateAnswers() throws {
         let world = try ServerWorld()
         world.handler.holds = true
@@ -166,7 +166,7 @@ struct ClientServerTests {
         #expect(!text.contains("twice"))
     }
 
-    @Test("A client that goes before its answer is reported, and the answer is dropped")
+    @Test("A client that disconnects before its response is reported, and the response is dropped")
     func abandoned() throws {
         let world = try ServerWorld()
         world.handler.holds = true
@@ -184,7 +184,7 @@ struct ClientServerTests {
         #expect(world.server.counters.open == 0)
     }
 
-    @Test("A client that has said all it will say still gets its answers")
+    @Test("A client that has closed its sending side still gets its responses")
     func halfClosed() throws {
         let world = try ServerWorld()
         world.handler.holds = true
@@ -201,7 +201,7 @@ struct ClientServerTests {
         #expect(world.server.counters.open == 0)
     }
 
-    @Test("HEAD has the length and not the body; 204 has neither")
+    @Test("HEAD has the length but no body; 204 has neither")
     func bodiless() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -212,7 +212,7 @@ struct ClientServerTests {
         #expect(text.utf8.count < 1_000)
     }
 
-    @Test("A client of HTTP/1.0 is told that its connection is kept, or sees it end")
+    @Test("An HTTP/1.0 client is told that its connection is kept alive, or sees it close")
     func oldClients() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -238,7 +238,7 @@ struct ClientServerTests {
         #expect(body(world.receive(peer) { $0.hasSuffix(">") }) == "</a:body>")
     }
 
-    @Test("A chunked body arrives whole, however it is cut")
+    @Test("A chunked body arrives intact, however it is split")
     func chunked() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -254,7 +254,7 @@ struct ClientServerTests {
     }
 
     @Test(
-        "What cannot be read is answered with its status and a text, and the connection ends",
+        "An unparsable request gets a status and a message, and the connection closes",
         arguments: [
             ("GET / HTTP/1.1\r\n\r\n", 400), ("GET / HTTP/3.0\r\nHost: a\r\n\r\n", 505),
             ("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1048577\r\n\r\n", 413),
@@ -279,7 +279,7 @@ struct ClientServerTests {
         #expect(world.server.counters.open == 0)
     }
 
-    @Test("The last answer arrives even while the client still sends a body that was refused")
+    @Test("The last response arrives even while the client is still sending a refused body")
     func refusedBody() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -293,7 +293,7 @@ struct ClientServerTests {
         #expect(!peer.wasReset)
     }
 
-    @Test("A client that does not read its answers is not read from, and goes on later")
+    @Test("The server stops reading from a client that does not read its responses, and resumes later")
     func backPressure() throws {
         let world = try ServerWorld { $0.unsentBytes = 1 << 20 }
         let peer = world.connect()
@@ -312,7 +312,7 @@ struct ClientServerTests {
         #expect(total > 8 * (3 << 20))
     }
 
-    @Test("A slow head gets 408 and a silent connection is closed, but one that waits for its answer is kept")
+    @Test("A slow head gets 408 and a silent connection is closed, but one that waits for its response is kept")
     func timeouts() throws {
         let world = try ServerWorld()
         let slow = world.connect()
@@ -376,7 +376,7 @@ struct ClientServerTests {
         #expect(world.server.counters.timeouts == 1)
     }
 
-    @Test("A long body that comes slowly but steadily is taken, and one whose client falls silent is not waited for")
+    @Test("A long body that arrives slowly but steadily is accepted, and one whose client falls silent times out")
     func slowUpload() throws {
         let world = try ServerWorld()
         let (steady, chunked, silent) = (world.connect(), world.connect(), world.connect())
@@ -396,7 +396,7 @@ struct ClientServerTests {
         #expect(status(silent.take()) == 408)
     }
 
-    @Test("Draining finishes what was asked, leaves WebSockets to the handler, and takes nobody in")
+    @Test("Draining finishes pending requests, leaves WebSockets to the handler, and accepts no connection")
     func drain() throws {
         let world = try ServerWorld()
         let (socket, id) = world.upgraded()
@@ -430,7 +430,7 @@ struct ClientServerTests {
         #expect(world.address.withSockaddr(family: AF_INET) { Glibc.connect(late, $0, $1) } == -1)
     }
 
-    @Test("Beyond the limit there is one answer for each connection, and the silent ones give way")
+    @Test("Beyond the limit each connection gets one response, and silent connections are evicted")
     func limit() throws {
         let world = try ServerWorld { ($0.connections, $0.spareConnections) = (2, 1) }
         let peers = (0..<4).map { _ in world.connect() }
@@ -455,7 +455,7 @@ struct ClientServerTests {
         #expect(connection.output.reserved == 0)
     }
 
-    @Test("A port that is taken is an error that says so")
+    @Test("A port that is in use gives an error that says so")
     func taken() throws {
         let world = try ServerWorld()
         let other = try World()

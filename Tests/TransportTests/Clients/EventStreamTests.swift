@@ -5,7 +5,7 @@ import Testing
 
 @Suite("Event streams over sockets")
 struct EventStreamTests {
-    @Test("The head says what comes, messages are chunks, and the end is the last chunk")
+    @Test("The head declares the stream, messages are chunks, and the last chunk ends it")
     func life() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -39,7 +39,7 @@ struct EventStreamTests {
         #expect(world.server.counters.eventStreams == 0)
     }
 
-    @Test("An abrupt end has no last chunk, but all that was sent before")
+    @Test("An abrupt end has no last chunk, but delivers everything that was sent before")
     func abrupt() throws {
         let world = try ServerWorld()
         let (peer, id) = world.streaming()
@@ -60,7 +60,7 @@ struct EventStreamTests {
     }
 
     @Test(
-        "A client of HTTP/1.0 gets no chunks, on the channel of those that do, and its stream ends with the connection")
+        "An HTTP/1.0 client gets no chunks, even on a shared channel, and its stream ends with the connection")
     func old() throws {
         let world = try ServerWorld()
         let old = world.streaming(version: "1.0")
@@ -81,7 +81,7 @@ struct EventStreamTests {
         #expect(world.handler.events == ["closed 1000"])
     }
 
-    @Test("HEAD gets the head alone, and the connection serves on")
+    @Test("HEAD gets only the head, and the connection stays usable")
     func head() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -94,7 +94,7 @@ struct EventStreamTests {
         #expect(world.handler.requests == ["HEAD /stream", "GET /next"])
     }
 
-    @Test("It may begin long after the request; what the client sends is dropped, and its end ends the stream")
+    @Test("A stream may begin long after the request; client input is dropped, and closing it ends the stream")
     func late() throws {
         let world = try ServerWorld()
         world.handler.holds = true
@@ -122,7 +122,7 @@ struct EventStreamTests {
         #expect(!world.server.stream(id), "the connection is gone")
     }
 
-    @Test("A client that ended its side before the stream began has none")
+    @Test("A client that closed its side before the stream began gets no stream")
     func endedBefore() throws {
         let world = try ServerWorld()
         world.handler.holds = true
@@ -136,7 +136,7 @@ struct EventStreamTests {
         #expect(world.handler.events == ["closed 1006"])
     }
 
-    @Test("A silent client is not late; it gets an empty comment now and then")
+    @Test("A silent client does not time out, and periodically gets an empty comment")
     func silence() throws {
         let world = try ServerWorld()
         let (peer, id) = world.streaming()
@@ -171,7 +171,7 @@ struct EventStreamTests {
         #expect(world.handler.events == ["closed 1001", "drained"])
     }
 
-    @Test("Everybody on a channel gets every message once and in order, with what is sent to one alone between")
+    @Test("Every member of a channel gets every message once and in order, interleaved with its direct messages")
     func everybody() throws {
         let world = try ServerWorld()
         let members = (0..<4).map { _ in world.streaming() }
@@ -191,7 +191,7 @@ struct EventStreamTests {
         #expect(mixed.count == 300 + 28)
     }
 
-    @Test("Sockets that take little at a time get whole chunks", arguments: [1, 7, 60])
+    @Test("Sockets that accept few bytes at a time get whole chunks", arguments: [1, 7, 60])
     func trickle(size: Int) throws {
         let world = try ServerWorld()
         let member = world.streaming()
@@ -220,7 +220,7 @@ struct EventStreamTests {
 
 @Suite("Slow subscribers and notices")
 struct OverrunTests {
-    @Test("One stream that does not read is told apart by the mark of the last chunk that it gets")
+    @Test("A stream that does not read is identified by the mark of the last chunk that it gets")
     func marks() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.streaming()
@@ -247,7 +247,7 @@ struct OverrunTests {
         #expect(world.handler.events.first == "overran \(1_000 + found.texts.count - 2)")
     }
 
-    @Test("One that got nothing since it was tuned overruns without a mark")
+    @Test("A stream that got nothing since it joined its channel overruns without a mark")
     func noMark() throws {
         let world = try ServerWorld { $0.subscriberBytes = 64 << 10 }
         let member = world.streaming()
@@ -271,7 +271,7 @@ struct OverrunTests {
         #expect(world.chunks(early.peer, count: 6).texts.count == 6)
     }
 
-    @Test("Own bytes above the budget overrun once; what is sent then is dropped, but not the close")
+    @Test("Direct messages above the budget overrun once; later ones are dropped, but the close is sent")
     func ownBytes() throws {
         let world = try ServerWorld { $0.subscriberBytes = 100_000 }
         let (peer, id) = world.upgraded()
@@ -294,7 +294,7 @@ struct OverrunTests {
         #expect(!told.contains(.text("dropped")))
     }
 
-    @Test("Notice is given once, when everything has left")
+    @Test("The handler is notified once, when everything has been sent")
     func notice() throws {
         let world = try ServerWorld()
         let member = world.streaming()
@@ -322,7 +322,7 @@ struct OverrunTests {
         #expect(world.handler.events == ["emptied", "emptied"])
     }
 
-    @Test("One that closes or goes is not told that it is empty")
+    @Test("A connection that closes or disconnects gets no notice that it is empty")
     func noNotice() throws {
         let world = try ServerWorld()
         let member = world.upgraded()

@@ -22,9 +22,9 @@ extension FrameRing {
     }
 }
 
-@Suite("The ring of frames")
+@Suite("The frame ring")
 struct FrameRingTests {
-    @Test("Frames come out as they went in, across the end of the ring and through its growth")
+    @Test("Frames are read back unchanged, across the end of the ring and through its growth")
     func wrap() {
         var ring = FrameRing(smallest: 64)
         var expected: [UInt8] = []
@@ -42,7 +42,7 @@ struct FrameRingTests {
         equal(ring.capacity, 128)
     }
 
-    @Test("It grows to what is held, and shrinks when nothing is")
+    @Test("The ring grows with its contents, and shrinks when it is empty")
     func sizes() {
         var ring = FrameRing(smallest: 64)
         equal(ring.hasRoom(forMessage: 62), true)
@@ -59,7 +59,7 @@ struct FrameRingTests {
         equal(ring.add("again"), [0x81, 5] + Array("again".utf8))
     }
 
-    @Test("A reader that was cut anywhere knows the end of its frame", arguments: [Framing.frames, .chunks, .bare])
+    @Test("A reader that stopped at any byte finds the end of its frame", arguments: [Framing.frames, .chunks, .bare])
     func cuts(framing: Framing) {
         // Lengths on both sides of each change of the header.
         let lengths = [1, 15, 16, 125, 126, 127, 255, 256, 300, 4_095, 4_096, 65_535, 65_536, 3]
@@ -127,7 +127,7 @@ struct FrameRingTests {
         #expect(largest == "ffffffff\r\n")
     }
 
-    @Test("Each frame keeps its mark while it is held, and the last that is gone keeps its own")
+    @Test("Each frame keeps its mark while it is held, and so does the last released frame")
     func marks() {
         var ring = FrameRing(.bare, smallest: 64)
         equal(ring.mark(endingAt: 0), nil)
@@ -171,7 +171,7 @@ struct FrameRingTests {
 
 @Suite("Buffers")
 struct ByteBufferTests {
-    @Test("Bytes leave in the order in which they came, and the memory with the last")
+    @Test("Bytes are read in the order of writing, and the memory is freed with the last one")
     func order() {
         var buffer = ByteBuffer()
         var expected: [UInt8] = []

@@ -27,7 +27,7 @@ struct WebSocketServerTests {
         #expect(told(by: peer.received) == [.text("early"), .binary([1, 2])])
     }
 
-    @Test("A ping is answered with its own bytes, between the messages of the turn")
+    @Test("A ping is answered with its own payload, between the messages of the turn")
     func ping() throws {
         let world = try ServerWorld()
         let (peer, _) = world.upgraded()
@@ -49,7 +49,7 @@ struct WebSocketServerTests {
         #expect(world.server.counters.open == 0)
     }
 
-    @Test("Our close waits for the other side's, takes no more messages, and does not wait for ever")
+    @Test("The server's close waits a limited time for the client's, and accepts no more messages")
     func serverCloses() throws {
         let world = try ServerWorld()
         let (polite, first) = world.upgraded()
@@ -68,7 +68,7 @@ struct WebSocketServerTests {
     }
 
     @Test(
-        "Who breaks the rules is told with the right code",
+        "A protocol violation is answered with the right close code",
         arguments: [
             (frame(0x81, "x", isMasked: false), 1002), (frame(0xc1, "x"), 1002), (frame(0x81, [0xff]), 1007),
             ([0x82, 0xff, 0, 0, 0, 0, 0, 0x20, 0, 0], 1009), (frame(0x88, [3, 237]), 1002),
@@ -88,7 +88,7 @@ struct WebSocketServerTests {
         #expect(world.server.counters.badFrames == 1)
     }
 
-    @Test("A handshake that is no good is answered, and the connection can be used again")
+    @Test("An invalid handshake gets a response, and the connection can be reused")
     func badHandshake() throws {
         let world = try ServerWorld()
         let peer = world.connect()
@@ -146,7 +146,7 @@ struct WebSocketServerTests {
 
 @Suite("Fan-out over sockets")
 struct FanoutTests {
-    @Test("Everybody on a channel gets every message once and in order; others get nothing")
+    @Test("Every member of a channel gets every message once and in order; other clients get nothing")
     func everybody() throws {
         let world = try ServerWorld()
         let members = (0..<5).map { _ in world.upgraded() }
@@ -168,7 +168,7 @@ struct FanoutTests {
         #expect(other.peer.received.isEmpty)
     }
 
-    @Test("A turn's messages leave with one send for each member")
+    @Test("A turn's messages take one send call for each member")
     func oneSend() throws {
         let world = try ServerWorld()
         let members = (0..<3).map { _ in world.upgraded() }
@@ -181,7 +181,7 @@ struct FanoutTests {
     }
 
     @Test(
-        "Much in one turn leaves before its end, behind what a member was sent before, and nobody is called slow for it"
+        "A large turn is flushed early, after each member's earlier data, and no member is marked slow for it"
     )
     func floodInOneTurn() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
@@ -197,7 +197,7 @@ struct FanoutTests {
         #expect(world.server.channels[0]?.ring.capacity == 64 << 10)
     }
 
-    @Test("Who was just taken off its channel gets nothing that comes behind what was dropped, until the handler knows")
+    @Test("A member that overran gets nothing that follows the dropped messages, until the handler is notified")
     func cutOff() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.upgraded()
@@ -218,7 +218,7 @@ struct FanoutTests {
         #expect(world.handler.events.first?.hasPrefix("overran ") == true)
     }
 
-    @Test("One that does not read delays nobody, is closed when it lags too far, and gets whole frames until then")
+    @Test("A member that does not read delays no other, gets whole frames, and is closed when it lags too far")
     func slow() throws {
         let world = try ServerWorld { $0.subscriberBytes = 256 << 10 }
         let slow = world.upgraded()
@@ -253,7 +253,7 @@ struct FanoutTests {
         #expect(world.handler.events == ["overran \(lastFrames.count - 2 + 100)", "closed 1013"])
     }
 
-    @Test("One that pauses and reads again gets everything, with its own answers between whole frames")
+    @Test("A member that pauses and resumes gets everything, with its own responses between whole frames")
     func pause() throws {
         let world = try ServerWorld()
         let member = world.upgraded()
@@ -289,7 +289,7 @@ struct FanoutTests {
         #expect(channel.ring.capacity == 64 << 10)
     }
 
-    @Test("A change of channel loses nothing of the old one and mixes up nothing")
+    @Test("A change of channel loses no message of the old one and keeps the order")
     func retune() throws {
         let world = try ServerWorld()
         let member = world.upgraded()
@@ -334,7 +334,7 @@ struct FanoutTests {
         #expect(world.frames(member.peer, count: expected.count) == expected)
     }
 
-    @Test("A channel that is closed gives its members what they are owed, and its number can be used again")
+    @Test("A closed channel delivers its pending messages, and its number can be reused")
     func closeChannel() throws {
         let world = try ServerWorld()
         let members = (0..<3).map { _ in world.upgraded() }
@@ -349,7 +349,7 @@ struct FanoutTests {
         #expect(world.frames(members[2].peer, count: 1) == [.text("one")])
     }
 
-    @Test("Members that go, in any order and between broadcasts, leave the others served")
+    @Test("Members that disconnect, in any order and between broadcasts, do not affect the others")
     func leaving() throws {
         let world = try ServerWorld()
         var members = (0..<6).map { _ in world.upgraded() }

@@ -81,7 +81,7 @@ struct HTTPParserTests {
         ("\r\n\r\n" + plain + "\r\n" + plain, [plainRequest, plainRequest]),
     ]
 
-    @Test("Each sample is read whole, byte by byte, and cut at every boundary", arguments: samples)
+    @Test("Each sample is parsed whole, byte by byte, and split at every boundary", arguments: samples)
     func cuts(text: String, expected: [ParsedRequest]) {
         let bytes = Array(text.utf8)
         #expect(parse([bytes]) == .requests(expected, left: 0))
@@ -91,7 +91,7 @@ struct HTTPParserTests {
         }
     }
 
-    @Test("An unfinished request is no request, wherever it stops")
+    @Test("An incomplete request is not returned, wherever it stops")
     func unfinished() {
         for text in [plain, post] {
             for cut in 1..<text.utf8.count {
@@ -100,7 +100,7 @@ struct HTTPParserTests {
         }
     }
 
-    @Test("A chunked body takes no more memory than its head and what is decoded")
+    @Test("A chunked body takes no more memory than its head and the decoded bytes")
     func chunksAreDropped() {
         let head = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
         let many = String(repeating: "1\r\nx\r\n", count: 1_000)
@@ -170,7 +170,7 @@ struct HTTPParserTests {
         ("GET /" + String(repeating: "x", count: 17 << 10) + " HTTP/1.1\r\nHost: a\r\n\r\n", .headTooLong),
     ]
 
-    @Test("What others could read differently is refused, with the status that fits", arguments: refusals)
+    @Test("An ambiguous request is refused with the appropriate status", arguments: refusals)
     func refusal(text: String, why: HTTPRefusal) {
         #expect(parse(text) == .refused(why, after: 0))
         #expect(parse(Array(text.utf8).map { [$0] }) == .refused(why, after: 0))
@@ -198,7 +198,7 @@ struct HTTPParserTests {
         #expect(parse(Array((head + text).utf8).map { [$0] }) == .refused(why, after: 0))
     }
 
-    @Test("A body is as long as its limit and no longer, chunked or not")
+    @Test("A body may reach its limit but not exceed it, chunked or not")
     func bodyLimit() {
         let limits = HTTPParser.Limits(head: 1_024, body: 8)
         let head = "POST / HTTP/1.1\r\nHost: a\r\n"
@@ -210,7 +210,7 @@ struct HTTPParserTests {
         #expect(parse(chunks + "5\r\n", limits: limits) == .refused(.bodyTooLong, after: 0))
     }
 
-    @Test("A path may have a longer limit of its own")
+    @Test("A path may have its own higher body limit")
     func longBody() {
         var limits = HTTPParser.Limits(head: 1_024, body: 4)
         limits.longBodies = [(Array("/long".utf8), 8)]
@@ -227,7 +227,7 @@ struct HTTPParserTests {
         }
     }
 
-    @Test("A head is as long as its limit and no longer")
+    @Test("A head may reach its limit but not exceed it")
     func headLimit() {
         let limits = HTTPParser.Limits(head: 100, body: 0)
         let start = "GET / HTTP/1.1\r\nHost: a\r\nX: "
@@ -261,7 +261,7 @@ struct HTTPParserTests {
                 == .requests([ParsedRequest(method: "OPTIONS", path: "*")], left: 0))
     }
 
-    @Test("A client that expects 100 Continue is told once, and only when a body is to come")
+    @Test("100 Continue is sent once to a client that expects it, and only if a body follows")
     func expectContinue() {
         func awaits(_ text: String) -> Bool {
             var parser = HTTPParser()
@@ -277,7 +277,7 @@ struct HTTPParserTests {
         #expect(!awaits("POST / HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n"))
     }
 
-    @Test("Any header can be asked for, in any case, trimmed")
+    @Test("Any header can be looked up case-insensitively, and its value is trimmed")
     func anyHeader() {
         let text = "GET / HTTP/1.1\r\nHost: a\r\nHypha-Ack: \t majority \r\nEmpty:\r\nhypha-ack: 2\r\n\r\n"
         var parser = HTTPParser()
@@ -292,7 +292,7 @@ struct HTTPParserTests {
         }
     }
 
-    @Test("The lists in all headers of one name are one list")
+    @Test("The lists in all headers with one name are combined")
     func lists() {
         let text =
             "GET / HTTP/1.1\r\nHost: a\r\nHypha-Clock: a, b ,,c\r\nX-Hypha-Clok: no\r\nOther: x,y\r\nhypha-clock:\r\n"
@@ -320,13 +320,13 @@ struct HTTPParserTests {
         #expect(AnswerHead.reason(why.status).utf8CodeUnitCount > 0)
     }
 
-    @Test("Every byte is a token byte or not, as RFC 9110 says")
+    @Test("Token bytes are classified as in RFC 9110")
     func tokens() {
         let allowed = Set("!#$%&'*+-.^_`|~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz".utf8)
         for byte in UInt8.min...UInt8.max { #expect(ByteScan.isToken(byte) == allowed.contains(byte)) }
     }
 
-    @Test("Control bytes are found at every place of a value, and only they")
+    @Test("Exactly the control bytes are found, at every position of a value")
     func controls() {
         for length in 1...17 {
             for place in 0..<length {
@@ -345,7 +345,7 @@ struct HTTPParserTests {
 @Suite("Paths and queries")
 struct PercentEncodingTests {
     @Test(
-        "Escapes are decoded, and what is malformed is nil",
+        "Escapes are decoded, and malformed ones give nil",
         arguments: [
             ("a%2Fb%3ac", false, "a/b:c"), ("%e2%82%ac", false, "€"), ("a+b", true, "a b"), ("a+b", false, "a+b"),
             ("", false, ""),
@@ -359,7 +359,7 @@ struct PercentEncodingTests {
         #expect(found == expected)
     }
 
-    @Test("What is encoded is decoded to the same text")
+    @Test("An encoded text is decoded to the same text")
     func roundTrip() {
         for text in ["", "ui.>/a b:c?&=#%", "grüße €", "\u{0}\u{7f}"] {
             var encoded = text.addingPercentEncoding(withAllowedCharacters: .alphanumerics) ?? ""
@@ -368,7 +368,7 @@ struct PercentEncodingTests {
         }
     }
 
-    @Test("A query falls into names and values")
+    @Test("A query is split into names and values")
     func parameters() {
         var query = "a=1&&b&c=&=d&e=f=g"
         var found: [String] = []

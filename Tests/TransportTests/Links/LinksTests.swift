@@ -80,7 +80,7 @@ struct LinksTests {
         #expect(pair.b.links.counters.framesIn == 100)
     }
 
-    @Test("Before a link has said anything, it is taken for a stranger's: a long frame, or too many silent links")
+    @Test("Until a link has sent its first frame, stricter limits apply to frame length and to the number of links")
     func strangers() throws {
         let pair = try Pair()
         pair.connect()
@@ -94,7 +94,7 @@ struct LinksTests {
         #expect(pair.b.links.counters.open == 16)
     }
 
-    @Test("Large frames arrive whole, and drained comes once when they have left")
+    @Test("Large frames arrive intact, and `drained` is reported once when they have been sent")
     func large() throws {
         let pair = try Pair()
         pair.connect()
@@ -111,7 +111,7 @@ struct LinksTests {
         #expect(pair.a.links.unsentBytes(id) == 0)
     }
 
-    @Test("Of a peer that is cut off nothing comes and nothing is lost; a dial to it fails after its time")
+    @Test("Data of a peer that is cut off is neither delivered nor lost, and a dial to it times out")
     func cutOff() throws {
         let pair = try Pair()
         pair.connect()
@@ -165,7 +165,7 @@ struct LinksTests {
         pair.world.turn { pair.b.frames.count == 2 }
     }
 
-    @Test("A frame cut anywhere is put together")
+    @Test("A frame that is split at any byte is reassembled")
     func cuts() throws {
         let pair = try Pair()
         let peer = Peer(to: pair.address)
@@ -177,7 +177,7 @@ struct LinksTests {
         #expect(pair.b.frames == ["abc", "", "d"])
     }
 
-    @Test("A length above the limit closes the link before anything is kept for it")
+    @Test("A length above the limit closes the link before any memory is allocated for it")
     func oversized() throws {
         let pair = try Pair()
         let peer = Peer(to: pair.address)
@@ -188,7 +188,7 @@ struct LinksTests {
         #expect(pair.b.links.counters.oversized == 1)
     }
 
-    @Test("A dial that is refused fails, and one that nobody answers fails after its time")
+    @Test("A refused dial fails, and an unanswered one times out")
     func dialFails() throws {
         let pair = try Pair()
         // A listener whose queue is full does not answer: that is as silent as a host that is gone.
@@ -233,7 +233,7 @@ struct LinksTests {
         #expect(pair.b.links.counters.open == 0)
     }
 
-    @Test("Hanging up without flush drops what waits; either way each end hears of it once")
+    @Test("Closing without a flush drops pending data; either way each end is notified once")
     func hangUp() throws {
         let pair = try Pair()
         pair.connect()
@@ -299,7 +299,7 @@ struct DatagramTests {
         #expect(b.counters.received == 11)
     }
 
-    @Test("What cannot be sent is counted and does not stop the rest")
+    @Test("A datagram that cannot be sent is counted, and does not stop the rest")
     func errors() throws {
         let world = try World()
         let recorder = DatagramRecorder()

@@ -56,7 +56,7 @@ struct SealedLinksTests {
         pair.world.turn { pair.b.closed.count == 1 }
     }
 
-    @Test("Small frames arrive unchanged wherever records cut them")
+    @Test("Small frames arrive unchanged wherever records split them")
     func manyFrames() throws {
         let pair = try SealedPair([key(1)], [key(1)])
         pair.dial()
@@ -84,7 +84,7 @@ struct SealedLinksTests {
         #expect(open.b.opened.isEmpty && open.b.frames.isEmpty)
     }
 
-    @Test("Each key that both have will do, whichever stands first")
+    @Test("Any key that both ends have works, in any order")
     func rings() throws {
         let pair = try SealedPair([key(3), key(1)], [key(2), key(1)])
         pair.dial()
@@ -92,7 +92,7 @@ struct SealedLinksTests {
         #expect(pair.a.refused.isEmpty)
     }
 
-    @Test("A link ends with its key, after what was written to it")
+    @Test("A link closes when its key is dropped, after its pending data is sent")
     func droppedKeys() throws {
         let pair = try SealedPair([key(1)], [key(1), key(2)])
         pair.dial()
@@ -119,7 +119,7 @@ struct SealedLinksTests {
         #expect(end.closed.count == end.opened.count)
     }
 
-    @Test("A dial that loses its next key does not go on without one", arguments: 0...5)
+    @Test("A dial that loses its next key does not continue without one", arguments: 0...5)
     func keysShrink(afterTurns turns: Int) throws {
         let pair = try SealedPair([key(1), key(2)], [key(3)], isOptional: (false, true))
         pair.a.links.dial(pair.address)

@@ -34,10 +34,10 @@ private func read(_ text: String, pieces: Int = .max) -> [String] {
     return found
 }
 
-@Suite("The protocol of NATS")
+@Suite("The NATS protocol")
 struct NATSParserTests {
     @Test(
-        "is read whole, and in pieces of any size",
+        "is parsed whole and in pieces of any size",
         arguments: [
             ("CONNECT {\"a\": 1}\r\nPING\r\nPONG\r\n", ["connect {\"a\": 1}", "ping", "pong"]),
             ("PUB a.b 2\r\nhi\r\nPub a  r 0\r\n\r\n", ["a.b|||hi", "a|r||"]),
@@ -55,7 +55,7 @@ struct NATSParserTests {
     }
 
     @Test(
-        "is refused in the words that clients know",
+        "is refused with the error messages that clients know",
         arguments: [
             ("GET / HTTP/1.1\r\n", "Unknown Protocol Operation"), ("\r\n", "Unknown Protocol Operation"),
             ("PUB a\r\n", "Parser Error"), ("PUB a b c 1\r\n", "Parser Error"), ("PUB a 1x\r\n", "Parser Error"),

@@ -31,7 +31,7 @@ private func readyPair() -> (read: Int32, write: Int32) {
 
 @Suite("The event loop")
 struct EventLoopTests {
-    @Test("A turn serves every ready descriptor, then calls its ends once and in order")
+    @Test("A turn serves every ready descriptor, then calls its end-of-turn handlers once and in order")
     func order() throws {
         let world = try World()
         let reader = PipeReader()
@@ -83,7 +83,7 @@ struct EventLoopTests {
         }
     }
 
-    @Test("Deadlines end the wait: the loop's own and those of parts")
+    @Test("The wait ends at the loop's own deadline and at those of its parts")
     func deadlines() throws {
         // A real clock, since it is the wait of the system call that is tried; nothing is measured.
         let loop = try EventLoop()
@@ -99,7 +99,7 @@ struct EventLoopTests {
         #expect(called == 1)
     }
 
-    @Test("Another thread can wake a loop that waits for ever")
+    @Test("Another thread can wake a loop that waits indefinitely")
     func wake() throws {
         let loop = try EventLoop()
         var woken = 0
@@ -121,7 +121,7 @@ struct EventLoopTests {
         #expect(woken == 1)
     }
 
-    @Test("A wake-up is reported once, also one that is asked for while another is reported")
+    @Test("A wake-up is reported once, including one that is requested while another is reported")
     func wakeAgain() throws {
         let loop = try EventLoop()
         var woken = 0
@@ -137,7 +137,7 @@ struct EventLoopTests {
         }
     }
 
-    @Test("Signals come as events")
+    @Test("Signals arrive as events")
     func signals() throws {
         let loop = try EventLoop()
         var seen: [Int32] = []
@@ -160,7 +160,7 @@ struct EventLoopTests {
         #expect(meter.longest(now: 1_000_000_000) == 0)
     }
 
-    @Test("A slow turn shows")
+    @Test("A slow turn is measured")
     func slowTurn() throws {
         let world = try World()
         world.loop.onTurnEnd = { _ in world.clock.now += 70_000 }
@@ -172,7 +172,7 @@ struct EventLoopTests {
 @Suite("Addresses and errors")
 struct AddressTests {
     @Test(
-        "What is written is read back",
+        "A formatted address is parsed to the same address",
         arguments: [
             ("127.0.0.1:5000", "127.0.0.1:5000"), ("0.0.0.0:0", "0.0.0.0:0"),
             ("255.255.255.255:65535", "255.255.255.255:65535"),
@@ -189,7 +189,7 @@ struct AddressTests {
     }
 
     @Test(
-        "What is no address is refused with what was expected",
+        "An invalid address is refused with the expected form",
         arguments: [
             "", "127.0.0.1", "127.0.0.1:", ":80", "127.0.0.1:65536", "127.0.0.1:-1", "127.0.0.1:+1", "::1:80", "[::1]",
             "[::1]80", "a:80",
@@ -200,7 +200,7 @@ struct AddressTests {
         #expect(error?.description.contains("\"\(text)\" is not an address; write ") == true)
     }
 
-    @Test("The halves are those of the mapped form, and the kinds are told apart")
+    @Test("An IPv4 address has the halves of its mapped form; loopback and unspecified addresses are recognised")
     func halves() throws {
         let four = SocketAddress.loopback(port: 5_000)
         #expect(four.high == 0)
@@ -219,7 +219,7 @@ struct AddressTests {
         #expect(try SocketAddress.resolve("localhost:80").allSatisfy { $0.isLoopback && $0.port == 80 })
     }
 
-    @Test("Errors say what to do")
+    @Test("Errors give advice")
     func texts() {
         #expect(
             SocketError.cannotListen(address: "10.9.9.9:80", code: EADDRNOTAVAIL, option: "--http").description
@@ -234,7 +234,7 @@ struct AddressTests {
         #expect(HTTPDate.text(unixSeconds: 0) == "Thu, 01 Jan 1970 00:00:00 GMT")
     }
 
-    @Test("No value of a header can begin another line")
+    @Test("A header value cannot start another line")
     func headerLines() {
         var lines = HTTPHeaderLines()
         lines.add("Allow", "GET\r\nX: y")

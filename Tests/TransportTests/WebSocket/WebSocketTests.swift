@@ -106,7 +106,7 @@ struct WebSocketFrameTests {
         #expect(receive([[0x82, 0x7f, 0, 0, 0, 0, 0, 1, 0, 0] + longer], .client) == [.binary(longer)])
     }
 
-    @Test("A conversation is told alike, whole, byte by byte, and cut at every boundary")
+    @Test("A conversation is parsed the same whole, byte by byte, and split at every boundary")
     func cuts() {
         let text = String(repeating: "grüße ", count: 30)
         let bytes =
@@ -148,7 +148,7 @@ struct WebSocketFrameTests {
         ("reason not UTF-8", frame(0x88, [3, 232, 0xff]), 1007), ("half a reason", frame(0x88, [3, 232, 0xc3]), 1007),
     ]
 
-    @Test("What breaks the rules ends the conversation with the right code", arguments: violations)
+    @Test("A protocol violation ends the conversation with the right close code", arguments: violations)
     func violation(name: String, bytes: [UInt8], code: UInt16) {
         #expect(receive([bytes]).last == .failed(code), "\(name)")
         #expect(receive(bytes.map { [$0] }).last == .failed(code), "\(name), byte by byte")
@@ -158,7 +158,7 @@ struct WebSocketFrameTests {
     @Test("A client refuses masked frames")
     func maskedServer() { #expect(receive([frame(0x81, "x")], .client) == [.failed(1002)]) }
 
-    @Test("A character may be cut by fragments, with a ping in between")
+    @Test("A character may be split across fragments, with a ping in between")
     func cutCharacter() {
         let bytes = frame(0x01, [0xf0, 0x9f]) + frame(0x89, "p") + frame(0x00, [0x8d]) + frame(0x80, [0x84])
         #expect(receive([bytes]) == [.ping("p"), .text("🍄")])
@@ -166,7 +166,7 @@ struct WebSocketFrameTests {
         #expect(receive([bytes + frame(0x81, "ok")]).last == .text("ok"))
     }
 
-    @Test("The limit is that of the message, not of its frames")
+    @Test("The limit applies to the message, not to its frames")
     func limit() {
         #expect(receive([frame(0x02, [1, 2, 3]) + frame(0x80, [4, 5])], limit: 5) == [.binary([1, 2, 3, 4, 5])])
         #expect(receive([frame(0x02, [1, 2, 3]) + frame(0x80, [4, 5, 6])], limit: 5) == [.failed(1009)])
@@ -207,7 +207,7 @@ struct WebSocketFrameTests {
         }
     }
 
-    @Test("A reason is cut to what fits, between characters")
+    @Test("A close reason is truncated at a character boundary")
     func reasons() {
         #expect(WebSocketFrame.closePayload(1001, "bye") == [3, 233] + Array("bye".utf8))
         let long = WebSocketFrame.closePayload(1001, String(repeating: "é", count: 100))
@@ -224,7 +224,7 @@ struct UTF8ValidatorTests {
         return validator.isAtBoundary
     }
 
-    @Test("Every sequence of two bytes, and all borders of longer ones, are judged as the standard library does")
+    @Test("Every two-byte sequence and all boundaries of longer ones are validated as in the standard library")
     func exhaustive() {
         for first in UInt8.min...UInt8.max {
             #expect(isValid([[first]]) == (String(validating: [first], as: UTF8.self) != nil))
@@ -289,7 +289,7 @@ struct HandshakeTests {
             + "Sec-WebSocket-Version: \(version)\r\n\r\n"
     }
 
-    @Test("A server accepts what is right and says what is wrong")
+    @Test("A server accepts a valid handshake, and explains an invalid one")
     func verdicts() {
         let accepted = WebSocketHandshake.Verdict.accept(Array("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=".utf8))
         #expect(verdict(request()) == accepted)
@@ -311,7 +311,7 @@ struct HandshakeTests {
         return answer.withUTF8 { WebSocketHandshake.checkAnswer(UnsafeRawBufferPointer($0).bytes, key: key) }
     }
 
-    @Test("A client checks the answer, wherever it is cut")
+    @Test("A client validates the response, wherever it is split")
     func answers() {
         let key = Array("dGhlIHNhbXBsZSBub25jZQ==".utf8)
         let good =
@@ -328,7 +328,7 @@ struct HandshakeTests {
         #expect(status(check("SSH-2.0-OpenSSH_9.6\r\n\r\n", key: key)) == 0)
     }
 
-    @Test("The request that a client makes is one that the server accepts")
+    @Test("The server accepts the client's request")
     func ownRequest() {
         let key = WebSocketHandshake.key(1, 2)
         let text = String(

@@ -47,7 +47,7 @@ private struct Ends {
 
 @Suite("Sealed datagrams")
 struct DatagramSealTests {
-    @Test("A stranger with the key proves that it is there, and is read from then on")
+    @Test("An unknown sender with the key answers a challenge, and is accepted from then on")
     func proof() throws {
         let ends = try Ends()
         var (a, b) = (ends.seal(), ends.seal())
@@ -59,7 +59,7 @@ struct DatagramSealTests {
         #expect(ends.pass([4], from: &a, to: &c) == [4], "its salt came over a link")
     }
 
-    @Test("No changed datagram is read: each bit matters")
+    @Test("A datagram with any changed bit is refused")
     func bits() throws {
         let ends = try Ends()
         var (a, b) = (ends.seal(), ends.seal())
@@ -74,7 +74,7 @@ struct DatagramSealTests {
         #expect(ends.read(bytes, &b, answeredBy: &a) == [1, 2, 3])
     }
 
-    @Test("What was recorded is never read again: at once, after the receiver's restart, and after the sender's")
+    @Test("A replayed datagram is refused: at once, after the receiver's restart, and after the sender's")
     func replays() throws {
         var ends = try Ends()
         var (a, b) = (ends.seal(), ends.seal())
@@ -101,7 +101,7 @@ struct DatagramSealTests {
         for datagram in recorded { #expect(ends.read(datagram, &b, answeredBy: &nobody) == nil) }
     }
 
-    @Test("A sender whose clock has fallen behind proves that it is there, and is read again")
+    @Test("A sender whose clock has fallen behind answers a challenge, and is accepted again")
     func slowClock() throws {
         var ends = try Ends()
         var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
@@ -122,7 +122,7 @@ struct DatagramSealTests {
         #expect(ends.read(bytes, &b, answeredBy: &a) == [2])
     }
 
-    @Test("A recorded proof serves nobody else, and nobody later")
+    @Test("A recorded answer to a challenge is useless from another address or at a later time")
     func recordedProofs() throws {
         var ends = try Ends()
         var (a, b, bytes) = (ends.seal(), ends.seal(), [UInt8]())
@@ -147,7 +147,7 @@ struct DatagramSealTests {
         }
     }
 
-    @Test("A node whose key was dropped is told so, and a changed refusal counts for nothing")
+    @Test("A node whose key was dropped is notified, and a tampered refusal is ignored")
     func lockedOut() throws {
         let ends = try Ends()
         var ring = KeyRing([Ends.key])
@@ -172,7 +172,7 @@ struct DatagramSealTests {
         #expect(evicted.isLockedOut)
     }
 
-    @Test("Another key is refused, and one of several will do; the answer comes under the key that was used")
+    @Test("An unknown key is refused, any known key is accepted, and the reply uses the same key")
     func keys() throws {
         let ends = try Ends()
         var (a, b) = (ends.seal([Ends.other]), ends.seal([Ends.key]))
@@ -194,7 +194,7 @@ struct DatagramSealTests {
         #expect(answer[1] == UInt8(truncatingIfNeeded: Ends.key.id.rawValue))
     }
 
-    @Test("A flood of unknown salts is not looked at, and known peers are read meanwhile")
+    @Test("A flood of unknown salts is dropped unread, and known peers are served meanwhile")
     func flood() throws {
         let ends = try Ends()
         var (a, b) = (ends.seal(), ends.seal())
@@ -259,7 +259,7 @@ struct ReplayWindowTests {
     }
 }
 
-@Suite("Rings of keys")
+@Suite("Key rings")
 struct KeyRingTests {
     private func ring(_ dice: inout Dice) -> KeyRing {
         var ring = KeyRing()
@@ -272,7 +272,7 @@ struct KeyRingTests {
         return ring
     }
 
-    @Test("merge to the same one in any order, and a dropped key never returns", arguments: 0..<200 as Range<UInt64>)
+    @Test("merge to the same ring in any order, and a dropped key never returns", arguments: 0..<200 as Range<UInt64>)
     func merging(seed: UInt64) {
         var dice = Dice(seed: seed)
         let (a, b, c) = (ring(&dice), ring(&dice), ring(&dice))
@@ -286,7 +286,7 @@ struct KeyRingTests {
         #expect((try? KeyRing(&cursor, bytes.span.bytes)) == a)
     }
 
-    @Test("Keys are copied as text; anything else is no key")
+    @Test("encode keys as text, and refuse any other text")
     func text() {
         let key = ClusterKey(random: SystemCipher.randomBytes(36), createdMs: 0)
         #expect(ClusterKey(key.text) == key)

@@ -3,7 +3,7 @@ import Transport
 
 @testable import Server
 
-@Suite("What browsers send for pages of other sites")
+@Suite("Cross-site requests from browsers")
 struct BrowserGateTests {
     /// The status with which a request is refused; 0 for one that is let in.
     private func verdict(
@@ -29,7 +29,7 @@ struct BrowserGateTests {
     }
 
     @Test(
-        "On loopback, only names that nobody else can own name the node",
+        "On loopback, only host names that no other party can own are accepted",
         arguments: [
             ("127.0.0.1:5000", 0), ("[::1]:5000", 0), ("localhost:5000", 0), ("LocalHost", 0), ("localhost.", 0),
             ("mybox:5000", 0), ("10.0.0.7", 0), ("evil.example:5000", 421), ("evil.local", 421), ("evil", 421),
@@ -39,7 +39,7 @@ struct BrowserGateTests {
         #expect(try verdict("Host: \(host)\r\n") == expected)
     }
 
-    @Test("Beyond loopback, local names do, too")
+    @Test("On other addresses, local host names are accepted too")
     func localNames() throws {
         #expect(try verdict("Host: node-1:5000\r\n", overLoopback: false) == 0)
         #expect(try verdict("Host: node-1.local\r\n", overLoopback: false) == 0)
@@ -47,7 +47,7 @@ struct BrowserGateTests {
     }
 
     @Test(
-        "A page of this node, of a member, or of a site that the operator names may ask",
+        "A page of this node, of a member or of a site that the operator allows may send requests",
         arguments: [
             ("http://localhost:5000", 0), ("https://localhost:5000", 0), ("http://10.0.0.7:5000", 0),
             ("https://app.example", 0), ("http://localhost:3000", 403), ("https://evil.example", 403), ("null", 403),
@@ -59,7 +59,7 @@ struct BrowserGateTests {
         }
     }
 
-    @Test("Without Origin, what a foreign page embeds is refused, and a link to a page without data is not")
+    @Test("Without Origin, a resource embedded by a foreign page is refused, but a link to a page without data is not")
     func embedded() throws {
         func fetch(_ site: String, _ mode: String, _ destination: String) -> String {
             "Host: localhost\r\nSec-Fetch-Site: \(site)\r\nSec-Fetch-Mode: \(mode)\r\nSec-Fetch-Dest: \(destination)\r\n"
@@ -74,7 +74,7 @@ struct BrowserGateTests {
         #expect(try verdict("Host: localhost\r\nSec-Fetch-Site: cross-site\r\n") == 403)
     }
 
-    @Test("A browser that names the site in Referer alone gets a stream for this node's own pages only")
+    @Test("A browser that names the site only in Referer gets a stream only for this node's own pages")
     func streamsOverPlainHTTP() throws {
         func isUnnamed(_ headers: String) throws -> Bool {
             let text = Array("GET /api/stream HTTP/1.1\r\nHost: 10.0.0.7:5000\r\n\(headers)\r\n".utf8)

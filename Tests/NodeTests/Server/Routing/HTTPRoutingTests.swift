@@ -43,7 +43,7 @@ struct HTTPRoutingTests {
         }
     }
 
-    @Test("Bodies must be JSON, unless there is none where it is optional")
+    @Test("A body must be JSON, and may be missing only where it is optional")
     func contentTypes() throws {
         for type in ["application/json", "Application/JSON; charset=utf-8", "application/json\t;x=y"] {
             #expect(refusal("POST", "/api/events", headers: "Content-Type: \(type)\r\n") == nil, "\(type)")
@@ -55,7 +55,7 @@ struct HTTPRoutingTests {
         }
     }
 
-    @Test("Conditions and codings that are not served are refused")
+    @Test("Unsupported conditions and codings are refused")
     func conditionsAndCodings() {
         let json = "Content-Type: application/json\r\n"
         #expect(refusal("PUT", "/api/manifests/a", headers: json + "If-Match: *\r\n")?.status == 501)

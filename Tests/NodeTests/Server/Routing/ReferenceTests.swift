@@ -54,7 +54,7 @@ extension Operation {
 private let operations = reference.operations
 private let reference = Router.standard.reference
 
-@Suite("The reference says what is served")
+@Suite("The API reference matches the routes")
 struct ReferenceTests {
     @Test("Each operation is described, and so are the values of its path", arguments: operations.indices)
     func operation(at index: Int) {
@@ -84,7 +84,7 @@ struct ReferenceTests {
         #expect(operation.schemas.flatMap(\.repeated).isEmpty, title)
     }
 
-    @Test("The core treats each request as its operation says", arguments: operations.indices)
+    @Test("The core handles each request as its operation declares", arguments: operations.indices)
     func traits(at index: Int) throws {
         let operation = operations[index]
         let (title, traits) = (Comment(rawValue: operation.title), operation.traits)
@@ -106,7 +106,7 @@ struct ReferenceTests {
         }
     }
 
-    @Test("No two operations have one method and path, nor one name")
+    @Test("No two operations share a method and path, or a name")
     func unique() {
         let routes = operations.map { "\($0.method.rawValue) \($0.template)" }
         #expect(Set(routes).count == routes.count)
@@ -123,7 +123,7 @@ struct ReferenceTests {
         #expect(reference.schemas.flatMap(\.schema.repeated).isEmpty)
     }
 
-    @Test("All references of the OpenAPI document and all links of the page lead somewhere")
+    @Test("All references in the OpenAPI document and all links on the page resolve")
     func links() throws {
         let text = String(decoding: Document.openAPI.body, as: UTF8.self)
         let document = try JSONValue(Document.openAPI.body)
@@ -149,7 +149,7 @@ struct ReferenceTests {
         }
     }
 
-    @Test("A schema is written as JSON Schema has it")
+    @Test("A schema is written as valid JSON Schema")
     func schema() {
         let schema = Schema.object(
             [
@@ -172,7 +172,7 @@ struct ReferenceTests {
         #expect(reference.escaped("<a href='x'>\"&</a>") == "&lt;a href=&#39;x&#39;&gt;&quot;&amp;&lt;/a&gt;")
     }
 
-    @Test("Every path that the README and the pages in docs name is served, with the method that they name")
+    @Test("Every path and method that the README and the docs mention is served")
     func documentation() throws {
         let docs = try FileManager.default.subpathsOfDirectory(atPath: root.appending(path: "docs").path())
             .filter { $0.hasSuffix(".md") }.map { "docs/\($0)" }

@@ -84,7 +84,7 @@ private final class NodeOnDisk {
     }
 }
 
-@Suite("Backups are taken beside a running node, and restored")
+@Suite("Backup of a running node, and restore")
 struct DirectoryCopyTests {
     @Test(
         "A backup of a running node has every acknowledged event; restored, it has the same events and a new id")

@@ -20,7 +20,7 @@ private func refusal(_ path: String) -> String? {
 struct DirectoryLockTests {
     private static let segment = DataFile.segment(1).name
 
-    @Test("A missing directory and its missing parents are made, for their owner only")
+    @Test("A missing directory and its missing parents are created, accessible only to their owner")
     func made() throws {
         let folder = try Folder()
         let lock = try DirectoryLock(folder["a/b/data"])
@@ -88,7 +88,7 @@ struct DirectoryLockTests {
         }
     }
 
-    @Test("A missing or damaged lock file is written again with a warning; if there are data, the node takes a new id")
+    @Test("A missing or damaged lock file is rewritten with a warning; if there is data, the node takes a new id")
     func damaged() throws {
         for text in [nil, "", "hypha-data format=1 state=live", "\u{0}\u{0}", String(repeating: "x", count: 9_999)] {
             for hasData in [false, true] {
@@ -109,7 +109,7 @@ struct DirectoryLockTests {
         }
     }
 
-    @Test("Every flipped bit in the mark is noticed")
+    @Test("Every flipped bit in the mark is detected")
     func flippedBits() throws {
         let mark = LockMark(state: .live, inode: 123_456_789, born: 1_795_289_551_388_143_505)
         let text = mark.text(pid: 4_711)
@@ -123,7 +123,7 @@ struct DirectoryLockTests {
         for count in 0...line { #expect(throws: LockMark.Unreadable.damaged) { try LockMark(Array(text[..<count])) } }
     }
 
-    @Test("The mark fits only its own lock file: inode number and time of birth, if the file system knows it")
+    @Test("The mark matches only its own lock file: by inode number, and by birth time if the file system has one")
     func fits() {
         let mark = LockMark(state: .live, inode: 5, born: 7)
         #expect(mark.fits(inode: 5, born: 7) && mark.fits(inode: 5, born: 0))
@@ -143,7 +143,7 @@ struct DirectoryLockTests {
                 + "version, or name another directory with --data")
     }
 
-    @Test("A path that is no directory, or that belongs to another user, is refused with a next step")
+    @Test("A path that is not a directory, or that belongs to another user, is refused with advice")
     func unusable() throws {
         let folder = try Folder()
         try folder.write("file", [1])

@@ -25,7 +25,7 @@ struct DirectoryReaderTests {
         try reader.read(file, from: 0, count: 1 << 30)
     }
 
-    @Test("Only data files are listed, in order; they are read in parts, and end where they end")
+    @Test("Only data files are listed, in order, and each is read in parts up to its end")
     func plain() throws {
         defer { close(directory) }
         let reader = try DirectoryReader(directory, path: folder.path)
@@ -70,7 +70,7 @@ struct DirectoryReaderTests {
         #expect(try reader.size(of: .segment(4)) == size && read(reader, .segment(4)).count == size)
     }
 
-    @Test("A damaged file is copied to quarantine once; another one with its name gets a copy of its own")
+    @Test("A damaged file is copied to quarantine once; another file with the same name gets its own copy")
     func quarantine() throws {
         defer { close(directory) }
         for _ in 0..<2 { try DirectoryReader(directory, path: folder.path).quarantine(.segment(1)) }

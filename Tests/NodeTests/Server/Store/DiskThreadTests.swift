@@ -5,7 +5,7 @@ import Transport
 
 @testable import Server
 
-@Suite("The disk's thread on a real disk")
+@Suite("The disk thread on a real disk")
 struct DiskThreadTests {
     @Test("Jobs are done in order, each result wakes the loop, and in the end the file has only the written bytes")
     func real() throws {

@@ -246,7 +246,7 @@ struct DiskWriterTests {
         }
     }
 
-    @Test("After a disk error at any call no more jobs are done; the reason names call, file and cause")
+    @Test("After a disk error at any call no more jobs are done; the error names the call, file and cause")
     func failsAnywhere() throws {
         var reasons: Set<String> = []
         for call in 0..<Self.callsOfADay() {
@@ -282,7 +282,7 @@ struct DiskWriterTests {
     }
 
     @Test(
-        "A power failure at any call takes no acknowledged byte, and may leave a part of the last commit"
+        "A power failure at any call loses no acknowledged byte, and may leave a part of the last commit"
     )
     func powerLoss() {
         for call in 0..<Self.callsOfADay() {
@@ -315,7 +315,7 @@ struct DiskWriterTests {
         return (bench.writer.perform(.finishSnapshot(2)), Array(parts.joined()))
     }
 
-    @Test("A snapshot gets its name when it is whole; a dropped or restarted one leaves nothing")
+    @Test("A snapshot gets its name when it is complete; a dropped or restarted one leaves nothing")
     func snapshots() {
         var bench = Bench()
         _ = bench.writer.perform(.snapshot(1, bench.bytes(90)))
@@ -333,7 +333,7 @@ struct DiskWriterTests {
         #expect(bench.disk.fileNames.isEmpty && bench.writer.health.unremoved == 0)
     }
 
-    @Test("An error at any call ends the snapshot with a reason and leaves nothing of it; commits go on")
+    @Test("An error at any call aborts the snapshot with a reason and leaves nothing of it; commits continue")
     func lostSnapshots() {
         var trial = Bench()
         _ = trial.segment()
@@ -357,7 +357,7 @@ struct DiskWriterTests {
         }
     }
 
-    @Test("After a power failure a snapshot is whole or missing, and a saved one is whole")
+    @Test("After a power failure a snapshot is complete or missing, and a saved one is complete")
     func snapshotPowerLoss() {
         var trial = Bench()
         _ = trial.segment()
