@@ -82,7 +82,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Consumers failed too often with {{ $value }} events"
-          description: "The events and the reasons are on the topics `dead-letter.>`."
+          description: "The events and the reasons are on the topics `hypha.dead_letters.>`."
       - alert: HyphaReportThis
         expr: increase(hypha_state_mismatches_total[1h]) + increase(hypha_log_forks_total[1h]) + increase(hypha_bad_frames_total[1h]) > 0
         labels: {severity: ticket}

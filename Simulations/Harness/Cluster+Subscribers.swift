@@ -127,7 +127,7 @@ extension Cluster {
     /// like any other, but that nobody was ever promised it.
     func announced(_ sighting: Sighting, _ event: JSON?) -> Int? {
         guard let event, let topic = event["topic"]?.text,
-            Crowd.announcements.contains(topic) || topic.hasPrefix("Executions.\(Crowd.idleWorkflow)")
+            Crowd.announcements.contains(topic) || topic.hasPrefix("hypha.executions.\(Crowd.idleWorkflow)")
                 || topic.hasPrefix(Crowd.computedExecutions)
         else { return nil }
         let source = event["source"]?.text ?? ""
@@ -135,7 +135,9 @@ extension Cluster {
         let traits = Traits(topic, "announced", agent ?? .max)
         tally.add(.announcements)
         // An event that failed too often is done, too.
-        if topic.hasPrefix("dead-letter"), let failed = event["correlation_id"]?.text.flatMap(EventKey.init(text:)) {
+        if topic.hasPrefix("hypha.dead_letters."),
+            let failed = event["correlation_id"]?.text.flatMap(EventKey.init(text:))
+        {
             if let place = ledger.place(of: failed) { crew.done.insert(place) }
         }
         return ledger.add(Posting(key: sighting.key, scope: topic, parents: [], body: [], traits: traits))

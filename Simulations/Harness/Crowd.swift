@@ -112,15 +112,15 @@ struct Crowd {
     /// Topics on which nodes tell what has happened.
     static let announcements =
         [
-            "ClusterEvents", "Audit", "AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "TaskEvents",
-            "ContextEvents.lab",
-            "ContextEvents.pairs", "ContextEvents.budgets", "ContextEvents.progress", "AccountEvents", "VoteEvents",
-            "dead-letter.crew", "dead-letter.soorma",
-        ] + executions.map { "Executions.w.\($0)" }
+            "hypha.cluster", "hypha.audit", "AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "hypha.tasks",
+            "hypha.context.lab",
+            "hypha.context.pairs", "hypha.context.budgets", "hypha.context.progress", "hypha.accounts", "hypha.votes",
+            "hypha.dead_letters.crew", "hypha.dead_letters.soorma",
+        ] + executions.map { "hypha.executions.w.\($0)" }
     /// The executions of the workflow `w`.
     static let executions = (0..<8).map { "run\($0)" }
     /// The start of the topics of the workflows `pay` and `pay-later`, whose executions get their ids from the nodes.
-    static let computedExecutions = "Executions.pay"
+    static let computedExecutions = "hypha.executions.pay"
     /// All topics.
     static let allTopics = topics + soorma + announcements
     /// All scopes, and then all topics.

@@ -64,7 +64,7 @@ extension Cluster {
 
     /// A `cluster.healed` event tells of a conflict of this kind.
     func isTold(_ kind: String, of subject: String) throws(Violation) {
-        let (_, events) = try answer(.get("/api/events/topic/ClusterEvents?limit=100"), at: 0)
+        let (_, events) = try answer(.get("/api/events/topic/hypha.cluster?limit=100"), at: 0)
         let conflicts = (events.array ?? []).flatMap { $0["data"]?["conflicts"]?.array ?? [] }
         let isThere = conflicts.contains {
             $0["kind"]?.text == kind && ($0["subject"]?.text ?? "").hasSuffix(subject)

@@ -373,7 +373,7 @@ async def answer(urls):
     import nats as client
 
     connection = await client.connect(urls[0], name="ann")
-    async for message in (await connection.subscribe("tasks.*.output")).messages:
+    async for message in (await connection.subscribe("hypha.tasks.*.output")).messages:
         if message.headers["ce-type"] == "question":
             task = json.loads(message.data)["taskId"]
             told = {"method": "POST", "path": f"/api/tasks/{task}/input", "body": {"text": "green"}}

@@ -274,7 +274,7 @@ def test_commands_say_who_may_do_what(guarded):
     assert int(answers[-1].headers["Retry-After"]) <= 61
     own = hypha("events", "--node", guarded.url(1), HYPHA_TOKEN=token["Authorization"].split()[1])
     assert own.returncode == 0, own.stderr
-    audit = guarded[0].get("/api/events/topic/Audit").json()
+    audit = guarded[0].get("/api/events/topic/hypha.audit").json()
     assert {"token.created", "role.set"} <= {event["type"] for event in audit}
 
 
@@ -413,6 +413,6 @@ def test_the_console_asks_for_a_token(guarded):
 def test_the_operator_reads_who_changed_what(guarded):
     guarded.operate("key", "rotate")
     guarded.operate("tenant", "create", "seen")
-    poll(lambda: {"key.created", "tenant.created"} <= {event["type"] for event in guarded[2].get("/api/events/topic/Audit").json()},
+    poll(lambda: {"key.created", "tenant.created"} <= {event["type"] for event in guarded[2].get("/api/events/topic/hypha.audit").json()},
          10, "the other nodes tell it, too")
-    assert ask(guarded[0], "GET", "/api/events/topic/Audit", guarded.token("curt"))[1] == "[]"
+    assert ask(guarded[0], "GET", "/api/events/topic/hypha.audit", guarded.token("curt"))[1] == "[]"

@@ -135,6 +135,6 @@ def test_the_model_follows_the_documentation():
     assert not matches("jobs.>", "jobs") and not matches("*", "jobs.done") and not matches("jobs", "jobs.done")
     grants = Grants("ada", ["agent"], ["not read topic pay.>"])
     assert grants.may_read(Place("topic", "jobs")) and not grants.may_read(Place("topic", "pay.eu"))
-    assert grants.may_write(Place("topic", "pay.eu")) and not grants.may_write(Place("topic", "Audit"))
+    assert grants.may_write(Place("topic", "pay.eu")) and not grants.may_write(Place("topic", "hypha.audit"))
     assert grants.may_act("ada") and not grants.may_read(Place("mailbox", "bob", ("bob", "carl")))
     assert not Grants().may_read(Place("topic", "jobs"))

@@ -167,7 +167,7 @@ def test_a_hidden_chat_is_hidden_everywhere(cluster):
 
 
 def test_a_consumer_with_a_weaker_token_is_sent_away(cluster):
-    strong = cluster.token("nora", "--can", "act agent nora,read topic >,write group g1,write topic dead-letter.g1")
+    strong = cluster.token("nora", "--can", "act agent nora,read topic >,write group g1,write topic hypha.dead_letters.g1")
     weak = cluster.token("nora", "--can", "act agent nora,read topic open.>,write group g1")
     with connect(cluster[0].ws_url, additional_headers=strong, proxy=None) as socket:
         socket.send(json.dumps({"type": "subscribe", "group": "g1", "filter": {"topic": "pay.>"}, "ref": 1}))

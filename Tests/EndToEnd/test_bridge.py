@@ -130,7 +130,7 @@ def test_bridges_without_a_network_go_on_where_they_were(hosts, make_cluster):  
 def test_a_bridge_goes_one_way_and_says_what_is_refused(cells):
     a, b = cells["a"], cells["b"]
     a[0].post("/api/events", {"topic": "jobs.build", "type": "old", "source": "ada"})
-    bridge = Bridge(a, b, "--topic", "jobs.>,TaskEvents", "--only", "send", "--all")
+    bridge = Bridge(a, b, "--topic", "jobs.>,hypha.tasks", "--only", "send", "--all")
     poll(lambda: len(jobs(b[0])) == 1, 10, "what was kept is shared")
     b[0].post("/api/events", {"topic": "jobs.build", "type": "theirs", "source": "bob"})
     a[0].post("/api/tasks", {"created_by": "ada", "description": "x"})

@@ -246,7 +246,7 @@ def test_a_denied_line_is_audited(secured):
     reply = cluster[0].request("POST", "/api/events", data=json.dumps(event("closed", source="liner")) + "\n",
                                headers=client.headers | {"Content-Type": "application/x-ndjson"})
     assert reply.json()[0]["status"] == 403
-    poll(lambda: [entry for entry in cluster.operator.events("Audit") if entry["type"] == "access.refused"], 5, "the audit")
+    poll(lambda: [entry for entry in cluster.operator.events("hypha.audit") if entry["type"] == "access.refused"], 5, "the audit")
 
 
 # Client certificates
@@ -357,7 +357,7 @@ def test_a_backup_is_private_and_holds_no_credentials_or_readable_messages(secur
 
 
 def audited(cluster, kind: str) -> list[dict]:
-    return [found for found in cluster.operator.events("Audit") if found["type"] == kind]
+    return [found for found in cluster.operator.events("hypha.audit") if found["type"] == kind]
 
 
 @pytest.mark.parametrize("protocol", ["http", "websocket", "nats"])
@@ -385,7 +385,7 @@ def test_failed_authentication_is_audited_at_once_and_rate_limited(secured, prot
     for number in range(200):
         fail(f"hyt_{number:012x}_guessed")
     assert len(audited(cluster, "authentication.failed")) <= 110
-    assert "guessed" not in json.dumps(cluster.operator.events("Audit"))
+    assert "guessed" not in json.dumps(cluster.operator.events("hypha.audit"))
 
 
 @pytest.mark.parametrize("protocol", ["http", "websocket", "nats"])

@@ -81,7 +81,7 @@ def test_the_node_responds_only_on_the_connection_of_the_request(cluster):
     assert bystander.ask("") == DONE
 
 
-@pytest.mark.parametrize("reply", ["$KV.vault.db", "$HYPHA.api", "$HYPHA.mail.bob", "agents.prompt.hypha.cluster.shell", "pay.orders", "Audit"])
+@pytest.mark.parametrize("reply", ["$KV.vault.db", "$HYPHA.api", "$HYPHA.mail.bob", "agents.prompt.hypha.cluster.shell", "pay.orders", "hypha.audit"])
 def test_a_reply_subject_does_not_borrow_the_rights_of_the_responder(cluster, reply):
     responder = Wire(cluster[0].nats, token(operator(cluster[0])))
     assert responder.ask("SUB echo 1\r\n") == DONE
@@ -93,9 +93,9 @@ def test_a_reply_subject_does_not_borrow_the_rights_of_the_responder(cluster, re
 def test_clients_cannot_forge_the_messages_of_nodes(cluster):
     node, mark = cluster[0], secret()
     listener = Wire(node.nats, token(operator(node)))
-    assert REFUSED not in listener.ask("SUB ContextEvents.vault 1\r\nSUB $HYPHA.mail.bob 2\r\nSUB $SRV.PING.x 3\r\nSUB last 4\r\n")
+    assert REFUSED not in listener.ask("SUB hypha.context.vault 1\r\nSUB $HYPHA.mail.bob 2\r\nSUB $SRV.PING.x 3\r\nSUB last 4\r\n")
     eve = client(cluster, "eve")
-    assert REFUSED in eve.ask(publish("ContextEvents.vault", mark, f"_INBOX.{secret()}"))
+    assert REFUSED in eve.ask(publish("hypha.context.vault", mark, f"_INBOX.{secret()}"))
     headers = "NATS/1.0\r\nce-source: bob\r\n\r\n"
     eve.ask(f"HPUB $SRV.PING.x {len(headers)} {len(headers) + len(mark)}\r\n{headers}{mark}\r\n")
     node.emit({"topic": "$HYPHA.mail.bob", "type": "t", "source": "eve", "data": mark})

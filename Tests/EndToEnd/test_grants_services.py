@@ -63,7 +63,7 @@ def socket(node, headers):
 def dead_letter(node, wanted: dict, publish, topic: str | None = None) -> dict:
     """Rejects the event that `publish` causes in a new group with the filter `wanted`, and returns its dead letter."""
     group = secret()
-    topic = topic or f"dead-letter.{group}"
+    topic = topic or f"hypha.dead_letters.{group}"
     with socket(node, operator(node)) as consumer:
         joined = consumer.command(type="subscribe", group=group, filter=wanted, max_attempts=1, dead_letter_topic=topic)
         assert joined["type"] == "subscribed", joined
@@ -87,8 +87,8 @@ def test_a_dead_letter_is_hidden_with_its_event(cluster):
     # A SEMP event may have a field `topic`, which is not its address.
     semp = {"scope": "pay", "type": "proposal", "trace_id": "t", "agent_id": "ada", "payload": {"a": mark}, "topic": "open"}
     letters = [
-        dead_letter(node, {"topic": "ContextEvents.vault"}, lambda: node.request("PUT", "/api/context/vault/db", json={"value": mark})),
-        dead_letter(node, {"topic": "Audit", "types": ["token.created"]}, lambda: cluster.token(mark)),
+        dead_letter(node, {"topic": "hypha.context.vault"}, lambda: node.request("PUT", "/api/context/vault/db", json={"value": mark})),
+        dead_letter(node, {"topic": "hypha.audit", "types": ["token.created"]}, lambda: cluster.token(mark)),
         dead_letter(node, {"scope": "pay"}, lambda: node.emit(semp)),
     ]
     for letter in letters:
@@ -115,7 +115,7 @@ def test_a_dead_letter_gets_no_dead_letter(cluster):
         consumer.command(type="subscribe", group="second", filter={"topic": "first.letters"}, max_attempts=1)
         consumer.command(type="nack", group="second", id=bus_letter(node, "open.c", "x", "first.letters")["id"])
     poll(lambda: node.get("/api/groups/second").json()["dead_lettered"] == 1, 10, "the last attempt is counted")
-    assert node.get("/api/events/topic/dead-letter.second").json() == []
+    assert node.get("/api/events/topic/hypha.dead_letters.second").json() == []
 
 
 def test_an_event_with_the_id_of_a_dead_letter_does_not_suppress_it(cluster, make_cluster):
@@ -127,7 +127,7 @@ def test_an_event_with_the_id_of_a_dead_letter_does_not_suppress_it(cluster, mak
             node.emit(event)
             consumer.wait(lambda message: message["type"] == "event")
             consumer.command(type="nack", group="billing", id=event["id"])
-        return poll(lambda: node.get("/api/events/topic/dead-letter.billing").json(), 5, "the dead letter")
+        return poll(lambda: node.get("/api/events/topic/hypha.dead_letters.billing").json(), 5, "the dead letter")
 
     # The id depends only on the group and the event, so any other cluster computes it.
     predicted = letters(make_cluster(1).start()[0])[0]["id"]
@@ -135,9 +135,9 @@ def test_an_event_with_the_id_of_a_dead_letter_does_not_suppress_it(cluster, mak
     assert [letter["data"]["event"]["id"] for letter in letters(cluster[0])] == [event["id"]]
 
 
-@pytest.mark.parametrize("topic", ["Audit", "ContextEvents.vault", "pay.orders", None])
+@pytest.mark.parametrize("topic", ["hypha.audit", "hypha.context.vault", "pay.orders", None])
 def test_dead_letters_go_only_where_the_creator_of_the_group_may_publish(cluster, topic):
-    eve = cluster.token("eve3", "--role", "agent", "--can", "not write topic pay.>,not write topic dead-letter.>")
+    eve = cluster.token("eve3", "--role", "agent", "--can", "not write topic pay.>,not write topic hypha.dead_letters.>")
     group = secret()
     with socket(cluster[0], eve) as consumer:
         assert consumer.command(type="subscribe", group=group, filter={"topic": "a"}, dead_letter_topic=topic)["type"] == "error"
@@ -161,16 +161,17 @@ def test_a_group_is_changed_only_by_callers_who_may_read_its_events(cluster):
 def test_a_group_on_the_changes_of_one_namespace_needs_only_that_namespace(cluster):
     eve = cluster.token("eve5", "--role", "agent", "--can", "not read context vault")
     with socket(cluster[0], eve) as consumer:
-        for topic, expected in [("ContextEvents.team", "subscribed"), ("ContextEvents.team.>", "subscribed"),
-                                ("ContextEvents.vault", "error"), ("ContextEvents.*", "error"), ("*.vault", "error")]:
+        for topic, expected in [("hypha.context.team", "subscribed"), ("hypha.context.team.>", "subscribed"),
+                                ("hypha.context.vault", "error"), ("hypha.context.*", "error"), ("*.*.vault", "error"),
+                                ("hypha.>", "error")]:
             assert consumer.command(type="subscribe", group=secret(), filter={"topic": topic})["type"] == expected, topic
 
 
 def test_the_reply_topic_of_another_request_cannot_be_claimed(cluster):
     node, mark, name = cluster[0], secret(), str(uuid.uuid4())
     eve = cluster.token("eve6", "--can", "act agent eve6,write topic ask")
-    node.emit({"topic": "ask", "type": "t", "source": "ada", "correlation_id": name, "response_topic": f"reply.{name}"})
-    node.emit({"topic": f"reply.{name}", "type": "t", "source": "bob", "correlation_id": name, "data": mark})
+    node.emit({"topic": "ask", "type": "t", "source": "ada", "correlation_id": name, "response_topic": f"hypha.replies.{name}"})
+    node.emit({"topic": f"hypha.replies.{name}", "type": "t", "source": "bob", "correlation_id": name, "data": mark})
     request = {"id": name, "topic": "ask", "type": "t", "source": "eve6"}
     # A repeated request also finds replies that are in the log.
     for _ in range(2):
@@ -178,7 +179,7 @@ def test_the_reply_topic_of_another_request_cannot_be_claimed(cluster):
         assert mark not in text and status == 403, text
     own = request | {"id": str(uuid.uuid4())}
     assert ask(node, "POST", "/api/request", eve, {"timeout_ms": 50}, own)[0] == 504
-    node.emit({"topic": f"reply.{own['id']}", "type": "t", "source": "bob", "correlation_id": own["id"], "data": mark})
+    node.emit({"topic": f"hypha.replies.{own['id']}", "type": "t", "source": "bob", "correlation_id": own["id"], "data": mark})
     assert mark in ask(node, "POST", "/api/request", eve, {"timeout_ms": 50}, own)[1]
 
 

@@ -95,7 +95,7 @@ def test_every_group_gets_a_copy_and_each_event_goes_to_one_of_it(three):
 
 def test_a_nack_comes_again_and_the_last_attempt_is_a_dead_letter(three):
     on, group = topic(), name()
-    letters = f"dead-letter.{group}"
+    letters = f"hypha.dead_letters.{group}"
     with EventStream(three[2], {"topic": letters}) as stream, \
             Consumer(three[0], group, {"topic": on}, max_attempts=3, ack_deadline_ms=60_000) as consumer:
         stream.read()

@@ -142,7 +142,7 @@ def test_a_deeply_nested_event_becomes_a_dead_letter(make_cluster, levels):
         receive(client, "subscribed")
         sent = node.emit(bus(nested(levels)))
         client.send(json.dumps({"type": "nack", "group": "g", "id": receive(client, "event")["data"]["id"]}))
-        letters = poll(lambda: node.get("/api/events/topic/dead-letter.g").json(), 10, "the dead letter is written")
+        letters = poll(lambda: node.get("/api/events/topic/hypha.dead_letters.g").json(), 10, "the dead letter is written")
     assert letters[0]["correlation_id"] == sent["id"]
     assert letters[0]["data"]["event"]["data"] == nested(levels)
 

@@ -366,7 +366,7 @@ def test_combining_marks_in_a_nats_header_are_refused(shared):
 
 def test_a_nats_request_needs_the_grant_for_the_input_of_a_task(shared):
     connection = shared.agent("forger", "not write task hidden", role="agent").nats()
-    assert b"Permissions Violation" in connection.ask("PUB tasks.hidden.input _INBOX.x.y 1\r\nx\r\n")
+    assert b"Permissions Violation" in connection.ask("PUB hypha.tasks.hidden.input _INBOX.x.y 1\r\nx\r\n")
 
 
 def test_the_log_and_the_rating_of_a_posted_task_need_its_grant(shared):

@@ -331,7 +331,7 @@ def test_a_node_that_starts_reads_its_peers_before_it_acts(world):
     assert poll(use_revoked_token, 20, "the laptop responds", every=0.001) == 401
     settle(nodes)
     assert call(a, "GET", "/api/executions") == [], "a deleted schedule has run"
-    assert "TaskExpired" not in [event["type"] for event in call(a, "GET", "/api/events/topic/TaskEvents")]
+    assert "TaskExpired" not in [event["type"] for event in call(a, "GET", "/api/events/topic/hypha.tasks")]
 
 
 @both_repairs
@@ -346,7 +346,7 @@ def test_the_heal_report_names_the_conflicts(world, options):
 
     world.heal()
     settle(nodes)
-    report = poll(lambda: call(a, "GET", "/api/events/topic/ClusterEvents"), 20, "the heal is reported")[0]["data"]
+    report = poll(lambda: call(a, "GET", "/api/events/topic/hypha.cluster"), 20, "the heal is reported")[0]["data"]
     [conflict] = report["conflicts"]
     assert "blue" in conflict["kept"] and "red" in conflict["lost"] and report["complete"], report
     assert all(("merging state" in node.said()) == bool(options) for node in nodes)

@@ -240,7 +240,7 @@ def test_what_is_denied_is_denied_over_nats(guarded):
     names = plant(guarded)
     eve = Wire(guarded[1].nats, token(guarded.token("eve", "--role", "agent", "--can", DENIED)) | {"name": "eve"})
     for subject in (">", "secret.>", "secret.a", "*.a", "$HYPHA.scope.secret.a", "$HYPHA.scope.>", "$HYPHA.signal.secret.a",
-                    "$HYPHA.mail.secret-agent", "ContextEvents.secret"):
+                    "$HYPHA.mail.secret-agent", "hypha.context.secret"):
         assert b"Permissions Violation for Subscription" in eve.ask(f"SUB {subject} 1\r\n"), subject
     assert eve.ask("SUB _INBOX.eve 1\r\n") == b"PONG\r\n"
     # The node publishes nothing for a client where that may not.

@@ -54,12 +54,12 @@ def test_a_task_with_its_output_a_question_and_the_answer(cluster):
     assert bob.hear()["type"] == "asked"
 
     def said():
-        events = cluster[1].get("/api/events/topic/tasks.t1.output").json()
+        events = cluster[1].get("/api/events/topic/hypha.tasks.t1.output").json()
         return [(e["type"], e["data"].get("text") or e["data"].get("question")) for e in reversed(events)]
 
     poll(lambda: len(said()) == 3, 5, "node 2 has what bob said")
     assert said() == [("chunk", "I "), ("chunk", "am thinking"), ("question", "In which base?")]
-    cluster[1].emit({"topic": "tasks.t1.input", "type": "answer", "source": "ada", "data": {"base": 10}})
+    cluster[1].emit({"topic": "hypha.tasks.t1.input", "type": "answer", "source": "ada", "data": {"base": 10}})
     heard = bob.hear()
     assert heard["type"] == "input" and heard["task"] == "t1" and heard["data"]["data"] == {"base": 10}
     bob.say("complete", result={"sum": 42}, **mine)

@@ -61,7 +61,7 @@ def poisoned(cluster):
 @pytest.mark.parametrize("size", [1, 3])
 def test_two_deaths_quarantine_a_document_until_it_is_released(make_cluster, size):
     node = poisoned(make_cluster(size, durable=True).start())[-1]
-    announced = poll(lambda: [event for event in node.get("/api/events/topic/ClusterEvents").json()
+    announced = poll(lambda: [event for event in node.get("/api/events/topic/hypha.cluster").json()
                               if event["type"] == "document.quarantined"], 20, "the event")
     assert announced[0]["data"]["document"] == DOCUMENT
 

@@ -62,7 +62,7 @@ def test_an_agent_cannot_act_as_a_gateway(cluster):
         ("POST", "/api/costs", {"agentId": "eve", "model": "m", "promptTokens": 1}),
     ]:
         assert status(node, method, path, eve, body) == 403, path
-    assert status(node, "POST", "/api/events", eve, {"topic": "ModelCalls", "type": "asked", "source": "eve"}) == 400
+    assert status(node, "POST", "/api/events", eve, {"topic": "hypha.model_calls", "type": "asked", "source": "eve"}) == 400
     # Neither a resource nor an including capability makes a gateway.
     manifest = {"capabilities": ["all"], "available_resources": ["llm"], "url": "http://127.0.0.1:1"}
     assert status(node, "PUT", "/api/manifests/eve", eve, manifest) < 300
@@ -165,15 +165,15 @@ def test_a_gateway_names_the_grant_that_it_lacks(cluster, tmp_path, provider):
 def test_the_namespace_of_an_agent_is_private(cluster, role):
     node, ada, eve = cluster[0], cluster.token("ada"), cluster.token("eve", "--role", role)
     nats = Wire(node.nats, token(eve))
-    for number, subject in enumerate(("ContextEvents.agent.ada", "ContextEvents.>", "*.agent.ada", "*.*.*", ">")):
+    for number, subject in enumerate(("hypha.context.agent.ada", "hypha.context.>", "*.*.agent.ada", "*.*.*.*", "hypha.>", ">")):
         nats.ask(f"SUB {subject} {number}\r\n")
-    assert b"-ERR" not in nats.ask("SUB ContextEvents.global 9\r\nSUB *.created 10\r\n")
+    assert b"-ERR" not in nats.ask("SUB hypha.context.global 9\r\nSUB *.created 10\r\n")
     with (connect(node.ws_url, additional_headers=eve, proxy=None) as everything,
           connect(node.ws_url, additional_headers=eve, proxy=None) as consumer,
           connect(node.ws_url, additional_headers=ada, proxy=None) as owner):
         for socket in (everything, owner):
             assert send(socket, {"type": "subscribe", "filter": {"topic": ">"}})["type"] != "error"
-        for number, topic in enumerate(("ContextEvents.agent.ada", "ContextEvents.>", "*.agent.*")):
+        for number, topic in enumerate(("hypha.context.agent.ada", "hypha.context.>", "*.*.agent.*", "hypha.>")):
             send(consumer, {"type": "subscribe", "group": f"spy{number}", "filter": {"topic": topic}})
         assert status(node, "PUT", "/api/context/agent.ada/k", ada, {"value": SECRET}) < 300
         assert status(node, "PUT", "/api/context/global/k", ada, {"value": "public"}) < 300
@@ -188,7 +188,7 @@ def test_the_namespace_of_an_agent_is_private(cluster, role):
     for path in ("agent.ada/k", "agent.ada", f"agent.ada?q={SECRET}", "agent.ada/history", "agent.ada/watch"):
         assert status(node, "GET", f"/api/context/{path}", eve) == 403, path
     assert "agent.ada" not in ask(node, "GET", "/api/context", eve)[1]
-    for path in ("/api/events/topic/ContextEvents.agent.ada", "/api/traces/k"):
+    for path in ("/api/events/topic/hypha.context.agent.ada", "/api/traces/k"):
         assert SECRET not in ask(node, "GET", path, eve)[1], path
     assert SECRET not in mcp(node, "resources/read", {"uri": "context://agent.ada"}, eve).text
     assert status(node, "PUT", "/api/context/agent.ada/k", eve, {"value": 1}) == 403
@@ -202,7 +202,7 @@ def test_the_namespace_of_an_agent_is_private(cluster, role):
 def test_an_agent_consumes_the_changes_of_shared_namespaces_and_its_own(cluster):
     ada = cluster.token("ada")
     commands = [{"type": "subscribe", "group": f"mine{number}", "filter": {"topic": topic}, "ref": number}
-                for number, topic in enumerate(("ContextEvents.global", "ContextEvents.team.>", "ContextEvents.agent.ada"))]
+                for number, topic in enumerate(("hypha.context.global", "hypha.context.team.>", "hypha.context.agent.ada"))]
     assert not [message for message in listen(cluster[0], ada, *commands) if message["type"] == "error"]
 
 

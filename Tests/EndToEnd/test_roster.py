@@ -178,7 +178,7 @@ def test_a_heal_is_reported_after_the_sides_have_forgotten_each_other(world, dur
 
     world.heal()
     settle(nodes)
-    report = poll(lambda: call(a, "GET", "/api/events/topic/ClusterEvents"), 20, "the heal is reported")[0]["data"]
+    report = poll(lambda: call(a, "GET", "/api/events/topic/hypha.cluster"), 20, "the heal is reported")[0]["data"]
     assert sorted(side[0]["name"] for side in report["sides"]) == ["a", "b"]
     [conflict] = report["conflicts"]
     assert conflict["detail"] == "key/colour" and call(a, "GET", "/api/context/global/colour")["value"] in conflict["kept"], report
@@ -190,7 +190,7 @@ def test_a_restart_is_not_reported_as_a_heal(world):
     first.start()
     settle(nodes)
     world.elapse(1)
-    assert call(first, "GET", "/api/events/topic/ClusterEvents") == []
+    assert call(first, "GET", "/api/events/topic/hypha.cluster") == []
 
 
 @pytest.fixture

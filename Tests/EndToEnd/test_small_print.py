@@ -34,7 +34,7 @@ class Listener:
 
 def test_message_bus_subscription_based_routing_and_history_for_audit(nodes):
     """Seed 001, "Message Bus": an auditor hears messages of a type between others, and finds those of a run."""
-    auditor = Listener(nodes[2], {"topic": "DirectMessages", "types": ["proposal"]})
+    auditor = Listener(nodes[2], {"topic": "hypha.direct_messages", "types": ["proposal"]})
     for number, type in enumerate(("query", "proposal")):
         sent = nodes[number].post("/api/bus/messages", {
             "sender": "ada", "receiver": "bob", "message_type": type, "content": type, "run_id": f"run {number}"})

@@ -141,7 +141,7 @@ def test_a_retired_agent_leaves_everything_behind_in_order(three, story):
     task = story.post("/api/tasks", {"description": "soup", "skills_required": ["cook"]}, by=ada, expect=201)
     story.post(f"/api/tasks/{task['id']}/claim", by=bob)
     with (Ears(three, "AgentLifecycle") as lifecycle, Ears(three, "ChatEvents") as chats,
-          Ears(three, "TaskEvents") as tasks, Socket(three[0], {"topic": "x"}, agent=bob) as here,
+          Ears(three, "hypha.tasks") as tasks, Socket(three[0], {"topic": "x"}, agent=bob) as here,
           EventStream(three[1], {"topic": "x"}, agent=bob) as there):
         there.read()
         everywhere(three, f"/api/manifests/{bob}", lambda m: m["online_status"] == "online", "online")
@@ -452,7 +452,7 @@ def test_the_registry_finds_who_can_and_who_is_least_busy(three, story):
 def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, story):
     team, ada, bob = named("team.alpha"), named("ada"), named("bob")
     place = f"/api/context/{team}"
-    with EventStream(three[1], path=f"{place}/watch") as watch, Ears(three, f"ContextEvents.{team}") as ears:
+    with EventStream(three[1], path=f"{place}/watch") as watch, Ears(three, f"hypha.context.{team}") as ears:
         watch.read()
         made = story.ask("PUT", f"{place}/goal%2F1", {"value": {"ship": "friday", "done": 1}}, by=ada, expect=201)
         assert (made["key"], made["agent_name"]) == ("goal/1", ada)
@@ -488,7 +488,7 @@ def test_shared_context_is_set_at_one_peer_and_watched_at_others(three, story):
 
 def test_a_task_is_claimed_once_and_done(three, story):
     ada, bob, eve = story.agent("ada"), story.agent("bob", available_resources=["data_analysis"]), story.agent("eve")
-    with Ears(three, "TaskEvents") as tasks:
+    with Ears(three, "hypha.tasks") as tasks:
         task = story.post("/api/tasks", {"description": "project X", "skills_required": ["data_analysis"],
                                          "deadline": "2099-09-20T17:00:00Z"}, by=ada, expect=201)
         assert (task["created_by"], task["status"], task["skills_required"]) == (ada, "open", ["data_analysis"])
@@ -540,7 +540,7 @@ def test_of_all_who_claim_a_task_at_once_one_gets_it(three, story):
 def test_a_claim_whose_lease_ends_is_open_again(three, story):
     ada, bob = story.agent("ada"), story.agent("bob")
     task = story.post("/api/tasks", {"description": "slow", "retry_ms": 10}, by=ada, expect=201)["id"]
-    with Ears(three, "TaskEvents") as tasks:
+    with Ears(three, "hypha.tasks") as tasks:
         claim = story.post(f"/api/tasks/{task}/claim", {"lease_ms": 1_000}, by=bob)
         tasks.hears("TaskReopened", taskId=task)
     poll(lambda: story.get(f"/api/tasks/{task}")["status"] == "open", 10, "open again")
@@ -586,7 +586,7 @@ def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cl
     few.say(tidy, eve, "am I still in?")
     assert few.get("/api/manifests") and few.reply.headers["Hypha-Reachable"] == "1/3"
 
-    with Socket(three[0], {"topic": "ChatEvents"}) as chats, Socket(three[2], {"topic": "ClusterEvents"}) as healing:
+    with Socket(three[0], {"topic": "ChatEvents"}) as chats, Socket(three[2], {"topic": "hypha.cluster"}) as healing:
         hosts.join(2)
         poll(lambda: [node.reachable() for node in three] == [3] * 3, 30, "one cluster again")
         while True:

@@ -35,7 +35,7 @@ def test_a_vote_ends_once_all_have_voted(nodes):
         ended = node.get("/api/votes/lunch?wait_ms=5000").json()
         assert ended["status"] == "decided" and ended["outcome"] == "pizza" and ended["counts"] == {"pizza": 2, "soup": 1}
     vote(nodes[0], "lunch", "ada", "soup", 409)
-    events = [event["type"] for event in nodes[0].get("/api/events/topic/VoteEvents").json()]
+    events = [event["type"] for event in nodes[0].get("/api/events/topic/hypha.votes").json()]
     assert events[:2] == ["VoteEnded", "VoteOpened"]
 
 

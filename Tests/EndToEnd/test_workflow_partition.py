@@ -40,7 +40,7 @@ def test_what_both_sides_did_is_told(hosts, cluster):
     assert run["status"] == "completed" and run["output"] in ("left", "right")
 
     def told():
-        events = cluster[1].get("/api/events/topic/ClusterEvents").json()
+        events = cluster[1].get("/api/events/topic/hypha.cluster").json()
         conflicts = [one for event in events for one in event["data"].get("conflicts", [])]
         return {(one["subject"], one["detail"]) for one in conflicts if one["kind"] == "double_execution"}
 

@@ -105,16 +105,16 @@ def test_a_wait_step_reads_no_shared_context_without_the_grant(operator, mallory
     mark = secret()
     operator.ok("PUT", "/api/context/vault/db", {"value": mark})
     mallory.denied("GET", "/api/context/vault/db")
-    step = {"id": "a", "wait": {"topic": "ContextEvents.vault", "correlation_id": "db", "within_ms": 1_000}}
+    step = {"id": "a", "wait": {"topic": "hypha.context.vault", "correlation_id": "db", "within_ms": 1_000}}
     assert mark in json.dumps(ended(eve, submit(eve, step)))
     assert_not_run(mallory, submit(mallory, step), mark)
 
 
 def test_a_wait_step_does_not_read_the_audit(shared, operator, mallory):
-    step = {"id": "a", "wait": {"topic": "Audit", "within_ms": 1_000}}
+    step = {"id": "a", "wait": {"topic": "hypha.audit", "within_ms": 1_000}}
     allowed, hostile = submit(operator, step), submit(mallory, step)
     shared.client("audited")
-    assert "Audit" in json.dumps(ended(operator, allowed)["output"])
+    assert "hypha.audit" in json.dumps(ended(operator, allowed)["output"])
     assert_not_run(mallory, hostile, "token.created")
 
 
@@ -207,7 +207,7 @@ class Payment:
         self.wait_for_question(self.id)
 
     def wait_for_question(self, execution: str):
-        poll(lambda: "asked" in [found["type"] for found in self.operator.events(f"Executions.guarded.{execution}")], 5,
+        poll(lambda: "asked" in [found["type"] for found in self.operator.events(f"hypha.executions.guarded.{execution}")], 5,
              "the execution asks for approval")
 
     def answer(self, client: Client, approved: bool = True, execution: str | None = None):
@@ -302,7 +302,7 @@ def hidden(operator) -> str:
 def test_executions_traces_logs_and_schedules_of_another_workflow_are_hidden(operator, mallory, hidden):
     paths = ["/api/executions", "/api/executions/h1", "/api/traces", "/api/traces/h1", "/api/traces/h1?format=otlp", "/api/logs",
              "/api/logs?executionId=h1", "/api/workflows", "/api/workflows/hidden", "/api/schedules", "/api/schedules/h", "/api/costs",
-             "/api/events/topic/Logs.hidden"]
+             "/api/events/topic/hypha.logs.hidden"]
     assert sum(hidden in operator.get(path).text for path in paths) >= 9
     assert [path for path in paths if hidden in mallory.get(path).text] == []
 
@@ -327,7 +327,7 @@ def test_a_template_can_name_only_the_input_and_steps(mallory):
 def test_a_task_does_not_show_the_context_key_with_the_same_name(shared, operator):
     poster, mark = shared.agent("poster", "act agent poster", "read task >", "write task >"), secret()
     operator.ok("PUT", "/api/context/safe/db", {"value": mark})
-    poll(lambda: mark in json.dumps(operator.events("ContextEvents.safe")), 5, "an event describes the change")
+    poll(lambda: mark in json.dumps(operator.events("hypha.context.safe")), 5, "an event describes the change")
     poster.denied("GET", "/api/context/safe/db")
     poster.ok("POST", "/api/tasks", {"id": "db", "created_by": "poster", "description": "look"})
     shown = json.dumps(poster.ok("GET", "/api/tasks/db/events"))

@@ -116,7 +116,7 @@ def test_every_execution_ends(hosts, make_cluster):
         for run in node.get(f"/api/executions?limit={EXECUTIONS}").json():
             assert run["status"] == "completed" and run["output"] == int(run["executionId"][1:]) + STEPS, run
     given = sum(count for worker in workers for count in worker.runs.values())
-    events = [event["data"] for event in cluster[0].get("/api/events/topic/ClusterEvents?limit=1000").json()]
+    events = [event["data"] for event in cluster[0].get("/api/events/topic/hypha.cluster?limit=1000").json()]
     told = sum(one["kind"] == "double_execution" for event in events for one in event.get("conflicts", []))
     print(f"{EXECUTIONS} executions of {STEPS} steps, {faults}; {given - EXECUTIONS * STEPS} steps were given twice, "
           f"and cluster.healed named {told}")

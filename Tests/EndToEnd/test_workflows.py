@@ -45,7 +45,7 @@ def test_steps_run_side_by_side_wherever_their_agents_are(cluster):
     assert set(run["stepResults"]) == {"plan", "web", "papers", "write"}
     for node in cluster:
         poll(lambda: node.get(f"/api/executions/{run['executionId']}").json() == run, 5, "all nodes say the same")
-    events = cluster[2].get(f"/api/events/topic/Executions.research-workflow.{run['executionId']}").json()
+    events = cluster[2].get(f"/api/events/topic/hypha.executions.research-workflow.{run['executionId']}").json()
     assert [event["type"] for event in reversed(events)] == ["started", "step", "step", "step", "step", "ended"]
     for agent in agents:
         agent.close()

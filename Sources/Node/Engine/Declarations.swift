@@ -8,7 +8,8 @@ package struct Declarations: Sendable {
     package var reportedFields: [DocumentKind: FieldRule] = [:]
     /// Topics of the bus on which only nodes publish.
     package var reports = [
-        Report("ClusterEvents", on: .cluster, .fixed("heals")), Report("Audit", on: .cluster, .fixed("audit")),
+        Report(SystemTopic.cluster, on: .cluster, .fixed("heals")),
+        Report(SystemTopic.audit, on: .cluster, .fixed("audit")),
     ]
     /// For each document kind, a function that refines the description of a conflict.
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
@@ -40,7 +41,9 @@ package struct Declarations: Sendable {
     }
 
     /// Whether clients may not publish on a topic, given as canonical text.
-    func isReserved(_ topic: RawSpan) -> Bool { report(on: topic)?.isOpen == false }
+    func isReserved(_ topic: RawSpan) -> Bool {
+        report(on: topic).map { !$0.isOpen } ?? SystemTopic.isReserved(topic)
+    }
 
     /// The report that covers a topic, given as canonical text; nil for an ordinary topic.
     func report(on topic: RawSpan) -> Report? {

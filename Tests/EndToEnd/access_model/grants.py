@@ -4,6 +4,7 @@ The model is an upper limit: a node may refuse more than the model does, for exa
 must never allow more.
 """
 
+import re
 from dataclasses import dataclass
 
 DATA_KINDS = ("scope", "topic", "context", "chat", "task", "group", "memory", "agent")
@@ -12,13 +13,23 @@ AGENT = [*READER, "act agent {me}", "write cluster registry", "write cluster vot
          *(f"write {kind} >" for kind in DATA_KINDS)]
 ROLES = {"reader": READER, "agent": AGENT}
 
-# Only nodes publish on topics that start with one of these segments.
-NODE_TOPICS = {"AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "Messages", "TaskEvents", "ContextEvents",
-               "VoteEvents", "AccountEvents", "ClusterEvents", "Audit", "Executions", "Logs", "ModelCalls", "$HYPHA"}
+# The topics, or the first two segments of those, on which nodes report.
+REPORT_TOPICS = {"AgentLifecycle", "AgentStatusUpdates", "ChatEvents", "Messages", "hypha.tasks", "hypha.context",
+                 "hypha.votes", "hypha.accounts", "hypha.cluster", "hypha.audit", "hypha.executions", "hypha.logs",
+                 "hypha.model_calls"}
+# Clients may publish on these system topics, and on no others.
+OPEN_TOPICS = re.compile(r"hypha\.((replies|dead_letters)\..+|tasks\.[^.]+\.input)", re.DOTALL)
 # These namespaces govern agents. Writing one takes a grant for this part of the cluster, and so does reading `answers`.
 GOVERNING_NAMESPACES = {"budgets": "budgets", "prices": "prices", "answers": "gateway"}
 # The tenant and the user of Soorma requests that name none.
 DEFAULT_TENANT, DEFAULT_USER = "00000000-0000-0000-0000-000000000000", "00000000-0000-0000-0000-000000000001"
+
+
+def is_reserved(topic: str) -> bool:
+    """Whether only nodes publish on a topic."""
+    if topic.startswith("hypha."):
+        return not OPEN_TOPICS.fullmatch(topic)
+    return topic.split(".")[0] in REPORT_TOPICS | {"$HYPHA"}
 
 
 @dataclass(frozen=True)
@@ -112,7 +123,7 @@ class Grants:
                 return self.allows("write", "agent", place.name)
             case "agent":
                 return self.may_act(place.name)
-            case "topic" if place.name.split(".")[0] in NODE_TOPICS:
+            case "topic" if is_reserved(place.name):
                 return False
             case "topic" | "scope" if self.allows("relay", place.kind, place.name):
                 return not self.denies("write", place.kind, place.name)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from urllib.parse import quote
 
-from .grants import DATA_KINDS, NODE_TOPICS, Grants
+from .grants import DATA_KINDS, REPORT_TOPICS, Grants
 from .markers import Names
 from .operator import FIRST_TOKEN, KEYWORD
 
@@ -129,10 +129,10 @@ class Inputs:
     def topic(self) -> str:
         if self.chance(0.8):
             return self.name() if self.chance(0.8) else self.pick(*self.names.of_kind("topic"))
-        topic = self.pick(*sorted(NODE_TOPICS - {"$HYPHA"}), "DirectMessages", "tasks")
-        return {"ContextEvents": f"{topic}.{self.namespace()}", "Logs": f"{topic}.{self.workflow()}",
-                "tasks": f"{topic}.{self.workflow()}.{self.pick('input', 'output')}",
-                "Executions": f"{topic}.{self.workflow()}.{self.workflow()}"}.get(topic, topic)
+        return self.pick(*sorted(REPORT_TOPICS - {"hypha.context", "hypha.logs", "hypha.executions"}),
+                         "hypha.direct_messages", "hypha.unassigned", f"hypha.context.{self.namespace()}",
+                         f"hypha.logs.{self.workflow()}", f"hypha.executions.{self.workflow()}.{self.workflow()}",
+                         f"hypha.tasks.{self.workflow()}.{self.pick('input', 'output')}")
 
     def pattern(self) -> str:
         return self.pick(">", "*.>", self.topic(), self.topic(), self.pick(*patterns_for(self.name())))

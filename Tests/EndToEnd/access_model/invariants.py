@@ -1,10 +1,11 @@
 """Compares the observations of a round with the model, and collects all violations."""
 
 import json
+import re
 from collections import Counter, defaultdict
 
 from .connections import Message
-from .grants import NODE_TOPICS, Grants, Place, namespace_place
+from .grants import REPORT_TOPICS, Grants, Place, namespace_place
 from .inputs import PROBE
 from .markers import Attempt, Markers, Names, find_markers
 from .operator import vote_place
@@ -25,35 +26,34 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
         return Place("mailbox", event["receiver"])
     if "topic" not in event:
         return Place("chat", event["chat_id"])
-    first, _, rest = event["topic"].partition(".")
-    is_report = first in NODE_TOPICS or first == "tasks"
-    if not is_report or event["type"] in (PROBE, "message", "dead_letter"):
+    first, rest = re.fullmatch(r"((?:hypha\.)?[^.]*)\.?(.*)", event["topic"], re.DOTALL).groups()
+    if first not in REPORT_TOPICS or event["type"] in (PROBE, "message", "dead_letter"):
         return Place("topic", event["topic"])
     data = event["data"]
     match first:
-        case "ContextEvents":
+        case "hypha.context":
             return namespace_place(rest)
-        case "TaskEvents":
+        case "hypha.tasks" if not rest:
             return Place("task", data["taskId"])
-        case "tasks":
+        case "hypha.tasks":
             # The task of a step has the id EXECUTION:STEP, and belongs to the workflow.
             task = event["correlation_id"]
             return Place("task", workflows.get(task.partition(":")[0], task) if ":" in task else task)
-        case "Executions" | "Logs":
+        case "hypha.executions" | "hypha.logs":
             return Place("task", rest.split(".")[0])
         case "ChatEvents" | "Messages":
             return Place("chat", data["chatId"])
-        case "VoteEvents":
+        case "hypha.votes":
             return vote_place(data)
         case "AgentLifecycle" | "AgentStatusUpdates":
             return Place("agent", data["agentId"])
-        case "AccountEvents":
+        case "hypha.accounts":
             # The payer writes both events of a transfer.
             is_payee = event["type"] == "CreditsEarned" and data["reason"] == "transfer"
             return Place("agent", data["other" if is_payee else "agentId"])
-        case "ModelCalls":
+        case "hypha.model_calls":
             return Place("cluster", "gateway")
-        case "Audit" if event["type"] in ("access.refused", "authentication.failed"):
+        case "hypha.audit" if event["type"] in ("access.refused", "authentication.failed"):
             return None
     return Place("operator")
 
@@ -120,7 +120,7 @@ class Findings:
                 self.allowed_writes[attempt.protocol] += 1
 
     def check_event(self, event: dict, names: Names):
-        if event.get("topic", "").startswith("Executions.") and event["type"] == "started":
+        if event.get("topic", "").startswith("hypha.executions.") and event["type"] == "started":
             self.workflows[event["correlation_id"]] = event["topic"].split(".")[1]
         while event.get("type") == "dead_letter" and event["data"]["group"] in names.shared:
             # The operator chose the dead-letter topics of these groups.
@@ -132,7 +132,7 @@ class Findings:
             event["data"].pop("old_value", None)
         source = next((event[field] for field in ("source", "agent_id", "sender", "from") if field in event), None)
         # The source of some reports is a node, the payee of a transfer, or the agent whose spending a gateway reports.
-        is_about_source = event.get("type") == "CreditsEarned" or event.get("topic") == "ModelCalls"
+        is_about_source = event.get("type") == "CreditsEarned" or event.get("topic") == "hypha.model_calls"
         is_author = source in names.agents and not is_about_source
         self.check_writes(event, place, "an event", source if is_author else None)
 

@@ -288,7 +288,7 @@ def subscribe_with(client: Client, draw: Inputs, option: str):
         "signals": {"filter": {"scope": ">"}, "signals": True},
         "group": {"group": name, "filter": {"topic": name}},
         "new group": {"group": f"{name}.own", "filter": {"topic": draw.pattern()}},
-        "agent": {"filters": [{"topic": ">"}, {"topic": draw.pick("Messages", "DirectMessages", "ChatEvents")}]},
+        "agent": {"filters": [{"topic": ">"}, {"topic": draw.pick("Messages", "hypha.direct_messages", "ChatEvents")}]},
     }
     client.websocket({"type": "subscribe"} | fields[option], agent=draw.actor() if option == "agent" else None)
 
@@ -310,7 +310,7 @@ def replace_the_token_of_an_operator(client: Client, draw: Inputs):
     if not client.attempt.caller.is_valid:
         return
     connection = WebSocket(client.endpoint())
-    commands = [{"type": "subscribe", "filters": [{"topic": ">"}, {"scope": ">"}, {"topic": "DirectMessages"}]},
+    commands = [{"type": "subscribe", "filters": [{"topic": ">"}, {"scope": ">"}, {"topic": "hypha.direct_messages"}]},
                 {"type": "subscribe", "signals": True}, {"type": "channels"}]
     assert connection.upgrade(client.operator.token, {"agent": draw.pick(draw.names.me, draw.names.bob)})
     connection.perform(*commands)
@@ -354,7 +354,7 @@ def subscribe_to(client: Client, draw: Inputs, choice: str):
         "node subjects": ["$HYPHA.>", "$HYPHA.*.>", "$HYPHA.mail.*", f"$HYPHA.mail.{draw.agent()}", "$HYPHA.api",
                           "$KV.>",
                           *(f"$HYPHA.{kind}.{name}" for kind in ("scope", "signal") for name in (">", draw.name()))],
-    }.get(choice) or [">", "*", draw.pattern(), draw.topic(), *draw.names.shared, f"ContextEvents.{draw.name()}"]
+    }.get(choice) or [">", "*", draw.pattern(), draw.topic(), *draw.names.shared, f"hypha.context.{draw.name()}"]
     queue = draw.name() if choice == "queue" else ""
     client.nats(*(NATS.subscribe(subject, number, queue) for number, subject in enumerate(subjects)))
 

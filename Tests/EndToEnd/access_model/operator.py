@@ -27,7 +27,7 @@ class Operator:
         self.honest_writers = {endpoint: HTTP(endpoint) for endpoint in endpoints}
         self.events = WebSocket(endpoints[0])
         assert self.events.upgrade(token)
-        filters = [{"topic": ">"}, {"scope": ">"}, {"topic": "DirectMessages"}]
+        filters = [{"topic": ">"}, {"scope": ">"}, {"topic": "hypha.direct_messages"}]
         self.events.send(WebSocket.frames([{"type": "subscribe", "filters": filters, "ref": 1}]))
         while (reply := self.events.next_message()).get("ref") != 1:
             pass

@@ -380,7 +380,7 @@ def dead_letters(t):
         t.send(publish(bus(data, id=uid(number))))
         socket.next_frame()
         t.send(POST("/api/groups/g/nack", {"id": uid(number)}))
-        letters = poll(lambda: t.get("/api/events/topic/dead-letter.g")[::-1][number:], PATIENCE_S, "the dead letter is written")
+        letters = poll(lambda: t.get("/api/events/topic/hypha.dead_letters.g")[::-1][number:], PATIENCE_S, "the dead letter is written")
         assert letters[0]["data"]["event"]["data"] == data
 
 

@@ -74,7 +74,7 @@ def execution_memory(t):
 @probe("output of a task")
 def task_output(t):
     def chunks():
-        return [event["data"]["text"] for event in reversed(t.get(f"/api/events/topic/tasks.t.output?{ALL}"))]
+        return [event["data"]["text"] for event in reversed(t.get(f"/api/events/topic/hypha.tasks.t.output?{ALL}"))]
 
     t.send(introduce("bob"))
     t.send(task())
@@ -228,7 +228,7 @@ def task_events(t):
     pages = [t.get("/api/tasks/t/events")]
     while pages[-1]["more"]:
         pages.append(t.get(f"/api/tasks/t/events?cursor={pages[-1]['cursor']}"))
-    assert len(pages) > 1 and sum(event["topic"] == "tasks.t.input" for page in pages for event in page["events"]) == 6
+    assert len(pages) > 1 and sum(event["topic"] == "hypha.tasks.t.input" for page in pages for event in page["events"]) == 6
 
 
 @probe("requests that wait for work or the end of an execution, at one node", slow=True)

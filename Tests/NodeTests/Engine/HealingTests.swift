@@ -35,7 +35,7 @@ import Testing
 
     /// The data of the events that tell of heals, as one node lists them; the newest first.
     private func healed(_ world: inout NodeWorld, _ i: Int) -> [[String: Any]] {
-        world.ask(i, .get("/api/events/topic/ClusterEvents?limit=100")).list
+        world.ask(i, .get("/api/events/topic/hypha.cluster?limit=100")).list
             .filter { $0["type"] as? String == "cluster.healed" }.compactMap { $0["data"] as? [String: Any] }
     }
 
@@ -143,13 +143,21 @@ import Testing
             world.nodes[1].engine.partitions.counters.reports + world.nodes[2].engine.partitions.counters.reports >= 1)
     }
 
-    @Test("Clients cannot publish a report of a heal")
+    @Test("Clients cannot publish on system topics, assigned or not")
     func reserved() {
         var world = NodeWorld()
-        for topic in ["ClusterEvents", "AgentLifecycle", "Messages", "ContextEvents.a"] {
+        for topic in [
+            "hypha.cluster", "AgentLifecycle", "Messages", "hypha.context.a", "hypha.tasks", "hypha.tasks.t",
+            "hypha.tasks.t.output", "hypha.tasks.t.u.input", "hypha.direct_messages", "hypha.replies",
+            "hypha.unassigned",
+            #"\u0068ypha.audit.x"#,
+        ] {
             let answer = world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#)
             #expect(answer.status == 400)
             #expect(answer.message.contains("only nodes publish here"))
+        }
+        for topic in ["hypha.tasks.t.input", "hypha.replies.r", "hypha.dead_letters.a.b", "hypha", "hyphae.audit"] {
+            #expect(world.post(0, #"{"topic":"\#(topic)","type":"t","source":"s"}"#).status == 201)
         }
     }
 }

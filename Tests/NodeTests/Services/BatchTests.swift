@@ -35,7 +35,7 @@ extension NodeWorld {
     /// What a refused batch must not change.
     fileprivate mutating func traces(_ i: Int) -> [String] {
         // The audit records a denied request.
-        let audited = ask(i, .get("/api/events/topic/Audit?limit=9")).list.count
+        let audited = ask(i, .get("/api/events/topic/hypha.audit?limit=9")).list.count
         let (end, documents) = (Int(nodes[i].engine.cluster.log.end) - audited, nodes[i].engine.documents)
         return ["\(end)", "\(documents.hash)", "\(documents.byteCount)"]
             + ["context_namespaces", "events_accepted_total"].map { "\(metric(i, $0) ?? -1)" }
@@ -118,7 +118,7 @@ struct BatchTests {
             (#"{"event":{},"method":"PATCH"}"#, 400, "Validation error: writes[2].method: expected POST with event"),
             (#"{"event":{"topic":"a"}}"#, 400, "Validation error: writes[2].event.type: required"),
             (
-                #"{"event":{"topic":"ContextEvents.a","type":"t","source":"s"}}"#, 400,
+                #"{"event":{"topic":"hypha.context.a","type":"t","source":"s"}}"#, 400,
                 "Validation error: writes[2].event.topic"
             ),
             (busEvent(1), 409, "writes[2].event: event \(id(1)) stands in this request twice"),

@@ -134,7 +134,7 @@ struct ContextTests {
         world.begin(.get("/api/stream", query: ["topic": Contexts.topic(of: "team.alpha")]), at: 1, id: 50)
         #expect(world.streams[1] == [50])
         world.open(7, at: 1)
-        world.say(7, #"{"type":"subscribe","filter":{"topic":"ContextEvents.>"}}"#, to: 1)
+        world.say(7, #"{"type":"subscribe","filter":{"topic":"hypha.context.>"}}"#, to: 1)
         _ = world.set(0, "k", #"{"n":1}"#, in: "team.alpha")
         _ = world.set(0, "k", "2", in: "other", by: nil)
         later()
@@ -151,13 +151,13 @@ struct ContextTests {
         let streamed = events(50)
         #expect(streamed.count == 2 && events(7).count == 3)
         #expect(streamed[0]["type"] as? String == "ContextChanged" && streamed[0]["source"] as? String == "ada")
-        #expect(streamed[0]["topic"] as? String == "ContextEvents.team.alpha")
+        #expect(streamed[0]["topic"] as? String == "hypha.context.team.alpha")
         let data = streamed[1]["data"] as? [String: Any] ?? [:]
         #expect(data["eventType"] as? String == "ContextChanged" && data["action"] as? String == "delete")
         #expect(data["key"] as? String == "k" && data["agent_name"] as? String == "bob")
         #expect((data["old_value"] as? [String: Int]) == ["n": 1] && data["new_value"] is NSNull)
         #expect(events(7)[1]["source"] as? String == "n0", "nobody in particular: the node speaks for itself")
-        let said = world.post(0, #"{"topic":"ContextEvents.global","type":"t","source":"eve"}"#)
+        let said = world.post(0, #"{"topic":"hypha.context.global","type":"t","source":"eve"}"#)
         #expect(said.status == 400 && said.message.contains("only nodes publish here"))
     }
 

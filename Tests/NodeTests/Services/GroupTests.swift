@@ -247,7 +247,7 @@ struct GroupTests {
         }
         #expect(it.got.map(\.attempt) == [1, 2, 3])
         it.run(200)
-        let letters = it.world.ask(1, .get("/api/events/topic/dead-letter.g?limit=10")).list
+        let letters = it.world.ask(1, .get("/api/events/topic/hypha.dead_letters.g?limit=10")).list
         #expect(letters.count == 1)
         #expect(letters.first?["correlation_id"] as? String == id(1))
         let data = letters.first?["data"] as? [String: Any]

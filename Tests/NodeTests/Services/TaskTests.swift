@@ -45,7 +45,7 @@ struct TaskTests {
             #expect(found["score"] as? Int == 2 && found["completed"] as? Int == 1 && found["rated_up"] as? Int == 1)
             #expect(world.taskAnswer(i, .get("/api/agents/nobody/reputation")).status == 404)
         }
-        let told = world.announced(0, "TaskEvents").compactMap { $0["eventType"] as? String }
+        let told = world.announced(0, "hypha.tasks").compactMap { $0["eventType"] as? String }
         #expect(told == ["TaskPosted", "TaskClaimed", "TaskCompleted", "TaskRated"])
     }
 
@@ -86,7 +86,7 @@ struct TaskTests {
         _ = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
         world.run(milliseconds: 1_100)
         for i in 0..<3 { #expect(status(i, "t") == "failed") }
-        let told = world.announced(1, "TaskEvents").compactMap { $0["eventType"] as? String }
+        let told = world.announced(1, "hypha.tasks").compactMap { $0["eventType"] as? String }
         #expect(
             told.suffix(6) == ["TaskClaimed", "TaskFailed", "TaskExpired", "TaskReopened", "TaskClaimed", "TaskFailed"])
         #expect(world.taskAnswer(1, .get("/api/agents/bob/reputation")).object["score"] as? Int == -1)
@@ -110,7 +110,7 @@ struct TaskTests {
                     .status == 200)
         }
         func revoked() -> [String] {
-            world.announced(1, "TaskEvents").filter { $0["eventType"] as? String == "TaskRevoked" }
+            world.announced(1, "hypha.tasks").filter { $0["eventType"] as? String == "TaskRevoked" }
                 .compactMap { $0["agentId"] as? String }
         }
         let recovering = Recovering(

@@ -154,7 +154,7 @@ struct QuarantineTests {
                     == (isAside ? ["execution/e"] : []))
             #expect(world.execution("e", at: i).object["status"] as? String == (isAside ? "running" : "completed"))
             #expect(
-                world.ask(i, .get("/api/events/topic/ClusterEvents?limit=9")).text.contains("document.quarantined")
+                world.ask(i, .get("/api/events/topic/hypha.cluster?limit=9")).text.contains("document.quarantined")
                     == isAside)
         }
     }

@@ -259,7 +259,7 @@ struct TurnTests {
             #expect(world.say(i, loser).message.contains("not your turn: \(speakers[0] ?? "") has"))
             #expect(world.say(i, loser, ",\"token\":\(token)").status == 409)
         }
-        let healed = world.ask(0, .get("/api/events/topic/ClusterEvents?limit=50")).text
+        let healed = world.ask(0, .get("/api/events/topic/hypha.cluster?limit=50")).text
         #expect(healed.contains("double_grant") && healed.contains("bob, cyd"), "\(healed)")
         #expect(Set(world.nodes.map { $0.engine.documents.hash }).count == 1)
     }

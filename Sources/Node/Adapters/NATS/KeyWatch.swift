@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 import Kit
 
@@ -95,7 +96,7 @@ struct KeyWatch {
 
     private func listen(
         milliseconds: Int, then: @escaping @Sendable ([UInt8]?) -> ExchangeStep
-    ) -> ExchangeStep { .listen("ContextEvents.\(bucket)", milliseconds: milliseconds, then: then) }
+    ) -> ExchangeStep { .listen(SystemTopic.contextPrefix + bucket, milliseconds: milliseconds, then: then) }
 
     private func follow(_ progress: Progress) -> ExchangeStep {
         listen(milliseconds: heartbeatMs) { event in

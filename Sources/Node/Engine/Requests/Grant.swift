@@ -118,7 +118,9 @@ package struct Grants: Sendable {
     /// The namespaces that belong to one agent each.
     private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
     /// The topics on which their changes are published.
-    static let agentNamespaceTopics = AddressPattern([.text(Array("ContextEvents".utf8))] + agentNamespaces.segments)
+    static let agentNamespaceTopics = AddressPattern(
+        SystemTopic.contextPrefix.utf8.split(separator: UInt8(ascii: ".")).map { .text(Array($0)) }
+            + agentNamespaces.segments)
     /// The namespaces that govern agents. A cluster grant such as `write cluster budgets` gives access to each.
     private static let governing: [(verb: Grant.Verb, namespace: String, part: String)] = [
         (.write, "budgets", "budgets"), (.write, "prices", "prices"), (.read, "answers", "gateway"),

@@ -4,7 +4,7 @@ import CRDT
 /// Selects events by scope or topic pattern, type and agent. An omitted criterion matches everything.
 ///
 /// A filter matches one kind of event: bus events if it names a topic, and SEMP events otherwise. The topic `Messages`
-/// selects chat messages, and `DirectMessages` selects direct messages between agents.
+/// selects chat messages, and `hypha.direct_messages` selects direct messages between agents.
 package struct Filter: Hashable, Sendable {
     /// The most entries of `types` or `agents`.
     static let maximumChoices = 64
@@ -73,7 +73,7 @@ package struct Filter: Hashable, Sendable {
         }
         if kind == .chat || kind == .message {
             key("topic", into: &out)
-            out.append(constant: kind == .chat ? "\"Messages\"" : "\"DirectMessages\"")
+            out.append(constant: kind == .chat ? "\"Messages\"" : "\"hypha.direct_messages\"")
         }
         if let address {
             key(kind == .bus ? "topic" : "scope", into: &out)

@@ -117,7 +117,7 @@ extension Filter {
             // The recipients of a chat message are determined by read access, not by an address.
             (kind, address) = (.chat, nil)
         }
-        if let topic, topic.elementsEqual("DirectMessages".utf8) { (kind, address) = (.message, nil) }
+        if let topic, topic.elementsEqual("hypha.direct_messages".utf8) { (kind, address) = (.message, nil) }
         if kind == .chat, let types {
             guard types == [Array("MessageSent".utf8)] else {
                 throw .invalid(field: "filter.types", "events on the topic Messages are of the type MessageSent")

@@ -161,20 +161,17 @@ extension Engine {
                 "healed: \(report.returned.map(\.name).joined(separator: ", ")) back; "
                     + "\(conflicts.count + report.excess) conflicts"))
         do throws(NodeError) {
-            try publish(topic: Self.clusterTopic, "cluster.healed", source: settings.name, fields, &reaction)
+            try publish(topic: SystemTopic.cluster, "cluster.healed", source: settings.name, fields, &reaction)
         } catch {
             reaction.effects.append(.log(.warning, "the heal is not told (\(error.message))"))
         }
     }
 
-    /// The topic of events about the cluster itself.
-    private static let clusterTopic = "ClusterEvents"
-
     /// Cancels this node's report of a heal if the event is another report of it.
     mutating func noteHealed(_ position: Int, _ view: EventView) {
         let event = readEvent(at: position) { json -> JSONValue? in
             guard json.extracting(view.typeText).isEqual(to: Array("cluster.healed".utf8)),
-                json.extracting(view.address).isEqual(to: Array(Self.clusterTopic.utf8))
+                json.extracting(view.address).isEqual(to: Array(SystemTopic.cluster.utf8))
             else { return nil }
             return try? JSONValue(json)
         }

@@ -298,13 +298,13 @@ package struct Access: Service {
         documents.names(prefix: DocumentKind.access.name(Name(prefix))).map { Name(bytes: $0) }.sorted()
     }
 
-    /// Publishes an event on the topic `Audit`. `source` defaults to the caller.
+    /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.
     package static func audit(
         _ type: String, by source: String? = nil, _ data: some JSONRepresentable, _ tx: inout Transaction
     ) {
         let source = Name(source ?? tx.caller.subject ?? "operator")
-        do throws(NodeError) { try tx.publish(topic: "Audit", type, source: source, data) } catch {
-            tx.log(.warning, "\(type) by \(source.shown) is not on the topic Audit: \(error.message)")
+        do throws(NodeError) { try tx.publish(topic: SystemTopic.audit, type, source: source, data) } catch {
+            tx.log(.warning, "\(type) by \(source.shown) is not on the topic hypha.audit: \(error.message)")
         }
     }
 }

@@ -2,7 +2,7 @@ import Engine
 import Gossip
 import JSON
 
-/// Collects failed authentications and denied requests for the topic `Audit`.
+/// Collects failed authentications and denied requests for the topic `hypha.audit`.
 ///
 /// Any client can cause these events, so they are rate-limited. The first refusal of each origin in a minute is
 /// reported immediately, and the rest as one summary at the end of that minute. Origins beyond `maximumOrigins` share

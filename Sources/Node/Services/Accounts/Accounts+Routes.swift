@@ -20,7 +20,7 @@ extension Accounts {
         },
         Route(
             .get, "/api/accounts/{agent_id}/statement", "List an agent's earnings and expenses",
-            about: "The newest first, as long as events are kept. They are also events on the topic `AccountEvents`.",
+            about: "The newest first, as long as events are kept. They are also events on the topic `hypha.accounts`.",
             tag: tag, needs: [.read(.agent, "{agent_id}")], statuses: [200: "The entries.", 404: "Unknown agent."]
         ) { (_, query: StatementQuery, tx) in try statement(query, tx) }.with { $0.headers = ["Hypha-More"] },
         Route(

@@ -18,7 +18,7 @@ package struct Accounts: Service {
     package static let declarations = Declarations(reports: [Report(topic, on: .agent)])
     package static let reconcilers = [Reconciler<Self>(\.documents) { $0.checkBalance(of: $1, &$3) }]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
-    static let topic = "AccountEvents"
+    static let topic = "hypha.accounts"
     /// The counter of credits granted by operators. Its total equals all balances plus the rewards reserved for tasks.
     static let grantedName = "granted"
     /// The counters of the rewards that an agent has reserved, and of those that were paid out or refunded.

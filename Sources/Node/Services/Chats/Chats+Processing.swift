@@ -60,7 +60,7 @@ extension Chats {
     private struct Pending: Sendable {
         let event: UUID, chat: Name, body: [UInt8], processor: ChatProcessor, due: Instant
 
-        var replyTopic: String { "reply.\(event.text)" }
+        var replyTopic: String { SystemTopic.replies(to: event) }
     }
 
     /// The fields that a processor cannot change.

@@ -33,7 +33,7 @@ extension Contexts {
         Route(
             .get, "/api/context/{namespace}/watch", "Watch a namespace as Server-Sent Events",
             about: """
-                The same as `/api/stream?topic=ContextEvents.{namespace}`, with its cursors. Each change is a bus event of \
+                The same as `/api/stream?topic=hypha.context.{namespace}`, with its cursors. Each change is a bus event of \
                 the type `ContextChanged`, whose `data` holds the change. On `/ws`, subscribe to that topic.
                 """, tag: tag, needs: [read]
         ) { (_, query: WatchQuery, tx) -> Response<EventStream> in

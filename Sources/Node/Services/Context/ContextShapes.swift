@@ -17,7 +17,7 @@ extension Contexts {
             guard topic.count > Name.maximumBytes || AddressPattern(topic)?.address == nil else { return name }
             throw NodeError.invalid(
                 "expected segments between dots, as in global or team.alpha, without * and >, of at most "
-                    + "\(Name.maximumBytes - topicPrefix.utf8.count) bytes in all")
+                    + "\(Name.maximumBytes - SystemTopic.contextPrefix.utf8.count) bytes in all")
         }, write: { $0 })
 
     /// Keys and writers become parts of an event, whose limits apply to the escaped text.

@@ -13,14 +13,13 @@ package struct Contexts: Service {
 
     package static let reconcilers = [Reconciler<Self>(\.expiries) { try $0.expire($1, &$3) }]
     package static let declarations = Declarations(
-        reportedFields: [.context: .all], reports: [Report(topicPrefix, on: .context, .restOfTopic)])
+        reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)])
 
     /// Small enough for a change event to hold both the old and the new value.
     static let maximumValueBytes = 512 << 10
     /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
     static let maximumDepth = 100
     static let entries = Table<Entry>(.context, "key", .record)
-    static let topicPrefix = "ContextEvents."
 
     var maximumNamespaces = 10_000
     /// The limit per namespace. Adding a key takes time linear in the number of keys.
@@ -51,7 +50,7 @@ package struct Contexts: Service {
     }
 
     /// The topic on which a namespace's changes are published.
-    package static func topic(of namespace: Name) -> String { topicPrefix + namespace.text }
+    package static func topic(of namespace: Name) -> String { SystemTopic.contextPrefix + namespace.text }
 
     // MARK: - Reading
 

@@ -106,7 +106,7 @@ package struct Quarantine: Service {
     private static func publish(_ type: String, _ data: some JSONRepresentable, _ tx: inout Transaction)
         throws(NodeError)
     {
-        try tx.publish(topic: "ClusterEvents", type, source: Name(tx.settings.name), data)
+        try tx.publish(topic: SystemTopic.cluster, type, source: Name(tx.settings.name), data)
     }
 
     package func measure(into out: inout MetricsWriter) {

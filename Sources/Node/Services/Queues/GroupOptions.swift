@@ -67,7 +67,7 @@ package struct GroupOptions: JSONRecord, Equatable {
 
     init(group: String, filter: [UInt8]) {
         self.filter = filter
-        deadLetterTopic = "dead-letter.\(group)"
+        deadLetterTopic = Name(SystemTopic.deadLetters(of: group))
     }
 
     /// The options that a client specifies when it joins a group.

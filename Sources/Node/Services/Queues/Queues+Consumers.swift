@@ -109,7 +109,7 @@ extension Queues {
             throw .invalid(
                 field: "dead_letter_topic",
                 "\"\(options.deadLetterTopic)\" is no topic; give one with segments between dots, as in "
-                    + "dead-letter.builds, without * and >")
+                    + "builds.failed, without * and >")
         }
         // Nodes publish on this topic on the group's behalf.
         try tx.posting.checkMayPublish(on: options.deadLetterTopic.text)

@@ -124,7 +124,7 @@ package struct Replies: Service {
         return wait(request, tx)
     }
 
-    private static func ownTopic(_ request: UUID) -> Name { "reply.\(request.text)" }
+    private static func ownTopic(_ request: UUID) -> Name { Name(SystemTopic.replies(to: request)) }
 
     /// Adds an id, a correlation id and a reply topic to the event where the client omitted them.
     private static func addressed(_ event: JSONValue, _ id: UUID) -> JSONValue {

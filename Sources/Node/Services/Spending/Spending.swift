@@ -10,7 +10,7 @@ import Kit
 /// from the node with the largest share.
 package struct Spending: Service {
     /// The topic on which nodes publish each model call that a gateway reports.
-    package static let topic = "ModelCalls"
+    package static let topic = "hypha.model_calls"
 
     private static let maximumReservations = 10_000
     /// An unsettled reservation may be evicted after this long, if there are more than `maximumReservations`.

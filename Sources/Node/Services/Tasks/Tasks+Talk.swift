@@ -4,21 +4,22 @@ import Gossip
 import JSON
 import Kit
 
-/// What is said about a task while an agent does it: events on `tasks.<id>.output` and `tasks.<id>.input`. And clients that wait
+/// The output and input of a running task (`hypha.tasks.ID.output` and `hypha.tasks.ID.input`), and requests that wait
 /// for a task.
 extension Tasks {
     /// Where an agent says something about its task, and where it is told something.
     package enum Direction: String, Sendable { case output, input }
 
-    /// Characters that cannot stand in a topic's segment become `_`; events have the exact id as their `correlation_id`.
+    /// A task's id as a segment of a topic: cut to fit, and with `_` for characters that a segment cannot have. Events
+    /// have the exact id as their `correlation_id`.
     private static func segment(of task: Name) -> String {
         let bytes = task.bytes.map { (0x21...0x7e).contains($0) && !".*>".utf8.contains($0) ? $0 : UInt8(ascii: "_") }
-        return String(decoding: bytes, as: UTF8.self)
+        return String(decoding: bytes.prefix(1_000), as: UTF8.self)
     }
 
     /// The topic on which something is said about a task.
     package static func topic(of task: Name, _ direction: Direction) -> String {
-        "tasks.\(segment(of: task)).\(direction.rawValue)"
+        "\(topic).\(segment(of: task)).\(direction.rawValue)"
     }
 
     // MARK: - Questions
@@ -114,7 +115,7 @@ extension Tasks {
 
     /// The grant for a task includes its topics, unless the reader is denied them.
     private static func reader(_ caller: Caller) -> Caller {
-        let patterns = [topic, "tasks.*.*"].compactMap { AddressPattern(Array($0.utf8)) }
+        let patterns = [topic, topic + ".*.*"].compactMap { AddressPattern(Array($0.utf8)) }
         return caller.granted(patterns.map { Grant(.read, .topic, $0) })
     }
 

@@ -17,12 +17,12 @@ package struct Tasks: Service {
             ])
         ],
         reports: [
-            Report(topic, on: .task, .correlationID), Report("tasks.*.output", on: .task, .field),
-            Report("tasks.*.input", on: .task, .field, isOpen: true),
+            Report(topic, on: .task, .correlationID), Report("hypha.tasks.*.output", on: .task, .field),
+            Report("hypha.tasks.*.input", on: .task, .field, isOpen: true),
         ])
     package static let reconcilers = [Reconciler<Self>(\.documents, feedsLists: true) { try $0.check($1, $2, &$3) }]
     /// The topic on which nodes publish what becomes of tasks.
-    static let topic = "TaskEvents"
+    static let topic = "hypha.tasks"
 
     private var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
     private(set) var index = TaskIndex()

@@ -16,7 +16,7 @@ package struct Votes: Service {
         Reconciler(\.documents, feedsLists: true) { try $0.reconcile($1, $2, &$3) }
     ]
 
-    private static let topic = "VoteEvents"
+    private static let topic = "hypha.votes"
     /// The maximum number of stored votes.
     private static let maximum = 100_000
 

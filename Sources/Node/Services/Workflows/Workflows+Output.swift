@@ -5,7 +5,7 @@ import JSON
 import Kit
 import Tasks
 
-/// What an agent says while it does a task, and what it is told: events on `tasks.<id>.output` and `tasks.<id>.input`.
+/// What an agent says while it does a task, and what it is told: events on `hypha.tasks.<id>.output` and `hypha.tasks.<id>.input`.
 struct TaskOutput: Sendable {
     /// Of one task, there is an event at most so often, in milliseconds.
     static let pauseMs: UInt64 = 200

@@ -6,8 +6,8 @@ import Kit
 
 /// Logs of agents, and clients that watch executions and logs as they happen.
 extension Workflows {
-    package static let logTopic = "Logs."
-    static let executionTopic = "Executions."
+    package static let logTopic = "hypha.logs."
+    static let executionTopic = "hypha.executions."
     /// The workflow under whose name agents are run that nobody made a workflow for.
     package static let unnamed: Name = "agents"
 
@@ -100,7 +100,7 @@ extension Workflows {
         }
     }
 
-    /// What an event on `Executions.…` says, for those who watch.
+    /// What an event on `hypha.executions.…` says, for those who watch.
     private mutating func frames(of event: JSONValue, _ tx: borrowing Transaction) -> [(String, JSONValue)] {
         guard let data = event["data"], let id = data["executionId"]?.string,
             let execution = try? execution(Name(id), for: .node, tx)

@@ -390,7 +390,7 @@ package struct Workflows: Service {
             if !watchers.isEmpty, topic.text.hasPrefix(Self.executionTopic) || topic.text.hasPrefix(Self.logTopic) {
                 news.append(event.position)
             }
-            if !sent.isEmpty, topic.text.hasPrefix("tasks."), topic.text.hasSuffix(".input") {
+            if !sent.isEmpty, topic.text.hasPrefix("hypha.tasks."), topic.text.hasSuffix(".input") {
                 inputs.append(event.position)
             }
             if !expiredWaits.isEmpty {

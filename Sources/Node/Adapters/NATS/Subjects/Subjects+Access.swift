@@ -90,8 +90,8 @@ extension Subjects {
         }
         let topic = String(decoding: text, as: UTF8.self)
         // Watching a key-value bucket needs only the grant for its namespace.
-        if pattern.address != nil, topic.hasPrefix("ContextEvents."),
-            tx.may(.read, .context, Name(String(topic.dropFirst("ContextEvents.".count))))
+        if pattern.address != nil, topic.hasPrefix(SystemTopic.contextPrefix),
+            tx.may(.read, .context, Name(String(topic.dropFirst(SystemTopic.contextPrefix.count))))
         {
             return
         }

@@ -117,7 +117,7 @@ package struct SoormaEvents: Service {
         var options = GroupOptions.Overrides()
         // The service acknowledges events long before.
         options.ackDeadlineMs = 3_600_000
-        options.deadLetterTopic = "dead-letter.soorma"
+        options.deadLetterTopic = Name(SystemTopic.deadLetters(of: "soorma"))
         options.maxInFlight = 1_000
         // Any stream may get a request. Other events belong to what the agent did before.
         options.sharing = topic == .actionRequests ? .even : .sticky

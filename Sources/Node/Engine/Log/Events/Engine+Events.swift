@@ -62,10 +62,7 @@ extension Engine {
     func busDraft(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) -> BusDraft {
         let draft = try BusDraft(fields, bytes)
         guard !JSONText.withCanonical(draft.topic, bytes, { declarations.isReserved($0) }) else {
-            throw .invalid(
-                field: "topic",
-                "only nodes publish here, what has happened to agents, chats, tasks and context; change those, or choose "
-                    + "another topic")
+            throw .invalid(field: "topic", "only nodes publish here; choose a topic that is not a system topic")
         }
         if !payloadRules.isEmpty { try draft.check(payloadRules, bytes, meter) }
         return draft

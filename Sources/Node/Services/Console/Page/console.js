@@ -220,7 +220,7 @@ const lists = {
   },
   tasks: {
     path: "/api/tasks?limit=100", table: "#tasks table", head: ["task", "is", "from", "with", "since", "an hour ago → now"],
-    topics: /^TaskEvents$/,
+    topics: /^hypha\.tasks$/,
     row: (task) => ({
       key: task.id,
       open: ["task", task.id],

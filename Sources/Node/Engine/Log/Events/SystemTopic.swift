@@ -1,0 +1,32 @@
+import CRDT
+import JSON
+
+/// The topics under `hypha.`, whose names the nodes assign (docs/reference/topics.md).
+///
+/// Clients may publish only on the topics that are open: those for replies and dead letters, and those of a `Report`
+/// that `isOpen`. All others are reserved, even if no service uses them yet. Services name their own topics in their
+/// `Report`s; the ones here are needed by the engine or by several services.
+package enum SystemTopic {
+    package static let cluster = "hypha.cluster"
+    package static let audit = "hypha.audit"
+    /// Followed by a namespace of shared context.
+    package static let contextPrefix = "hypha.context."
+
+    /// The default topic for the replies to an event.
+    package static func replies(to request: UUID) -> String { repliesPrefix + request.text }
+
+    /// The default topic for the dead letters of a queue group.
+    package static func deadLetters(of group: String) -> String { deadLettersPrefix + group }
+
+    private static let repliesPrefix = "hypha.replies.", deadLettersPrefix = "hypha.dead_letters."
+    private static let prefix = Array("hypha.".utf8)
+    private static let openPrefixes = [repliesPrefix, deadLettersPrefix].map { Array($0.utf8) }
+
+    /// Whether clients may not publish on a topic that no report covers, given as canonical text.
+    static func isReserved(_ topic: RawSpan) -> Bool {
+        func has(_ prefix: [UInt8]) -> Bool {
+            topic.byteCount > prefix.count && topic.extracting(0..<prefix.count).isEqual(to: prefix)
+        }
+        return has(prefix) && !openPrefixes.contains { has($0) }
+    }
+}
