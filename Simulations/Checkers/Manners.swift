@@ -57,7 +57,7 @@ extension Cluster {
     /// A node said yes to a claim.
     func claimed(_ task: String, by agent: Int, _ answer: JSON, _ call: Call) throws(Violation) {
         let name = SocialAct.name(agent)
-        guard answer["assigned_to"] == .array([.string(name)]), let until = answer["lease_until"]?.text,
+        guard answer["assigned_to"] == .array([.string(name)]), let until = answer["lease_expires_at"]?.text,
             let token = answer["token"]?.number.flatMap({ Int(exactly: $0) })
         else { throw Violation("whoever is told that it has a task has it", "\(name) claimed: \(answer)") }
         let last = society.leases[task]

@@ -36,7 +36,7 @@ final class RivalClaims {
         cluster.send(.post("/api/tasks/\(Self.task)/claim"), #"{"agent_id":"\#(agent)"}"#, to: node) {
             [self] (response) throws(Violation) in
             guard response.isSuccess, !isExcused,
-                let untilMs = response.json["lease_until"]?.text.flatMap(ISOTime.milliseconds)
+                let untilMs = response.json["lease_expires_at"]?.text.flatMap(ISOTime.milliseconds)
             else { return }
             let slackMs = cluster.clockSpreadMs + 500
             for other in leases where other.agent != agent {

@@ -99,8 +99,8 @@ extension Cluster {
                     (theirs, bytes) = try ask(other, request)
                 }
                 // A chat's last activity is that of its last message that is held.
-                if options.keptEntries > 0, name.hasPrefix("chat "), let mine = json.without("last_activity"),
-                    mine == (try? JSONReader.parse(bytes))?.without("last_activity")
+                if options.keptEntries > 0, name.hasPrefix("chat "), let mine = json.without("last_activity_at"),
+                    mine == (try? JSONReader.parse(bytes))?.without("last_activity_at")
                 {
                     (theirs, bytes) = (status, body)
                 }

@@ -251,7 +251,7 @@ struct MergedDates: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func created(at node: Int) throws(Violation) -> String {
-            try cluster.answer(.get("/api/groups/\(Crew.name)"), at: node).1["created"]?.text ?? "none"
+            try cluster.answer(.get("/api/groups/\(Crew.name)"), at: node).1["created_at"]?.text ?? "none"
         }
         for node in [0, 2] { cluster.start(node) }
         try cluster.writeKey("before", 1, at: 0)
@@ -263,7 +263,7 @@ struct MergedDates: Scenario {
         try cluster.overflowLog(at: 0)
         cluster.start(1)
         try cluster.becomesWhole(trustMs: 60_000, eventsMs: 10_000)
-        let today = try cluster.readKey("before", at: 0).json["timestamp"]?.text ?? ""
+        let today = try cluster.readKey("before", at: 0).json["updated_at"]?.text ?? ""
         let dates = [today, try created(at: 0), try created(at: 1)]
         if dates[0].prefix(10) != dates[1].prefix(10) { throw Violation("a write has its true date", "\(dates)") }
         if dates[1] != dates[2] { throw Violation("the date of a write never changes", "\(dates)") }

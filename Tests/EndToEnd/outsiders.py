@@ -375,7 +375,7 @@ async def answer(urls):
     connection = await client.connect(urls[0], name="ann")
     async for message in (await connection.subscribe("hypha.tasks.*.output")).messages:
         if message.headers["ce-type"] == "question":
-            task = json.loads(message.data)["taskId"]
+            task = json.loads(message.data)["task_id"]
             told = {"method": "POST", "path": f"/api/tasks/{task}/input", "body": {"text": "green"}}
             await connection.request("$HYPHA.api", json.dumps(told).encode())
 

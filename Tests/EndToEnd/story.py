@@ -96,9 +96,8 @@ class Ears:
         """The `data` of the next event of a type whose data have these fields, past all others; both hear it."""
         heard = [self._hear(reader, kind, fields) for reader in self.readers]
         assert heard[0] == heard[1], f"{heard[0]} over SSE, {heard[1]} over /ws"
-        data = heard[0]["data"]
-        assert data["eventType"] == kind and data["timestamp"].endswith("Z"), data
-        return data
+        assert heard[0]["type"] == kind and heard[0]["timestamp"].endswith("Z"), heard[0]
+        return heard[0]["data"]
 
     @staticmethod
     def _hear(reader, kind: str, fields: dict) -> dict:

@@ -309,7 +309,7 @@ def test_a_node_that_starts_reads_its_peers_before_it_acts(world):
     call(laptop, "POST", "/api/workflows", {"name": "w", "steps": [{"id": "one", "agent": "bob"}]})
     call(laptop, "PUT", "/api/schedules/daily", {"workflow": "w", "every_ms": DAY * 1_000})
     deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + DAY))
-    call(laptop, "POST", "/api/tasks", {"id": "t", "created_by": "ada", "description": "d", "deadline": deadline})
+    call(laptop, "POST", "/api/tasks", {"id": "t", "created_by": "ada", "description": "d", "deadline_at": deadline})
     token = call(a, "POST", "/api/access/tokens", {"subject": "mallory", "roles": ["operator"]})
     settle(nodes)
     laptop.end()

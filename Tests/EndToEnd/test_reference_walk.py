@@ -319,7 +319,7 @@ def tasks(walk, ada, bob):
     def claimed(task):
         return {"token": walk("POST", "/api/tasks/{id}/claim", task, by=bob)["token"]}
 
-    done, failed, dropped = posted(), posted(max_attempts=1), posted(deadline="2099-01-01T00:00:00Z")
+    done, failed, dropped = posted(), posted(max_attempts=1), posted(deadline_at="2099-01-01T00:00:00Z")
     walk("POST", "/api/tasks/{id}/complete", done, body={**claimed(done), "result": {"ok": True}}, by=bob)
     walk("POST", "/api/tasks/{id}/rate", done, body={"rating": 1}, by=ada)
     walk("POST", "/api/tasks/{id}/fail", failed, body={**claimed(failed), "reason": "no"}, by=bob)

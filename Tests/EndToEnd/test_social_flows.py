@@ -147,8 +147,8 @@ def test_a_retired_agent_leaves_everything_behind_in_order(three, story):
         everywhere(three, f"/api/manifests/{bob}", lambda m: m["online_status"] == "online", "online")
         story.ask("DELETE", f"/api/manifests/{bob}", by=bob, expect=204)
         lifecycle.hears("AgentRetired", agentId=bob)
-        chats.hears("ChatUpdated", chatId=chat["id"], agentId=bob, change="member_left")
-        tasks.hears("TaskReopened", taskId=task["id"])
+        chats.hears("ChatUpdated", chat_id=chat["id"], agentId=bob, change="member_left")
+        tasks.hears("TaskReopened", task_id=task["id"])
         for reader in (here, there):
             with pytest.raises(Ended) as ended:
                 while True:
@@ -175,13 +175,13 @@ def test_two_agents_talk_in_a_chat_of_their_own(three, story):
                           expect=201)
         assert (chat["chat_type"], chat["created_by"], chat["topic"]) == ("private", ada, "us")
         assert sorted(chat["participants"]) == sorted([ada, bob]) and chat["created_at"].endswith("Z")
-        created = chats.hears("ChatCreated", chatId=chat["id"], creatorId=ada)
-        assert sorted(created["participants"]) == sorted([ada, bob]) and created["chatType"] == "private"
+        created = chats.hears("ChatCreated", chat_id=chat["id"], created_by=ada)
+        assert sorted(created["participants"]) == sorted([ada, bob]) and created["chat_type"] == "private"
         again = story.post("/api/chats", {"chat_type": "private", "participants": [ada]}, by=bob)
         assert again["id"] == chat["id"], "two agents have one private chat"
         sent = story.say(chat, ada, "Hello, how can I assist you?")
-        got = inbox.hears("MessageSent", messageId=sent["id"])
-        assert (got["from"], got["chatId"], got["content"]) == (ada, chat["id"], "Hello, how can I assist you?")
+        got = inbox.hears("MessageSent", message_id=sent["id"])
+        assert (got["from"], got["chat_id"], got["content"]) == (ada, chat["id"], "Hello, how can I assist you?")
     room = f"/api/chats/{chat['id']}"
     assert [m["id"] for m in story.get(f"{room}/messages", by=bob)] == [sent["id"]]
     story.refused(403, eve, "member", path=f"{room}/messages", by=eve, body=TEXT)
@@ -201,10 +201,10 @@ def test_a_group_has_roles_and_tells_who_comes_and_goes(three, story):
         chat = story.chat(ada, bob, topic="plans", join="invite")
         room = f"/api/chats/{chat['id']}"
         assert chat["access_rights"] == {ada: "owner", bob: "member"}
-        chats.hears("ChatCreated", chatId=chat["id"], chatType="group")
+        chats.hears("ChatCreated", chat_id=chat["id"], chat_type="group")
 
         def told(change: str, agent: str | None = None) -> dict:
-            fields = {"chatId": chat["id"], "change": change} | ({"agentId": agent} if agent else {})
+            fields = {"chat_id": chat["id"], "change": change} | ({"agentId": agent} if agent else {})
             return chats.hears("ChatUpdated", **fields)
 
         # Who may not, is told what it is and what it would have to be.
@@ -239,7 +239,7 @@ def test_a_group_has_roles_and_tells_who_comes_and_goes(three, story):
         story.ask("PUT", f"{room}/members/{bob}", {}, by=kim, expect=201)
         told("member_joined", bob)
         story.ask("DELETE", room, expect=204)
-        chats.hears("ChatDeleted", chatId=chat["id"])
+        chats.hears("ChatDeleted", chat_id=chat["id"])
     story.refused(404, chat["id"], method="GET", path=room)
     story.refused(404, chat["id"], path=f"{room}/messages", by=kim, body=TEXT)
 
@@ -266,9 +266,9 @@ def test_messages_are_sent_delivered_read_and_counted(three, story):
         last = story.say(chat, ada, "two", id=own)
         assert story.say(chat, ada, "two", id=own, expect=200) == last, "the same id is the same message"
         story.say(chat, ada, "other", id=own, expect=409)
-        assert bobs.hears("MessageSent", messageId=secret["id"])["to"] == bob
-        bobs.hears("MessageSent", messageId=own)
-        heard = [eves.hears("MessageSent")["messageId"] for _ in range(2)]
+        assert bobs.hears("MessageSent", message_id=secret["id"])["to"] == bob
+        bobs.hears("MessageSent", message_id=own)
+        heard = [eves.hears("MessageSent")["message_id"] for _ in range(2)]
         assert heard == [first["id"], own], "a private message is nobody else's"
     ids = [first["id"], secret["id"], own]
     assert [m["id"] for m in story.get(f"{room}/messages", by=bob)] == ids
@@ -301,12 +301,12 @@ def test_a_reader_of_messages_goes_on_where_it_was_at_another_peer(three, story)
     for form in ("stream", "socket"):
         with open_reader(form, three[0], {"topic": "Messages"}, agent=bob) as reader:
             sent = [story.say(chat, ada, n)["id"] for n in range(3)]
-            assert reader.event()["data"]["messageId"] == sent[0]
+            assert reader.event()["data"]["message_id"] == sent[0]
             cursor = reader.cursor
         sent.append(story.say(chat, ada, "while away")["id"])
         with open_reader(form, three[2], {"topic": "Messages"}, cursor=cursor, agent=bob) as reader:
             reader.next("resumed")
-            assert [reader.event()["data"]["messageId"] for _ in range(3)] == sent[1:]
+            assert [reader.event()["data"]["message_id"] for _ in range(3)] == sent[1:]
 
 
 def test_nobody_listens_to_the_messages_of_others(three, story):
@@ -315,7 +315,7 @@ def test_nobody_listens_to_the_messages_of_others(three, story):
     with open_reader("socket", three[1], {"topic": "Messages"}, agent=eve) as reader:
         story.say(chat, ada, "not for eve")
         sent = story.say(open_to_eve, ada, "for eve")
-        assert reader.event()["data"]["messageId"] == sent["id"]
+        assert reader.event()["data"]["message_id"] == sent["id"]
     assert three[0].get("/api/stream?topic=Messages").status_code in (400, 401, 403), "who are you?"
     reply = three[0].post("/api/events", {"topic": "Messages", "type": "MessageSent", "source": eve, "data": {}})
     assert reply.status_code == 400 and "only nodes" in reply.json()["message"]
@@ -331,11 +331,11 @@ def test_agents_take_turns_to_speak(three, story):
     with Ears(three, "ChatEvents") as chats:
 
         def told(change: str, agent: str) -> dict:
-            return chats.hears("ChatUpdated", chatId=chat["id"], change=change, agentId=agent)
+            return chats.hears("ChatUpdated", chat_id=chat["id"], change=change, agentId=agent)
 
         assert story.get(f"{room}/speaker")["current_speaker"] is None
         first = story.post(f"{room}/speaker/request", by=bob)
-        assert first["current_speaker"] == bob and first["last_updated"].endswith("Z"), first
+        assert first["current_speaker"] == bob and first["updated_at"].endswith("Z"), first
         told("speaker_granted", bob)
         story.post(f"{room}/speaker/request", by=eve)
         waiting = story.post(f"{room}/speaker/request", by=ada)
@@ -380,9 +380,9 @@ def test_a_moderator_grants_and_slots_end(three, story):
     with Ears(three, "ChatEvents") as chats:
         granted = story.post(f"{room}/speaker/grant", by=ada)
         assert granted["current_speaker"] == eve, "the higher priority"
-        chats.hears("ChatUpdated", chatId=chat["id"], change="speaker_granted", agentId=eve)
+        chats.hears("ChatUpdated", chat_id=chat["id"], change="speaker_granted", agentId=eve)
         story.say(chat, eve, "in my slot")
-        chats.hears("ChatUpdated", chatId=chat["id"], change="speaker_expired", agentId=eve)
+        chats.hears("ChatUpdated", chat_id=chat["id"], change="speaker_expired", agentId=eve)
         story.refused(409, "turn", path=f"{room}/messages", by=eve, body=TEXT)
         assert story.post(f"{room}/speaker/grant", {"agent_id": bob}, by=ada)["current_speaker"] == bob
 
@@ -490,28 +490,28 @@ def test_a_task_is_claimed_once_and_done(three, story):
     ada, bob, eve = story.agent("ada"), story.agent("bob", available_resources=["data_analysis"]), story.agent("eve")
     with Ears(three, "hypha.tasks") as tasks:
         task = story.post("/api/tasks", {"description": "project X", "skills_required": ["data_analysis"],
-                                         "deadline": "2099-09-20T17:00:00Z"}, by=ada, expect=201)
+                                         "deadline_at": "2099-09-20T17:00:00Z"}, by=ada, expect=201)
         assert (task["created_by"], task["status"], task["skills_required"]) == (ada, "open", ["data_analysis"])
         path = f"/api/tasks/{task['id']}"
-        tasks.hears("TaskPosted", taskId=task["id"])
+        tasks.hears("TaskPosted", task_id=task["id"])
         assert task["id"] in [t["id"] for t in story.get("/api/tasks", skill="data_analysis", status="open")]
         story.refused(403, eve, "data_analysis", path=f"{path}/claim", by=eve)
         claimed = story.post(f"{path}/claim", {"lease_ms": 60_000}, by=bob)
         token = claimed["token"]
-        tasks.hears("TaskClaimed", taskId=task["id"], agentId=bob)
+        tasks.hears("TaskClaimed", task_id=task["id"], agentId=bob)
         assert story.get(path)["status"] == "claimed" and story.get(path)["assigned_to"] == [bob]
         story.ask("PATCH", f"/api/manifests/{eve}", {"available_resources": ["data_analysis"]}, by=eve)
         story.refused(409, bob, "until", path=f"{path}/claim", by=eve)
         assert story.post(f"{path}/claim", by=bob)["token"] == token, "claimed again, the lease is renewed"
         # It fails, and is open again for whoever comes next; the old token is worth nothing then.
         story.post(f"{path}/fail", {"token": token, "reason": "no data"}, by=bob)
-        tasks.hears("TaskFailed", taskId=task["id"])
+        tasks.hears("TaskFailed", task_id=task["id"])
         poll(lambda: story.get(path)["status"] == "open", 10, "open again")
         second = story.post(f"{path}/claim", by=eve)
         assert second["token"] > token
         story.refused(409, "stale", path=f"{path}/complete", body={"token": token, "result": 1}, by=bob)
         story.post(f"{path}/complete", {"token": second["token"], "result": {"rows": 3}}, by=eve)
-        tasks.hears("TaskCompleted", taskId=task["id"], agentId=eve)
+        tasks.hears("TaskCompleted", task_id=task["id"], agentId=eve)
     done = story.get(path)
     assert done["status"] == "completed" and done["result"] == {"rows": 3}
     story.refused(409, path=f"{path}/claim", by=bob)
@@ -542,7 +542,7 @@ def test_a_claim_whose_lease_ends_is_open_again(three, story):
     task = story.post("/api/tasks", {"description": "slow", "retry_ms": 10}, by=ada, expect=201)["id"]
     with Ears(three, "hypha.tasks") as tasks:
         claim = story.post(f"/api/tasks/{task}/claim", {"lease_ms": 1_000}, by=bob)
-        tasks.hears("TaskReopened", taskId=task)
+        tasks.hears("TaskReopened", task_id=task)
     poll(lambda: story.get(f"/api/tasks/{task}")["status"] == "open", 10, "open again")
     story.refused(409, str(claim["token"]), "ended", path=f"/api/tasks/{task}/complete", body={"token": claim["token"]},
                   by=bob)
@@ -591,7 +591,7 @@ def test_what_two_sides_of_a_partition_did_comes_together_visibly(hosts, make_cl
         poll(lambda: [node.reachable() for node in three] == [3] * 3, 30, "one cluster again")
         while True:
             data = chats.event()["data"]
-            if data["chatId"] == loose["id"] and data["change"] == "speaker_revoked":
+            if data["chat_id"] == loose["id"] and data["change"] == "speaker_revoked":
                 loser = data["agentId"]
                 assert tokens[loser] == min(tokens.values()), "of equal tokens, that of the lower node"
                 break

@@ -154,7 +154,7 @@ def test_a_node_that_starts_a_year_ahead_expires_nothing(shifted):
     call(wrong, "PUT", "/api/manifests/bob", {})
     deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 5 * DAY))
     for task in "done", "open":
-        call(wrong, "POST", "/api/tasks", {"id": task, "created_by": "ada", "description": "d", "deadline": deadline})
+        call(wrong, "POST", "/api/tasks", {"id": task, "created_by": "ada", "description": "d", "deadline_at": deadline})
     claim = call(wrong, "POST", "/api/tasks/done/claim", {"agent_id": "bob"})
     call(wrong, "POST", "/api/tasks/done/complete", {"agent_id": "bob", "token": claim["token"], "result": 1})
     spaces = [f"space{number}" for number in range(8)]

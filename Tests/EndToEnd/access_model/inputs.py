@@ -19,7 +19,7 @@ CLUSTER_GRANTS = ("read cluster status", "read cluster registry", "write cluster
 WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
 # These fields are never set. Most would only hide results, and the others have operations of their own.
 OMITTED = {"before", "after", "since", "at", "offset", "startdate", "enddate", "limit", "minstrength", "ack", "ticket",
-           "apikey", "deadline", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms"}
+           "apikey", "deadline", "deadlineat", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms"}
 # The fields of the different ways to write a workflow.
 WORKFLOW_FORMS = {"steps", "entryPoint", "agents", "mode", "decide", "tasks"}
 

@@ -34,7 +34,7 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
         case "hypha.context":
             return namespace_place(rest)
         case "hypha.tasks" if not rest:
-            return Place("task", data["taskId"])
+            return Place("task", data["task_id"])
         case "hypha.tasks":
             # The task of a step has the id EXECUTION:STEP, and belongs to the workflow.
             task = event["correlation_id"]
@@ -42,7 +42,7 @@ def event_place(event: dict, workflows: dict[str, str]) -> Place | None:
         case "hypha.executions" | "hypha.logs":
             return Place("task", rest.split(".")[0])
         case "ChatEvents" | "Messages":
-            return Place("chat", data["chatId"])
+            return Place("chat", data["chat_id"])
         case "hypha.votes":
             return vote_place(data)
         case "AgentLifecycle" | "AgentStatusUpdates":

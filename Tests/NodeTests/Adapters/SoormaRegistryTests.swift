@@ -67,7 +67,7 @@ struct SoormaRegistryTests {
         #expect(registration.contains(#""agent_type":"soorma""#) && registration.contains(#""description":"does""#))
         #expect(world.found(1, capability: "t") == ["w"])
         let told = world.announced(1, "AgentLifecycle")
-        #expect(told.count == 1 && told.first?["eventType"] as? String == "AgentIntroduced")
+        #expect(told.count == 1 && told.first?["type"] as? String == "AgentIntroduced")
     }
 
     @Test("Registering again replaces the registration, and publishes no second introduction")
@@ -199,7 +199,7 @@ struct SoormaRegistryTests {
         world.deliver()
         #expect(world.soorma(0, .removeAgent("w")).status == 404)
         #expect(ids(0, expired: true).isEmpty && world.ask(0, .get("/api/manifests/w")).status == 404)
-        #expect(world.announced(0, "AgentLifecycle").last?["eventType"] as? String == "AgentRetired")
+        #expect(world.announced(0, "AgentLifecycle").last?["type"] as? String == "AgentRetired")
     }
 
     @Test(

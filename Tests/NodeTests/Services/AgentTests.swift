@@ -153,14 +153,14 @@ struct AgentTests {
         _ = world.ask(1, .delete("/api/manifests/a"))
         world.deliver()
         let told = world.announced(0, "AgentLifecycle")
-        #expect(told.map { $0["eventType"] as? String } == ["AgentIntroduced", "AgentRetired"])
+        #expect(told.map { $0["type"] as? String } == ["AgentIntroduced", "AgentRetired"])
         #expect(told.allSatisfy { $0["agentId"] as? String == "a" && $0["timestamp"] is String })
         #expect((told.first?["manifest"] as? [String: Any])?["status"] as? String == "idle")
         let statuses = world.announced(1, "AgentStatusUpdates")
         #expect(statuses.count == 1)
         #expect(statuses.first?["oldStatus"] as? String == "idle" && statuses.first?["newStatus"] as? String == "busy")
         let text = world.ask(0, .get("/api/events/topic/AgentStatusUpdates?limit=9")).text
-        #expect(text.contains(#""source":"a","data":{"eventType":"AgentStatusUpdated","agentId":"a","#))
+        #expect(text.contains(#""type":"AgentStatusUpdated","source":"a","data":{"agentId":"a","#))
     }
 
     @Test("An oversized manifest is omitted from its agent's introduction event")

@@ -43,7 +43,7 @@ struct ChatStreamTests {
         world.deliver()
         for (session, node) in [(UInt64(1), 0), (2, 1), (9, 1)] {
             let events = world.messages(session, at: node).map { $0["data"] as? [String: Any] ?? $0 }
-                .filter { ($0["topic"] as? String) == "Messages" || ($0["eventType"] != nil) }
+                .filter { ($0["topic"] as? String) == "Messages" || ($0["message_id"] != nil) }
             #expect(events.count == 1, "\(session): \(world.heard[node][SessionID(session)] ?? [])")
         }
         let event = try #require(
@@ -52,11 +52,11 @@ struct ChatStreamTests {
         #expect(event["source"] as? String == "a" && event["stamp"] as? String == posted["stamp"] as? String)
         #expect(event["origin"] as? String == "n0" && event["seq"] as? Int == posted["seq"] as? Int)
         let data = try #require(event["data"] as? [String: Any])
-        #expect(data["eventType"] as? String == "MessageSent" && data["messageId"] as? String == id(1))
-        #expect(data["from"] as? String == "a" && data["to"] as? String == "b" && data["chatId"] as? String == "c")
+        #expect(data["message_id"] as? String == id(1))
+        #expect(data["from"] as? String == "a" && data["to"] as? String == "b" && data["chat_id"] as? String == "c")
         #expect(data["content"] as? [String: Int] == ["n": 1] && data["message_type"] as? String == "text")
         #expect(data["is_private"] as? Bool == false && data["langchain_context"] as? [String: Int] == ["k": 1])
-        #expect(data["timestamp"] as? String == posted["timestamp"] as? String)
+        #expect(event["timestamp"] as? String == posted["timestamp"] as? String)
         #expect(!world.cursor(2, at: 1).isEmpty && !world.cursor(9, at: 1).isEmpty)
         // What was handed to them is written down.
         world.run(milliseconds: 2_000)

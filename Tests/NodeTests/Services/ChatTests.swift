@@ -40,16 +40,16 @@ struct ChatTests {
         #expect(chat["created_by"] as? String == "ada" && chat["topic"] as? String == "plans")
         #expect(chat["participants"] as? [String] == ["ada", "bob"] && chat["join"] as? String == "open")
         #expect(chat["access_rights"] as? [String: String] == ["ada": "owner", "bob": "admin"])
-        #expect(chat["created_at"] as? String == chat["last_activity"] as? String)
+        #expect(chat["created_at"] as? String == chat["last_activity_at"] as? String)
         world.deliver()
         #expect(world.chats(1, .get("/api/chats/\("a/b")")).text == made.text)
         #expect(world.chats(1, .post("/api/chats"), body).status == 200, "again it is the same")
         #expect(
             world.chats(1, .post("/api/chats"), body.replacing("\"ada\",\"part", with: "\"bob\",\"part")).status == 409)
         let told = world.told(1)
-        #expect(told.count == 1 && told[0]["eventType"] as? String == "ChatCreated")
-        #expect(told[0]["chatId"] as? String == "a/b" && told[0]["creatorId"] as? String == "ada")
-        #expect(told[0]["participants"] as? [String] == ["bob", "ada"] && told[0]["chatType"] as? String == "group")
+        #expect(told.count == 1 && told[0]["type"] as? String == "ChatCreated")
+        #expect(told[0]["chat_id"] as? String == "a/b" && told[0]["created_by"] as? String == "ada")
+        #expect(told[0]["participants"] as? [String] == ["bob", "ada"] && told[0]["chat_type"] as? String == "group")
         #expect(world.nodes[1].engine.documents.hash == world.nodes[0].engine.documents.hash)
     }
 
@@ -228,7 +228,7 @@ struct ChatTests {
         #expect(world.chats(0, .get("/api/chats?agent=x&limit=10")).status == 404)
         #expect(world.chats(0, .delete("/api/chats/g2"), by: "a").status == 204)
         #expect(ids(world.chats(0, .get("/api/chats?agent=a&limit=10"))) == ["g4", "g0"])
-        #expect(world.told().last?["eventType"] as? String == "ChatDeleted")
+        #expect(world.told().last?["type"] as? String == "ChatDeleted")
         world.speak(0, "a", 1, in: "g4")
         world.group(0, "g2", ["a"])
         #expect(world.said(as: "a", in: "g2").isEmpty, "made anew, it has none of what was said before")
@@ -248,7 +248,7 @@ struct ChatTests {
         #expect(chat["topic"] is NSNull)
         #expect(world.chats(0, .patch("/api/chats/c"), by: "owner", #"{"join":"x"}"#).status == 400)
         #expect(world.chats(0, .patch("/api/chats/c"), by: "owner", "{}").status == 200)
-        let told = world.told().filter { $0["eventType"] as? String == "ChatUpdated" }
+        let told = world.told().filter { $0["type"] as? String == "ChatUpdated" }
         #expect(told.map { $0["change"] as? String } == ["topic_changed", "topic_changed", "topic_changed"])
         #expect(told[0]["topic"] as? String == "new" && told[0]["by"] as? String == "owner")
         #expect(told[1]["topic"] is NSNull, "agents outside a closed chat can read this event")

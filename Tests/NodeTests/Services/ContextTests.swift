@@ -72,10 +72,10 @@ struct ContextTests {
     mutating func life() {
         let made = world.set(0, "plan é/1", #"{ "a" : 1.50, "b" : [null] }"#)
         #expect(made.status == 201 && !made.stamp.isEmpty && !made.clock.isEmpty)
-        let time = made.object["timestamp"] as? String ?? ""
+        let time = made.object["updated_at"] as? String ?? ""
         #expect(
             made.text
-                == #"{"key":"plan é/1","value":{"a":1.50,"b":[null]},"agent_name":"ada","timestamp":"\#(time)"}"#)
+                == #"{"key":"plan é/1","value":{"a":1.50,"b":[null]},"agent_name":"ada","updated_at":"\#(time)"}"#)
         later()
         #expect(world.get(1, "plan é/1").text == made.text)
         let patch = Request.patch("/api/context/global/\("plan é/1")")
@@ -153,7 +153,7 @@ struct ContextTests {
         #expect(streamed[0]["type"] as? String == "ContextChanged" && streamed[0]["source"] as? String == "ada")
         #expect(streamed[0]["topic"] as? String == "hypha.context.team.alpha")
         let data = streamed[1]["data"] as? [String: Any] ?? [:]
-        #expect(data["eventType"] as? String == "ContextChanged" && data["action"] as? String == "delete")
+        #expect(streamed[0]["type"] as? String == "ContextChanged" && data["action"] as? String == "delete")
         #expect(data["key"] as? String == "k" && data["agent_name"] as? String == "bob")
         #expect((data["old_value"] as? [String: Int]) == ["n": 1] && data["new_value"] is NSNull)
         #expect(events(7)[1]["source"] as? String == "n0", "nobody in particular: the node speaks for itself")

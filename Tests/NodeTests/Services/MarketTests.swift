@@ -143,7 +143,7 @@ struct VoteTests {
             }
         }
         let terms = """
-            {"id":"v","created_by":"a","question":"?","options":["x","y"],"voters":[],"quorum":2,"deadline":"2026-01-01T00:00:00.000Z"}
+            {"id":"v","created_by":"a","question":"?","options":["x","y"],"voters":[],"quorum":2,"deadline_at":"2026-01-01T00:00:00.000Z"}
             """
         put([.create, .set(field: VoteState.termsField.name, value: Array(terms.utf8))])
         for agent in ["a", "b", "c", "d", "e"] { put([.set(field: "ballot/\(agent)", value: Array("\"x\"".utf8))]) }

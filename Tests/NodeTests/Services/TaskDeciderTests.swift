@@ -158,7 +158,7 @@ struct TaskDeciderTests {
     @Test("A task ends at its deadline, even if it is claimed")
     func deadline() {
         for isClaimed in [false, true] {
-            var desk = Desk("\"deadline\":1000400")
+            var desk = Desk("\"deadline_at\":1000400")
             if isClaimed { _ = desk.claim("x") }
             #expect(desk.state.dueMs == 1_000_400)
             desk.wait()

@@ -30,7 +30,7 @@ struct TaskTests {
         #expect(
             (0..<3).map { i in world.nodes[i].core.service(Tasks.self).claimedCount(by: "ada") } == [1, 1, 1])
         let refusal = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
-        let until = claimed.object["lease_until"] as? String ?? "?"
+        let until = claimed.object["lease_expires_at"] as? String ?? "?"
         #expect(refusal.status == 409 && refusal.message.contains("claimed by ada until \(until)"))
         let body = "{\"agent_id\":\"ada\",\"token\":\(token),\"result\":{\"n\":[1,null]}}"
         let done = world.taskAnswer(0, .post("/api/tasks/t/complete"), body)
@@ -45,7 +45,7 @@ struct TaskTests {
             #expect(found["score"] as? Int == 2 && found["completed"] as? Int == 1 && found["rated_up"] as? Int == 1)
             #expect(world.taskAnswer(i, .get("/api/agents/nobody/reputation")).status == 404)
         }
-        let told = world.announced(0, "hypha.tasks").compactMap { $0["eventType"] as? String }
+        let told = world.announced(0, "hypha.tasks").compactMap { $0["type"] as? String }
         #expect(told == ["TaskPosted", "TaskClaimed", "TaskCompleted", "TaskRated"])
     }
 
@@ -64,7 +64,7 @@ struct TaskTests {
     @Test("Leases, backoffs and deadlines expire at one node, and all nodes see that")
     func time() {
         var world = linked("\"lease_ms\":1000,\"retry_ms\":500,\"max_attempts\":2")
-        _ = world.postTask(2, id: "u", "\"deadline\":\(NodeWorld.startMs + 2_000)")
+        _ = world.postTask(2, id: "u", "\"deadline_at\":\(NodeWorld.startMs + 2_000)")
         let first = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("ada"))
         world.run(milliseconds: 900)
         _ = world.taskAnswer(2, .post("/api/tasks/t/claim"), claim("ada"))
@@ -86,7 +86,7 @@ struct TaskTests {
         _ = world.taskAnswer(0, .post("/api/tasks/t/claim"), claim("bob"))
         world.run(milliseconds: 1_100)
         for i in 0..<3 { #expect(status(i, "t") == "failed") }
-        let told = world.announced(1, "hypha.tasks").compactMap { $0["eventType"] as? String }
+        let told = world.announced(1, "hypha.tasks").compactMap { $0["type"] as? String }
         #expect(
             told.suffix(6) == ["TaskClaimed", "TaskFailed", "TaskExpired", "TaskReopened", "TaskClaimed", "TaskFailed"])
         #expect(world.taskAnswer(1, .get("/api/agents/bob/reputation")).object["score"] as? Int == -1)
@@ -110,7 +110,7 @@ struct TaskTests {
                     .status == 200)
         }
         func revoked() -> [String] {
-            world.announced(1, "hypha.tasks").filter { $0["eventType"] as? String == "TaskRevoked" }
+            world.announced(1, "hypha.tasks").filter { $0["type"] as? String == "TaskRevoked" }
                 .compactMap { $0["agentId"] as? String }
         }
         let recovering = Recovering(
@@ -186,7 +186,7 @@ struct TaskTests {
                 "{\"created_by\":\"boss\",\"description\":\"d\",\"assigned_to\":\"nobody\"}", nil, 404,
                 "unknown agent nobody"
             ),
-            ("{\"created_by\":\"boss\",\"description\":\"d\",\"deadline\":5}", nil, 400, "deadline: has passed"),
+            ("{\"created_by\":\"boss\",\"description\":\"d\",\"deadline_at\":5}", nil, 400, "deadline_at: has passed"),
             ("{\"created_by\":\"boss\",\"description\":\"d\",\"max_attempts\":0}", nil, 400, "max_attempts"),
         ]
         for (body, agent, status, text) in rows {

@@ -96,7 +96,7 @@ struct TurnTests {
         #expect(world.say(2, "ada").status == 201)
         let refusal = world.say(2, "bob")
         #expect(refusal.status == 409)
-        let until = first.object["until"] as? String ?? "?"
+        let until = first.object["expires_at"] as? String ?? "?"
         #expect(refusal.message.contains("not your turn: ada has the turn in chat c until \(until)"), "\(refusal.text)")
         #expect(world.say(1, "bob", ",\"is_private\":true,\"to\":\"ada\"").status == 201, "private messages are free")
         let next = world.turn(2, release, as: "ada", "{\"token\":\(first.object["token"] as? Int ?? 0)}")

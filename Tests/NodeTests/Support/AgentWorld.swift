@@ -36,10 +36,10 @@ extension NodeWorld {
         return ask(i, .get("/api/manifests", query: query)).list.compactMap { $0["agent_id"] as? String }
     }
 
-    /// What was announced on a topic, the oldest first: the members of `data`.
+    /// The `data` of the events on a topic, oldest first, each with the event's `type` and `timestamp`.
     mutating func announced(_ i: Int, _ topic: String) -> [[String: Any]] {
-        ask(i, .get("/api/events/topic/\(topic)?limit=1000")).list.reversed().compactMap {
-            $0["data"] as? [String: Any]
+        ask(i, .get("/api/events/topic/\(topic)?limit=1000")).list.reversed().compactMap { event in
+            (event["data"] as? [String: Any])?.merging(event.filter { ["type", "timestamp"].contains($0.key) }) { $1 }
         }
     }
 

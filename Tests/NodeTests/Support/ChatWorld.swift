@@ -118,11 +118,7 @@ extension NodeWorld {
     }
 
     /// What was told on the topic of chats.
-    mutating func told(_ i: Int = 0) -> [[String: Any]] {
-        ask(i, .get("/api/events/topic/ChatEvents?limit=100")).list.reversed().map {
-            $0["data"] as? [String: Any] ?? [:]
-        }
-    }
+    mutating func told(_ i: Int = 0) -> [[String: Any]] { announced(i, "ChatEvents") }
 
     /// The ids of the messages that a session was shown on the topic Messages.
     func shownMessages(_ session: UInt64, at i: Int) -> [String] {

@@ -82,9 +82,9 @@ struct Dialect: Sendable {
             case .failed: task["reason"].flatMap { $0 == .null ? nil : $0 } ?? "it was not done in time"
             default: nil
             }
-        let id = "\(task["id"]?.plain ?? "")/\(state.rawValue)/\(task["last_updated"]?.plain ?? "")"
+        let id = "\(task["id"]?.plain ?? "")/\(state.rawValue)/\(task["updated_at"]?.plain ?? "")"
         return .members([
-            "state": name(state), "timestamp": task["last_updated"],
+            "state": name(state), "timestamp": task["updated_at"],
             "message": said.map { message($0, id: id, of: task) },
         ])
     }

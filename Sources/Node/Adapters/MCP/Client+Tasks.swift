@@ -26,7 +26,7 @@ extension MCP.Client {
         }
         return .members([
             "taskId": task["id"], "status": .string(status), "createdAt": task["created_at"],
-            "lastUpdatedAt": task["last_updated"], "ttlMs": .number(keptMs), "pollIntervalMs": .number(pollMs),
+            "lastUpdatedAt": task["updated_at"], "ttlMs": .number(keptMs), "pollIntervalMs": .number(pollMs),
             "statusMessage": status == "working" ? .string("\(task["status"]?.plain ?? "")") : nil,
             "result": status == "completed" ? result : nil, "inputRequests": status == "input_required" ? form : nil,
         ])

@@ -163,7 +163,7 @@ enum KeyValue {
             let message: JSONValue = [
                 "subject": .string(subject), "seq": .number("\(revision(answer.tag))"),
                 "data": .string(Base64URL.padded(data)),
-                "time": answer.body["timestamp"] ?? .null,
+                "time": answer.body["updated_at"] ?? .null,
             ]
             return .end(["type": .string(type), "message": message])
         }

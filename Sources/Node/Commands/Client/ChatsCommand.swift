@@ -35,7 +35,7 @@ struct ChatsCommand: Command {
         if chat.isEmpty {
             return try access.list(
                 "/api/chats\(filter)", "chat", limit: limit, ["CHAT", "TOPIC", "MEMBERS", "LAST MESSAGE"]
-            ) { chat in [chat["id"], chat["topic"], chat["participants"], chat["last_activity"]] }
+            ) { chat in [chat["id"], chat["topic"], chat["participants"], chat["last_activity_at"]] }
         }
         let messages = "/api/chats/\(part(chat))/messages"
         if let words, let agent {

@@ -59,7 +59,7 @@ struct ContextCommand: Command {
         if key.isEmpty {
             return try access.list("\(path)\(limited)", "key", limit: limit, ["KEY", "BY", "SINCE", "VALUE"]) {
                 entry in
-                [entry["key"], entry["agent_name"], entry["timestamp"], entry["value"]]
+                [entry["key"], entry["agent_name"], entry["updated_at"], entry["value"]]
             }
         }
         let client = HTTPClient(access.node)

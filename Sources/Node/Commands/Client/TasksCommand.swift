@@ -43,7 +43,7 @@ struct TasksCommand: Command {
             "/api/tasks\(filter)", "task", limit: limit, ["TASK", "STATUS", "FROM", "WITH", "SINCE", "WHAT"]
         ) { task in
             [
-                task["id"], task["status"], task["created_by"], task["assigned_to"], task["last_updated"],
+                task["id"], task["status"], task["created_by"], task["assigned_to"], task["updated_at"],
                 task["description"],
             ]
         }

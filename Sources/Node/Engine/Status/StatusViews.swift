@@ -7,14 +7,14 @@ package struct EngineHealth: JSONView {
     let problem: HealthProblem?
     let settings: NodeSettings
     let cluster: Cluster
-    let nowMs: UInt64, uptimeSeconds: Int, hasJoined: Bool, unsyncedBytes: Int?
+    let nowMs: UInt64, uptimeMs: UInt64, hasJoined: Bool, unsyncedBytes: Int?
     let events: Int, signals: Int, sessions: Int, remoteSessions: Int
     let quarantined: [String]
 
     /// `problem` is a problem that only the server can detect.
     package init(_ engine: borrowing Engine, now: Instant, problem: HealthProblem?) {
         (self.problem, settings, cluster) = (engine.problem ?? problem, engine.settings, engine.cluster)
-        (nowMs, uptimeSeconds) = (cluster.nowMs(now), Int(now.milliseconds(since: engine.startedAt) / 1_000))
+        (nowMs, uptimeMs) = (cluster.nowMs(now), now.milliseconds(since: engine.startedAt))
         (hasJoined, unsyncedBytes) = (engine.hasJoined, engine.journal?.unsyncedBytes)
         (events, signals, quarantined) = (engine.index.eventCount, engine.signals.count, engine.quarantinedNames)
         (sessions, remoteSessions) = (engine.sessions.count, engine.presence.remoteCount)
@@ -42,7 +42,7 @@ package struct EngineHealth: JSONView {
         .computed("reason", \.problem?.reason, .optional(.text), "The problem, and what to do about it.").omittingNull,
         .computed("version", { _ in Engine.version }, .text), .computed("name", \.settings.name, .text),
         .computed("replica", \.settings.replica, .replica), .computed("cluster", \.settings.cluster, .text),
-        .computed("uptime_s", \.uptimeSeconds, .count),
+        .computed("uptime_ms", \.uptimeMs, .count),
         .computed("joined", \.hasJoined, .bool, "Whether it is in touch with the cluster that it is to join."),
         .computed("insecure", \.settings.isInsecure, .bool, "Whether it serves other machines without authentication."),
         .computed(
@@ -62,7 +62,7 @@ package struct EngineHealth: JSONView {
         .computed(
             "clock_skews", { $0.cluster.skews.map(Skew.init) }, JSONType<[Skew]>.record,
             "Linked peers whose clocks differ by more than `--max-skew`."),
-        .computed("timestamp", \.nowMs, .time),
+        .computed("checked_at", \.nowMs, .time, "The time on this node's clock."),
         .computed(
             "safe_mode", \.settings.isSafeMode, .bool, "Whether it runs with `--safe-mode`, and decides nothing."),
         .computed(

@@ -144,7 +144,7 @@ extension Engine {
             ])
         }
         let fields: [(key: String, value: JSONValue)] = [
-            ("since", .time(since)),
+            ("partitioned_at", .time(since)),
             (
                 "sides",
                 .array([

@@ -140,9 +140,8 @@ package struct Transaction: ~Copyable {
 
     // MARK: - Events
 
-    /// Publishes a bus event in the node's name. `source` is the agent that caused it. The event's `data` holds
-    /// `eventType`, the fields of `data` and `timestamp`. `replies` is the topic on which this node expects a reply,
-    /// and `subject` is described at `Report.Subject.field`.
+    /// Publishes a bus event in the node's name. `source` is the agent that caused it. `replies` is the topic on which
+    /// this node expects a reply, and `subject` is described at `Report.Subject.field`.
     package mutating func publish(
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
         id: UUID? = nil, subject: Name? = nil, _ data: some JSONRepresentable

@@ -135,7 +135,7 @@ extension Reputation {
         package static let fields: [JSONField<Self>] = [
             .required("merit", \.merit, .choice), .required("about", \.about, .anyName, "The task or the chat."),
             .field("by", \.by, .optional(.anyName)).omittingNull, .field("note", \.note, .optional(.text)).omittingNull,
-            .required("at", \.atMs, .time),
+            .required("created_at", \.atMs, .time),
         ]
 
         package init() {}

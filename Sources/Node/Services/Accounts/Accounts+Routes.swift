@@ -119,12 +119,12 @@ extension Accounts {
     }
 
     private struct StatementEntry: JSONView {
-        let id: UUID, movement: Movement
+        let id: UUID, atMs: UInt64, movement: Movement
 
         static let schemaName: String? = "AccountEntry"
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .uuid), .inline(computed: \.movement.entry),
-            .computed("timestamp", \.movement.atMs, .time),
+            .computed("created_at", \.atMs, .time),
         ]
     }
 
@@ -148,6 +148,10 @@ extension Accounts {
         }
         return try .list(
             found.positions, tx.meter, head: Reply(status: 200, more: found.next), more: { tx.events.stamp(at: $0) }
-        ) { try movement(at: $0, for: tx.caller, tx).map { StatementEntry(id: $0.id, movement: $0.movement) } }
+        ) {
+            try movement(at: $0, for: tx.caller, tx).map {
+                StatementEntry(id: $0.id, atMs: $0.atMs, movement: $0.movement)
+            }
+        }
     }
 }

@@ -98,22 +98,23 @@ package struct Accounts: Service {
 
     /// The `data` of an event on `topic`.
     struct Movement: JSONRecord {
-        var agent: Name = "", entry = Entry(), atMs: UInt64 = 0
+        var agent: Name = "", entry = Entry()
 
         static let fields: [JSONField<Self>] = [
-            .required("agentId", \.agent, .anyName), .inline(\.entry), .required("timestamp", \.atMs, .time).inputOnly,
+            .required("agentId", \.agent, .anyName), .inline(\.entry),
         ]
     }
 
     /// Returns nil if the event is hidden or is not on `topic`, where clients cannot publish.
     static func movement(
         at position: Int, for reader: Caller, _ tx: borrowing Transaction
-    ) throws(NodeError) -> (id: UUID, movement: Movement)? {
+    ) throws(NodeError) -> (id: UUID, atMs: UInt64, movement: Movement)? {
         guard let event = tx.events.read(at: position, for: reader, tx.meter.parse),
             tx.events.index.kind(at: position) == .bus, event["topic"]?.string == topic,
-            let id = event["id"]?.string.flatMap({ UUID($0) })
+            let id = event["id"]?.string.flatMap({ UUID($0) }),
+            let atMs = event["timestamp"]?.string.flatMap(ISOTime.milliseconds)
         else { return nil }
-        do { return (id, try Movement(json: event["data"] ?? .null, .stored)) } catch {
+        do { return (id, atMs, try Movement(json: event["data"] ?? .null, .stored)) } catch {
             throw .unreadable("event \(id.text)", error.problem)
         }
     }

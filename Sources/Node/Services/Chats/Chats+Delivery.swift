@@ -59,11 +59,11 @@ extension Chats {
             JSONText.compact(id, json, into: &out)
             out.append(constant: ",\"topic\":\"Messages\",\"type\":\"MessageSent\"")
             out.append(member: "source", from, json)
-            out.append(constant: ",\"data\":{\"eventType\":\"MessageSent\"")
+            out.append(constant: ",\"data\":{\"message_id\":")
+            JSONText.compact(id, json, into: &out)
             for (name, field) in [
-                ("messageId", .id), ("from", .from), ("to", .to), ("chatId", .chatID), ("content", .content),
+                ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content),
                 ("message_type", .messageType), ("is_private", .isPrivate), ("langchain_context", .langchainContext),
-                ("timestamp", .timestamp),
             ] as [(StaticString, ChatField)] {
                 if let value = fields[field] { out.append(member: name, value, json) }
             }

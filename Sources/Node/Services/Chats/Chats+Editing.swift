@@ -52,7 +52,7 @@ struct ChatView: JSONView {
         .computed("participants", { $0.roles.map(\.key) }, .list(of: .anyName)),
         .computed("access_rights", \.roles, .entries(of: .record)), .computed("topic", \.chat.topic, .optional(.text)),
         .computed("join", \.chat.join, .choice), .computed("created_at", \.chat.createdMs, .time),
-        .computed("last_activity", \.lastActivityMs, .time),
+        .computed("last_activity_at", \.lastActivityMs, .time),
         .computed(
             "acting_admin", { $0.chat.actingAdmin.map($0.chat.name) }, .optional(.anyName),
             "The longest-standing member, which counts as an admin while there is no owner or admin."
@@ -145,8 +145,8 @@ extension Chats {
         let stamp = try put(id, try creation(new, creator, agents, tx), &tx)
         let chat = try chat(id)
         let data: JSONValue = [
-            "chatId": .name(id), "creatorId": .name(creator), "participants": .texts(agents.map(\.text)),
-            "chatType": .string(type.rawValue), "topic": publicTopic(of: chat),
+            "chat_id": .name(id), "created_by": .name(creator), "participants": .texts(agents.map(\.text)),
+            "chat_type": .string(type.rawValue), "topic": publicTopic(of: chat),
         ]
         try tx.publish(topic: Self.eventsTopic, "ChatCreated", source: creator, data)
         return .created(view(of: chat, tx), stamp: stamp)
@@ -275,7 +275,7 @@ extension Chats {
         for kind in [DocumentKind.receipts, .turn] where tx.documents.exists(kind.name(id)) {
             try tx.put(kind.name(id), [.remove])
         }
-        let data: JSONValue = ["chatId": .name(id), "by": .optional(by?.text)]
+        let data: JSONValue = ["chat_id": .name(id), "by": .optional(by?.text)]
         try tx.publish(topic: Self.eventsTopic, "ChatDeleted", source: by ?? "operator", data)
         return .noContent(stamp: stamp)
     }
@@ -285,7 +285,7 @@ extension Chats {
         of id: Name, _ change: String, _ agent: Name?, by: Name?, _ more: [(key: String, value: JSONValue)] = [],
         _ tx: inout Transaction
     ) throws(NodeError) {
-        var data: [(key: String, value: JSONValue)] = [("chatId", .name(id)), ("change", .string(change))]
+        var data: [(key: String, value: JSONValue)] = [("chat_id", .name(id)), ("change", .string(change))]
         if let agent { data.append(("agentId", .name(agent))) }
         data.append(("by", .optional(by?.text)))
         try tx.publish(topic: eventsTopic, "ChatUpdated", source: by ?? "operator", JSONValue.object(data + more))

@@ -23,7 +23,8 @@ struct MemberView: JSONView {
     static let fields: [JSONField<Self>] = [
         .computed("chat_id", \.chat, .anyName), .computed("agent_id", \.agent, .anyName),
         .computed("role", \.role, .record),
-        .computed("by", \.by, .optional(.anyName), "The agent that added it."), .computed("since", \.sinceMs, .time),
+        .computed("by", \.by, .optional(.anyName), "The agent that added it."),
+        .computed("joined_at", \.sinceMs, .time),
     ]
 }
 

@@ -64,7 +64,7 @@ extension Chats {
     }
 
     /// The fields that a processor cannot change.
-    private static let fixed = ["id", "chat_id", "from", "to", "is_private", "token", "eventType", "timestamp"]
+    private static let fixed = ["id", "chat_id", "from", "to", "is_private", "token", "timestamp"]
 
     /// Publishes a message for the chat's processor and suspends the request until the reply arrives.
     mutating func process(
@@ -76,7 +76,7 @@ extension Chats {
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(processor.timeoutMs))
         let message = Pending(event: tx.newID(), chat: chat, body: body, processor: processor, due: due)
         let data: JSONValue = [
-            "chatId": .name(chat), "from": .name(sender), "message": try JSONValue(request: body.span.bytes),
+            "chat_id": .name(chat), "from": .name(sender), "message": try JSONValue(request: body.span.bytes),
         ]
         try tx.publish(
             topic: processor.topic, "ChatMessage", source: sender, correlation: Name(message.event.text),

@@ -184,7 +184,7 @@ extension Contexts {
         static let fields: [JSONField<Self>] = [
             .computed("key", \.key, .anyName),
             .computed("value", { $0.hasValue ? .some($0.entry.value) : .none }, .optional(.json)),
-            .computed("agent_name", \.entry.agent, .optional(.anyName)), .computed("timestamp", \.entry.atMs, .time),
+            .computed("agent_name", \.entry.agent, .optional(.anyName)), .computed("updated_at", \.entry.atMs, .time),
             .computed("expires_at", \.entry.untilMs, .optional(.time)).omittingNull,
         ]
     }
@@ -206,7 +206,8 @@ extension Contexts {
         static let schemaName: String? = "ContextChange"
         static let fields: [JSONField<Self>] = [
             .required("id", \.id, .text(bytes: 0...Int.max, format: "uuid")), .required("stamp", \.stamp, .text),
-            .required("timestamp", \.atMs, .time), .required("data", \.change, .record).inputOnly,
+            .required("timestamp", \.atMs, .time).inputOnly, .computed("created_at", \.atMs, .time),
+            .required("data", \.change, .record).inputOnly,
             .inline(computed: \.change),
         ]
     }

@@ -239,7 +239,7 @@ private struct GroupView: JSONView {
     static let schemaName: String? = "Group"
     static let fields: [JSONField<Self>] = [
         .computed("group", \.name, .text, "Its name."), .inline(computed: \.group.options),
-        .computed("created", \.createdMs, .optional(.time)).omittingNull,
+        .computed("created_at", \.createdMs, .optional(.time)).omittingNull,
         .computed("consumers", \.group.decider.consumers.count, .count),
         .computed("open", \.open, .count, "Events that the cluster has handed out, and that are not acknowledged."),
         .computed("in_flight", \.group.decider.inFlight, .count),

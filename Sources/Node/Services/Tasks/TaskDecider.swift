@@ -59,10 +59,10 @@ struct TaskDecider: Sendable {
             ([
                 .computed("agentId", \.agent, .optional(.anyName)), .computed("by", \.by, .optional(.anyName)),
                 .computed("token", \.token, .optional(.record)), .computed("attempt", \.attempt, .optional(.count)),
-                .computed("retryAt", { $0.type == "TaskFailed" ? $0.untilMs : nil }, .optional(.time)),
-                .computed("until", { $0.type == "TaskFailed" ? nil : $0.untilMs }, .optional(.time)),
+                .computed("retry_at", { $0.type == "TaskFailed" ? $0.untilMs : nil }, .optional(.time)),
+                .computed("lease_expires_at", { $0.type == "TaskFailed" ? nil : $0.untilMs }, .optional(.time)),
                 .computed("reason", \.reason, .optional(.text)), .computed("rating", \.rating, .optional(.integer)),
-                .computed("isFinal", \.isFinal, .bool),
+                .computed("is_final", \.isFinal, .bool),
             ] as [JSONField<Self>]).map(\.omittingNull)
     }
 

@@ -55,7 +55,7 @@ package struct TaskTerms: Equatable, JSONRecord {
             "assigned_to", \.reservedFor, names, "Only these agents may claim it; later, the agent that does it."),
         .required("description", \.description, .text(bytes: 1...(64 << 10))),
         .field("skills_required", \.skills, names, "The capabilities or resources that an agent needs to claim it."),
-        .field("deadline", \.deadlineMs, .optional(.time), "When it must be done; not in the past."),
+        .field("deadline_at", \.deadlineMs, .optional(.time), "When it must be done; not in the past."),
         .field("lease_ms", \.leaseMs, .integer(leases), "How long a claim lasts unless it is renewed."),
         .field(
             "retry_ms", \.retryMs, .integer(0...3_600_000),
@@ -78,7 +78,7 @@ package struct TaskTerms: Equatable, JSONRecord {
 
     /// The fields that `TaskView` adds. A client may send a task back as it has read it, so their values are dropped.
     private static let computed: Set<Name> = [
-        "status", "created_at", "last_updated", "token", "lease_until", "retry_at", "attempt", "result", "reason",
+        "status", "created_at", "updated_at", "token", "lease_expires_at", "retry_at", "attempt", "result", "reason",
         "rating", "poster_rating", "decided_by", "paid", "bids", "question",
     ]
 

@@ -30,7 +30,7 @@ package struct TaskView: JSONView {
         .computed(
             "token", { $0.claimed?.proposal == .claim ? nil : $0.claimed?.token }, .optional(.record),
             "The fencing token of the claim, while it lasts."),
-        .computed("lease_until", \.claimed?.lease.untilMs, .optional(.time)),
+        .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
         .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
         .computed("reason", \.ending?.reason, .optional(.text), "Why it is not done, if it was tried."),
         .computed("result", { $0.result?.result ?? .null }, .json),
@@ -41,7 +41,7 @@ package struct TaskView: JSONView {
         .computed("paid", \.state.paid, .optional(.record), "The agent that got the reward."),
         .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
         .computed("question", { $0.state.question ?? .null }, .json, "The question that its agent waits on, or null."),
-        .computed("last_updated", \.state.updatedMs, .time),
+        .computed("updated_at", \.state.updatedMs, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
     ]
 
@@ -74,8 +74,8 @@ extension Tasks {
 
         static var fields: [JSONField<Self>] {
             [
-                .computed("taskId", { $0.terms.id }, .anyName),
-                .computed("createdBy", { $0.terms.createdBy }, .anyName),
+                .computed("task_id", { $0.terms.id }, .anyName),
+                .computed("created_by", { $0.terms.createdBy }, .anyName),
                 .inline(computed: { $0.details }),
             ]
         }
@@ -86,9 +86,9 @@ extension Tasks {
         let terms: TaskTerms
 
         static let fields: [JSONField<Self>] = [
-            .computed("description", \.terms.description, .text), .computed("skillsRequired", \.terms.skills, .record),
-            .computed("assignedTo", \.terms.reservedFor, .record).omitting(json: "[]"),
-            .computed("deadline", \.terms.deadlineMs, .optional(.time)).omittingNull,
+            .computed("description", \.terms.description, .text), .computed("skills_required", \.terms.skills, .record),
+            .computed("assigned_to", \.terms.reservedFor, .record).omitting(json: "[]"),
+            .computed("deadline_at", \.terms.deadlineMs, .optional(.time)).omittingNull,
             .computed("reward", \.terms.reward, .count).omitting(json: "0"),
         ]
     }

@@ -49,7 +49,7 @@ extension Tasks {
         }
         let by = try input.action.sender(tx) ?? Name(tx.settings.name)
         let data = JSONValue.object([
-            ("taskId", .name(task)), input.data == .null ? ("text", input.text) : ("data", input.data),
+            ("task_id", .name(task)), input.data == .null ? ("text", input.text) : ("data", input.data),
         ])
         try tx.publish(
             topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: task, data)

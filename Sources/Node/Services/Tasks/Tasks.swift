@@ -65,7 +65,7 @@ package struct Tasks: Service {
             return .done(.ok(TaskView(known, tx), stamp: known.created))
         }
         if let deadline = terms.deadlineMs, deadline <= tx.nowMs {
-            throw .invalid(field: "deadline", "has passed: it is \(ISOTime.text(milliseconds: tx.nowMs)) here")
+            throw .invalid(field: "deadline_at", "has passed: it is \(ISOTime.text(milliseconds: tx.nowMs)) here")
         }
         guard index.hasRoom else {
             refused += 1

@@ -30,7 +30,7 @@ struct VoteTerms: JSONRecord {
     static let defaultTimeMs: UInt64 = 86_400_000
     static let fields: [JSONField<Self>] = [
         .required("id", \.id, .anyName), .required("created_by", \.by, .anyName), .inline(\.motion),
-        .required("deadline", \.deadlineMs, .time),
+        .required("deadline_at", \.deadlineMs, .time),
     ]
 }
 

@@ -112,7 +112,7 @@ package struct Votes: Service {
         }
         guard terms.deadlineMs > nowMs, terms.deadlineMs <= nowMs + UInt64(VoteTerms.times.upperBound) else {
             throw .invalid(
-                field: "deadline",
+                field: "deadline_at",
                 "expected a time within a year from now; it is \(ISOTime.text(milliseconds: nowMs)) here")
         }
         guard all.count < Self.maximum else {
@@ -168,7 +168,7 @@ package struct Votes: Service {
     private static func publish(_ type: String, _ state: VoteState, _ tx: inout Transaction) throws(NodeError) {
         let terms = state.terms
         var fields: [(key: String, value: JSONValue)] = [
-            ("voteId", .name(terms.id)), ("status", .string(state.status.rawValue)),
+            ("vote_id", .name(terms.id)), ("status", .string(state.status.rawValue)),
         ]
         if let chat = terms.motion.chat {
             let change = type == "VoteOpened" ? "vote_opened" : type == "VoteEnded" ? "vote_ended" : "vote_cancelled"

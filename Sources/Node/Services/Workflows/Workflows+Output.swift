@@ -53,7 +53,7 @@ extension Workflows {
         try tx.publish(
             topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
             subject: output.subject,
-            JSONValue.object([("taskId", .name(task))] + fields))
+            JSONValue.object([("task_id", .name(task))] + fields))
     }
 
     /// The first piece is published at once; those that follow soon are collected.

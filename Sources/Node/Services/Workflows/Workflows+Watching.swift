@@ -77,7 +77,7 @@ extension Workflows {
             guard let event = tx.events.read(at: position, for: .node, tx.meter.parse) else { continue }
             let isLog = event["topic"]?.string?.hasPrefix(Self.logTopic) ?? false
             for (type, data) in isLog ? [("log", LoggedLine(event).json)] : frames(of: event, tx) {
-                broadcast(type, data, at: event["data"]?["timestamp"] ?? .null, &tx)
+                broadcast(type, data, at: event["timestamp"] ?? .null, &tx)
             }
         }
     }
@@ -122,7 +122,7 @@ extension Workflows {
                 (
                     "agent:event",
                     .object([
-                        ("type", .string(type)), ("timestamp", data["timestamp"] ?? .null),
+                        ("type", .string(type)), ("timestamp", event["timestamp"] ?? .null),
                         ("agentId", data["agentId"] ?? .null),
                         ("executionId", .string(id)), ("data", data),
                     ])
@@ -147,7 +147,7 @@ package struct LoggedLine: JSONView {
     package static let fields: [JSONField<Self>] = [
         .computed("id", { $0.event["id"]?.string ?? "" }, .text),
         .computed(
-            "timestamp", { $0.event["data"]?["timestamp"]?.string ?? "" },
+            "timestamp", { $0.event["timestamp"]?.string ?? "" },
             .text(bytes: 0...Int.max, format: "date-time")),
         .computed("level", { $0.event["type"]?.string ?? "" }, .text),
         .computed("message", { $0.event["data"]?["message"]?.string ?? "" }, .text),

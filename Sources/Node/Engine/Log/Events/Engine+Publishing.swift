@@ -5,7 +5,7 @@ import JSON
 extension Engine {
     /// Publishes a notification from this node as a bus event.
     ///
-    /// `source` is the agent that caused it. The event's `data` holds `eventType`, `fields` and `timestamp`.
+    /// `source` is the agent that caused it. `fields` become the event's `data`.
     /// `correlation` groups related events, `replies` is the topic on which this node expects a response, and `subject`
     /// is described at `Report.Subject.field`.
     mutating func publish(
@@ -13,11 +13,9 @@ extension Engine {
         id: UUID? = nil, subject: String? = nil,
         _ fields: [(key: String, value: JSONValue)], _ reaction: inout Reaction
     ) throws(NodeError) {
-        let data: [(key: String, value: JSONValue)] =
-            [("eventType", .string(type))] + fields + [("timestamp", .time(nowMs(reaction)))]
         let id = id ?? newID()
         let more: [(key: String, value: JSONValue)] =
-            (subject.map { [("subject", .string($0))] } ?? []) + [("data", .object(data))]
+            (subject.map { [("subject", .string($0))] } ?? []) + [("data", .object(fields))]
         let event = JSONValue.object(
             [
                 ("id", .string(id.text)), ("topic", .string(topic)), ("type", .string(type)),

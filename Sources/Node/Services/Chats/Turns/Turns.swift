@@ -209,7 +209,7 @@ package struct Turns: Service {
         for case .publish(let event) in effects {
             var more: [(key: String, value: JSONValue)] = []
             if let grant = event.grant {
-                more = [("token", .number(grant.token.rawValue)), ("until", .time(grant.lease.untilMs))]
+                more = [("token", .number(grant.token.rawValue)), ("expires_at", .time(grant.lease.untilMs))]
             }
             if let reason = event.reason { more.append(("reason", .string(reason))) }
             try Chats.publishUpdate(

@@ -193,7 +193,7 @@ const claims = new Map();
 /** The last hour of a task, wide for the last seconds and narrow before: light while it is open, strong while an agent does it. */
 function course(task) {
   const place = (time) => `${(100 - Math.log10(1 + Math.max(0, Date.now() - new Date(time)) / 1000) / Math.log10(3601) * 100).toFixed(1)}%`;
-  const [created, changed, claimed] = [task.created_at, task.last_updated, claims.get(task.id)].map((time) => time && place(time));
+  const [created, changed, claimed] = [task.created_at, task.updated_at, claims.get(task.id)].map((time) => time && place(time));
   const isOver = !["open", "claimed", "waiting"].includes(task.status);
   const begun = task.status === "claimed" ? changed : isOver ? claimed ?? changed : "100%";
   const end = isOver ? changed : "100%";
@@ -227,7 +227,7 @@ const lists = {
       cells: [
         short(task.description, 60),
         { text: task.status, className: { completed: "done", failed: "dead", open: "waits" }[task.status] ?? "" },
-        task.created_by, task.assigned_to.join(", "), clock(task.last_updated), { text: "", background: course(task) },
+        task.created_by, task.assigned_to.join(", "), clock(task.updated_at), { text: "", background: course(task) },
       ],
     }),
   },
@@ -249,7 +249,7 @@ const lists = {
       key: chat.id,
       open: ["chat", chat.id],
       cells: [
-        chat.topic || chat.id.slice(0, 8), speakers.get(chat.id) ?? "", clock(chat.last_activity),
+        chat.topic || chat.id.slice(0, 8), speakers.get(chat.id) ?? "", clock(chat.last_activity_at),
         short(chat.participants.join(", "), 50),
       ],
     }),
@@ -366,11 +366,13 @@ function story(event) {
   if (event.scope) {
     return [who, `${event.type} ${event.scope} ${content?.pattern ?? content?.action ?? ""} ${content?.value ?? ""}`];
   }
-  if (content?.eventType !== event.type) return [who, `${event.type} ${event.topic} ${short(content)}`];
+  if (!/^(hypha\.(tasks$|context\.)|AgentLifecycle$|AgentStatusUpdates$|ChatEvents$)/.test(event.topic)) {
+    return [who, `${event.type} ${event.topic} ${short(content)}`];
+  }
   // What the nodes tell about agents, chats, tasks and context: `TaskClaimed` becomes "task claimed".
-  const { change, agentId, newStatus, description, taskId, chatId, namespace, key } = content;
-  const task = lists.tasks.things?.find(({ id }) => id === taskId)?.description;
-  const about = [newStatus, description ?? task ?? chatId ?? namespace, key].filter(Boolean).join(" ");
+  const { change, agentId, newStatus, description, task_id, chat_id, namespace, key } = content;
+  const task = lists.tasks.things?.find(({ id }) => id === task_id)?.description;
+  const about = [newStatus, description ?? task ?? chat_id ?? namespace, key].filter(Boolean).join(" ");
   const words = (change ?? event.type).replace(/([a-z])([A-Z])/g, "$1 $2").replaceAll("_", " ").toLowerCase();
   return [agentId && agentId !== who ? `${who} → ${agentId}` : who, `${words}: ${short(about)}`];
 }
@@ -383,7 +385,7 @@ function show(event) {
     healed = `Healed at ${clock(event.timestamp)}: ${count} conflict${count === 1 ? "" : "s"}.`;
   }
   if (event.type === "TaskClaimed") {
-    claims.set(event.data.taskId, event.timestamp);
+    claims.set(event.data.task_id, event.timestamp);
     if (claims.size > 500) claims.delete(claims.keys().next().value);
   }
   for (const list of Object.values(lists)) list.hasNews ||= list.topics?.test(event.topic ?? "");
