@@ -93,7 +93,7 @@ extension Cluster {
         }
         let graph = (try? JSONReader.parse(testimony.graph))?.array ?? []
         for place in places(in: graph.count) {
-            let (status, body) = try ask(node, .get("/api/nodes/\(graph[place]["id"]?.text ?? "")"))
+            let (status, body) = try ask(node, .get("/api/graph/nodes/\(graph[place]["id"]?.text ?? "")"))
             if status != 200 || (try? JSONReader.parse(body)) != graph[place] {
                 throw Violation("a single graph node is what the list says", "\(graph[place]) at node \(node.index)")
             }

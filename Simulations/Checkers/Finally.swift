@@ -21,7 +21,7 @@ struct Testimony: Sendable {
     var signals: [(at: UInt64, body: [UInt8]?)] = []
     /// Converts those moments to the stamp time by which operations are ordered and decay.
     var leads = Leads()
-    /// `GET /api/nodes`.
+    /// `GET /api/graph/nodes`.
     var graph: [UInt8] = []
     /// `GET /metrics`, by name.
     var metrics: [String: Int] = [:]
@@ -263,8 +263,10 @@ extension Cluster {
             }
             testimony.signals.append((at, status == 200 ? body : nil))
         }
-        let (status, graph) = try ask(node, .get("/api/nodes?limit=10000"))
-        guard status == 200 else { throw Violation("GET /api/nodes answers 200", "\(status) at node \(node.index)") }
+        let (status, graph) = try ask(node, .get("/api/graph/nodes?limit=10000"))
+        guard status == 200 else {
+            throw Violation("GET /api/graph/nodes answers 200", "\(status) at node \(node.index)")
+        }
         testimony.graph = graph
         testimony.metrics = Finally.metrics(try ask(node, .get("/metrics")).body)
         return testimony

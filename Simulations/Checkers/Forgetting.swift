@@ -80,7 +80,7 @@ extension Cluster {
         var readings: [[UInt8]] = []
         for node in running {
             let signals = try ask(node, .get("/api/signals", query: ["at": at]))
-            readings.append(try ask(node, .get("/api/nodes?limit=10000")).body + signals.body)
+            readings.append(try ask(node, .get("/api/graph/nodes?limit=10000")).body + signals.body)
         }
         return readings
     }
@@ -96,7 +96,7 @@ extension Cluster {
         ]
         if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [Request] = [
-            .get("/api/events?limit=1"), .get("/api/nodes?limit=1"),
+            .get("/api/events?limit=1"), .get("/api/graph/nodes?limit=1"),
             .get("/api/signals"),
             .get("/api/events/scope/\(Crowd.scopes[0])?limit=1"),
         ]

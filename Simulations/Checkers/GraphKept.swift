@@ -47,7 +47,7 @@ extension Finally {
         _ graph: [UInt8], ledger: GraphLedger, hadCopies: Bool = false, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
         guard let list = (try? JSONReader.parse(graph))?.array else {
-            throw Violation("GET /api/nodes answers an array", String(decoding: graph.prefix(300), as: UTF8.self))
+            throw Violation("GET /api/graph/nodes answers an array", String(decoding: graph.prefix(300), as: UTF8.self))
         }
         var shown: [String: ShownNode] = [:]
         for json in list {

@@ -35,7 +35,7 @@ extension Cluster {
         ("chats", .get("/api/chats?limit=100")),
         ("open tasks", .get("/api/tasks?status=open&limit=100")),
         ("namespaces", .get("/api/context?limit=100")),
-        ("graph", .get("/api/nodes?limit=10000")),
+        ("graph", .get("/api/graph/nodes?limit=10000")),
         ("Soorma's agents", .get("/v1/agents?include_expired=true")),
         ("Soorma's event types", .get("/v1/events")), ("Soorma's schemas", .get("/v1/schemas")),
         ("Soorma's plans", .get("/v1/memory/plans?limit=100")),

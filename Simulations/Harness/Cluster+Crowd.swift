@@ -133,7 +133,7 @@ extension Cluster {
         case .read(.event(let place)):
             feed(node, .request(id, .get("/api/events/\(ledger[place].key.text)"), by: .local, after: clock))
         case .read(.graph(let graphNode, _)):
-            feed(node, .request(id, .get("/api/nodes/\(graphNode)"), by: .local, after: clock))
+            feed(node, .request(id, .get("/api/graph/nodes/\(graphNode)"), by: .local, after: clock))
         }
     }
 
@@ -368,11 +368,11 @@ extension Request {
     /// The request that asks for a write to the graph.
     static func graph(_ write: GraphWrite) -> Request {
         switch write.what {
-        case .node: .post("/api/nodes")
-        case .retype(let id), .note(let id), .unnote(let id): .patch("/api/nodes/\(id)")
-        case .remove(let id): .delete("/api/nodes/\(id)")
-        case .edge(let from, _): .post("/api/nodes/\(from)/edges")
-        case .cut(let from, let edge): .delete("/api/nodes/\(from)/edges/\(edge.to)", query: ["type": edge.type])
+        case .node: .post("/api/graph/nodes")
+        case .retype(let id), .note(let id), .unnote(let id): .patch("/api/graph/nodes/\(id)")
+        case .remove(let id): .delete("/api/graph/nodes/\(id)")
+        case .edge(let from, _): .post("/api/graph/nodes/\(from)/edges")
+        case .cut(let from, let edge): .delete("/api/graph/nodes/\(from)/edges/\(edge.to)", query: ["type": edge.type])
         }
     }
 }

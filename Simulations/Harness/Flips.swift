@@ -77,7 +77,7 @@ struct Flips {
         mutating func everything() -> [[UInt8]?] {
             let at = Flips.wallMs + 600_000
             return [
-                Request.get("/api/events?limit=100000"), .get("/api/nodes?limit=10000"),
+                Request.get("/api/events?limit=100000"), .get("/api/graph/nodes?limit=10000"),
                 .get("/api/signals", query: ["at": at]),
             ].map { give(.request(RequestID(1), $0, by: .local)) }
         }

@@ -59,17 +59,17 @@ struct MergedDocuments: Scenario {
         func create(at node: Int) throws(Violation) -> String {
             let id = EventKey(&cluster.faults).text
             let body = Array(#"{"id":"\#(id)","type":"idea","data":{}}"#.utf8)
-            try cluster.expect(201..<202, "a partition stops no write", .post("/api/nodes"), body, at: node)
+            try cluster.expect(201..<202, "a partition stops no write", .post("/api/graph/nodes"), body, at: node)
             exists[id] = true
             return id
         }
         func delete(_ id: String, at node: Int) throws(Violation) {
-            try cluster.expect(204..<205, "a partition stops no write", .delete("/api/nodes/\(id)"), [], at: node)
+            try cluster.expect(204..<205, "a partition stops no write", .delete("/api/graph/nodes/\(id)"), [], at: node)
             exists[id] = false
         }
         func expectGraph(_ guarantee: String) throws(Violation) {
             for (id, isThere) in exists.sorted(by: { $0.key < $1.key }) {
-                try cluster.everywhere(guarantee, .get("/api/nodes/\(id)")) { status, _ in
+                try cluster.everywhere(guarantee, .get("/api/graph/nodes/\(id)")) { status, _ in
                     status == (isThere ? 200 : 404)
                 }
             }
@@ -114,16 +114,16 @@ struct MergedRemoval: Scenario {
         }
         let idea = #"{"id":"\#(id)","type":"idea","data":{}}"#
         try cluster.startTogether()
-        try write(.post("/api/nodes"), idea, at: 0)
+        try write(.post("/api/graph/nodes"), idea, at: 0)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([1])
-        try write(.patch("/api/nodes/\(id)"), #"{"data":{"note":1}}"#, at: 1)
+        try write(.patch("/api/graph/nodes/\(id)"), #"{"data":{"note":1}}"#, at: 1)
         try cluster.run(milliseconds: 5_000)
-        try write(.delete("/api/nodes/\(id)"), "", at: 0)
-        try write(.post("/api/nodes"), idea, at: 0)
+        try write(.delete("/api/graph/nodes/\(id)"), "", at: 0)
+        try write(.post("/api/graph/nodes"), idea, at: 0)
         try cluster.overflowLog(at: 0)
         try cluster.reunite()
-        try cluster.everywhere(Self.promise, .get("/api/nodes/\(id)")) { $1["data"] == .object([:]) }
+        try cluster.everywhere(Self.promise, .get("/api/graph/nodes/\(id)")) { $1["data"] == .object([:]) }
         for node in cluster.nodes {
             try Finally.allHonest(try cluster.testimony(of: node), excused: cluster.excusedCounters)
         }

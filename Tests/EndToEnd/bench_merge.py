@@ -42,7 +42,7 @@ def vertex_id(number: int) -> str:
 
 
 def vertex_path(number: int) -> str:
-    return f"/api/nodes/{vertex_id(number)}"
+    return f"/api/graph/nodes/{vertex_id(number)}"
 
 
 def initial_data(number: int, width: int) -> dict[str, int]:
@@ -53,7 +53,7 @@ def load(node, vertices: int, width: int):
     pipe = Pipe(node)
     for number in range(vertices):
         query = "?ack=2" if (number + 1) % WRITES_PER_SYNC == 0 else ""
-        pipe.ask("POST", f"/api/nodes{query}", {"id": vertex_id(number), "type": "t", "data": initial_data(number, width)}, 201)
+        pipe.ask("POST", f"/api/graph/nodes{query}", {"id": vertex_id(number), "type": "t", "data": initial_data(number, width)}, 201)
 
 
 def diverge(nodes, vertices: int, width: int) -> dict[int, dict]:
@@ -139,7 +139,7 @@ def measure(world: World, vertices: int, width: int, durable: bool) -> bool:
     markers = [vertex_path(vertices), vertex_path(vertices + 1)]
     for index, node in enumerate(nodes):
         make_noise(node)
-        call(node, "POST", "/api/nodes", {"id": vertex_id(vertices + index), "type": "marker", "data": {}})
+        call(node, "POST", "/api/graph/nodes", {"id": vertex_id(vertices + index), "type": "marker", "data": {}})
     print(f"{vertices * width:,} fields in {vertices:,} vertices, {sum(map(len, changes.values())):,} differ", flush=True)
 
     memory_before, counted_before = [resident(node.pid) for node in nodes], [counters(node) for node in nodes]

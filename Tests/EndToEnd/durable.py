@@ -161,7 +161,7 @@ def shown(node, at: int | None = None) -> Shown:
     """Asks a peer for everything; without a moment, the signals are read when its newest event came."""
     events = node.events()
     at = at or max(map(oracle.stamp_ms, events), default=0) + 1
-    signals, graph = node.get(f"/api/signals?at={at}"), node.get("/api/nodes?limit=100000")
+    signals, graph = node.get(f"/api/signals?at={at}"), node.get("/api/graph/nodes?limit=100000")
     assert (signals.status_code, graph.status_code) == (200, 200), f"{signals.text} {graph.text}"
     return Shown(events, signals.content, sorted(graph.json(), key=lambda node: node["id"]), at)
 
@@ -334,7 +334,7 @@ def draw_graph(node, count: int, seed: str):
 
     def write(expected: int, method: str, path: str, body: dict | None = None):
         def ask():
-            reply = node.request(method, f"/api/nodes{path}", json=body)
+            reply = node.request(method, f"/api/graph/nodes{path}", json=body)
             return reply.status_code, reply.text
         status, text = patiently(ask)
         assert status == expected, f"{status} {text}"

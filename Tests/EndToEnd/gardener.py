@@ -47,25 +47,25 @@ class Gardener:
         if kind == "make":
             id = str(uuid.UUID(int=dice.getrandbits(128), version=4))
             body = {"id": id, "type": "idea", "data": {"n": dice.randrange(100), "text": "grün 🌱"}}
-            self.ask("POST", "/api/nodes", body, {200, 201})
+            self.ask("POST", "/api/graph/nodes", body, {200, 201})
             self.model[id] = {**body, "edges": []}
         elif kind == "patch":
             name, value = f"m{dice.randrange(4)}", dice.choice([None, dice.random(), ["a", {"b": 1}]])
-            self.ask("PATCH", f"/api/nodes/{id}", {"data": {name: value}}, {200})
+            self.ask("PATCH", f"/api/graph/nodes/{id}", {"data": {name: value}}, {200})
             self.model[id]["data"].pop(name, None)
             if value is not None:
                 self.model[id]["data"][name] = value
         elif kind == "edge":
             edge = {"to": dice.choice(list(self.model)), "type": dice.choice(["feeds", "reads"])}
-            self.ask("POST", f"/api/nodes/{id}/edges", edge, {201})
+            self.ask("POST", f"/api/graph/nodes/{id}/edges", edge, {201})
             if edge not in self.model[id]["edges"]:
                 self.model[id]["edges"].append(edge)
         elif kind == "unedge" and self.model[id]["edges"]:
             edge = dice.choice(self.model[id]["edges"])
-            self.ask("DELETE", f"/api/nodes/{id}/edges/{edge['to']}?type={edge['type']}", None, {204, 404})
+            self.ask("DELETE", f"/api/graph/nodes/{id}/edges/{edge['to']}?type={edge['type']}", None, {204, 404})
             self.model[id]["edges"].remove(edge)
         elif kind == "remove":
-            self.ask("DELETE", f"/api/nodes/{id}", None, {204, 404})
+            self.ask("DELETE", f"/api/graph/nodes/{id}", None, {204, 404})
             del self.model[id]
             self.removed.append(id)
 

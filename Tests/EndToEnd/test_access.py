@@ -85,7 +85,7 @@ def plant(cluster) -> dict[str, str]:
     names["chat"] = post("/api/chats", {"chat_type": "group", "created_by": "secret-agent", "join": "invite",
                                         "participants": ["secret-agent", "secret-friend"], "topic": SECRET})["id"]
     post(f"/api/chats/{names['chat']}/messages", {"from": "secret-agent", "content": SECRET})
-    names["node"] = post("/api/nodes", {"type": SECRET, "data": {"a": SECRET}})["id"]
+    names["node"] = post("/api/graph/nodes", {"type": SECRET, "data": {"a": SECRET}})["id"]
     user = {"X-User-ID": "secret-user"}
     post("/v1/memory/working/secret-plan/k", {"value": SECRET}, "PUT", **user)
     post("/v1/memory/semantic", {"content": SECRET, "knowledge_id": "k"}, **user)
@@ -170,14 +170,14 @@ def test_what_is_denied_is_denied_by_every_way(guarded):
 
 
 def test_nobody_and_readers_change_nothing(guarded):
-    names = plant(guarded) if not guarded[0].get("/api/nodes").json() else {"chat": "x"}
+    names = plant(guarded) if not guarded[0].get("/api/graph/nodes").json() else {"chat": "x"}
     document = guarded[0].get("/openapi.json").json()
     reader = guarded.token("rita", "--role", "reader")
     event = {"topic": "a", "type": "t", "source": "rita", "data": 1}
     bodies = {
         "/api/events": event, "/api/request": event, "/api/batch": {"writes": [{"event": event}]},
         "/api/bus/messages": {"sender": "rita", "receiver": "b", "content": 1, "message_type": "request"},
-        "/api/tasks": {"description": "d", "created_by": "rita"}, "/api/nodes": {"type": "t", "data": {}},
+        "/api/tasks": {"description": "d", "created_by": "rita"}, "/api/graph/nodes": {"type": "t", "data": {}},
         "/api/chats": {"chat_type": "group", "created_by": "rita", "participants": ["rita"]},
         "/api/registry/agents": {"name": "other"},
         "/v1/agents": {"agent": {"agentId": "other", "name": "other"}},

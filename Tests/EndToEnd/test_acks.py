@@ -66,15 +66,15 @@ def test_every_kind_of_write_waits_and_is_answered_as_it_would_be_without(three)
     a, b, c = three
     ids = [str(uuid.uuid4()) for _ in range(2)]
     writes = [
-        ("POST", "/api/nodes", {"type": "idea", "id": ids[0], "data": {"x": 1}}, 201),
-        ("POST", "/api/nodes", {"type": "idea", "id": ids[1], "data": {}}, 201),
-        ("POST", "/api/nodes", {"type": "idea", "id": ids[1], "data": {}}, 200),
-        ("PATCH", f"/api/nodes/{ids[0]}", {"data": {"x": 2, "y": 3}}, 200),
-        ("PATCH", f"/api/nodes/{ids[0]}", {}, 200),
-        ("POST", f"/api/nodes/{ids[0]}/edges", {"to": ids[1], "type": "t"}, 201),
-        ("POST", f"/api/nodes/{ids[0]}/edges", {"to": ids[1], "type": "t"}, 201),
-        ("DELETE", f"/api/nodes/{ids[0]}/edges/{ids[1]}?type=t", None, 204),
-        ("DELETE", f"/api/nodes/{ids[1]}", None, 204),
+        ("POST", "/api/graph/nodes", {"type": "idea", "id": ids[0], "data": {"x": 1}}, 201),
+        ("POST", "/api/graph/nodes", {"type": "idea", "id": ids[1], "data": {}}, 201),
+        ("POST", "/api/graph/nodes", {"type": "idea", "id": ids[1], "data": {}}, 200),
+        ("PATCH", f"/api/graph/nodes/{ids[0]}", {"data": {"x": 2, "y": 3}}, 200),
+        ("PATCH", f"/api/graph/nodes/{ids[0]}", {}, 200),
+        ("POST", f"/api/graph/nodes/{ids[0]}/edges", {"to": ids[1], "type": "t"}, 201),
+        ("POST", f"/api/graph/nodes/{ids[0]}/edges", {"to": ids[1], "type": "t"}, 201),
+        ("DELETE", f"/api/graph/nodes/{ids[0]}/edges/{ids[1]}?type=t", None, 204),
+        ("DELETE", f"/api/graph/nodes/{ids[1]}", None, 204),
     ]
     for number, (method, path, body, status) in enumerate(writes):
         node = three[number % 3]
@@ -84,9 +84,9 @@ def test_every_kind_of_write_waits_and_is_answered_as_it_would_be_without(three)
         if status != 204:
             assert done.json()["id"] in ids
     for node in three:
-        found = node.get(f"/api/nodes/{ids[0]}").json()
+        found = node.get(f"/api/graph/nodes/{ids[0]}").json()
         assert found["data"] == {"x": 2, "y": 3} and found["edges"] == []
-        assert node.get(f"/api/nodes/{ids[1]}").status_code == 404
+        assert node.get(f"/api/graph/nodes/{ids[1]}").status_code == 404
     sent = event(id=str(uuid.uuid4()))
     first = a.post("/api/events?ack=mem:2", sent)
     again = b.post("/api/events?ack=mem:3", sent)
@@ -162,14 +162,14 @@ def test_a_level_that_is_not_reached_in_time_says_what_was_and_the_write_stays(t
         assert b.get("/api/events/" + sent["id"]).json() == said["written"]
         # Two of them go on acknowledging each other.
         assert a.post("/api/events?ack=mem:2", event()).status_code == 201
-        other = a.post("/api/nodes?ack=mem:3", graph)
+        other = a.post("/api/graph/nodes?ack=mem:3", graph)
         assert other.status_code == 504 and other.headers["Hypha-Stamp"]
         assert metrics(a)["ack_timeouts_total"] == 2 and metrics(a)["ack_waiting"] == 0
     # It spreads by itself; to wait on, it is sent again under its id.
     again = poll(lambda: (reply := a.post("/api/events?ack=mem:3", sent)).status_code == 200 and reply, 30, "n3 has it")
     assert again.json() == said["written"] and again.headers["Hypha-Ack"] == "mem:3"
     assert c.get("/api/events/" + sent["id"]).json() == said["written"]
-    assert a.post("/api/nodes?ack=mem:3", graph).status_code == 200
+    assert a.post("/api/graph/nodes?ack=mem:3", graph).status_code == 200
     whole(three)
 
 

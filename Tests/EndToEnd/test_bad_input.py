@@ -229,7 +229,7 @@ def test_an_unknown_route_is_not_found(one, path):
     ("DELETE", "/api/events", {"GET", "POST"}), ("PUT", "/api/events", {"GET", "POST"}),
     ("POST", "/api/signals", {"GET"}), ("POST", "/health", {"GET"}), ("PATCH", "/api/cluster", {"GET"}),
     ("DELETE", f"/api/events/{uuid.UUID(int=1)}", {"GET"}), ("BREW", "/api/events", {"GET", "POST"}),
-    ("GET", f"/api/nodes/{uuid.UUID(int=1)}/edges", {"POST"}), ("POST", "/ws", {"GET"}),
+    ("GET", f"/api/graph/nodes/{uuid.UUID(int=1)}/edges", {"POST"}), ("POST", "/ws", {"GET"}),
 ])
 def test_a_wrong_method_is_told_the_right_ones(one, method, path, allowed):
     reply = answer_to(one, request(method, path, b"{}" if method in ("POST", "PUT", "PATCH") else b""))

@@ -92,7 +92,7 @@ def test_a_refused_batch_leaves_nothing_anywhere(three):
     # What is written next is read after all that was written before.
     written = three[0].post("/api/batch", {"writes": write(1_000)})
     for node in three:
-        gone = node.get(f"/api/nodes/{node_id}", headers={"Hypha-Clock": written.headers["Hypha-Clock"]})
+        gone = node.get(f"/api/graph/nodes/{node_id}", headers={"Hypha-Clock": written.headers["Hypha-Clock"]})
         assert gone.status_code == 404, gone.text
 
 

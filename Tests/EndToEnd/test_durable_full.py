@@ -71,7 +71,7 @@ def test_a_full_disk_makes_read_only_until_there_is_room(make_cluster_there, sma
             stored = {event["id"]: event for event in node.events()}
             check_kept(acknowledged, stored)
             assert node.get("/api/signals").json() and node.get(f"/api/events/{min(stored)}").status_code == 200
-            assert node.request("POST", "/api/nodes", json={"type": "idea", "data": {}}).status_code == 507
+            assert node.request("POST", "/api/graph/nodes", json={"type": "idea", "data": {}}).status_code == 507
             listeners.wait_for(set(acknowledged), [node], seconds=20)
 
             # From here on slowly, so that the room is not used up before it was seen.

@@ -231,14 +231,14 @@ def test_a_repeated_write_shows_nothing_to_a_caller_who_may_not_read(cluster):
     vote = {"id": "v2", "created_by": "ada", "question": "q", "options": ["a", "b"]}
     node.request("PUT", f"/api/manifests/{mark}", json={})
     node.post("/api/votes", vote | {"voters": [mark]})
-    graph = node.post("/api/nodes", {"type": "t", "data": {"a": mark}}).json()
+    graph = node.post("/api/graph/nodes", {"type": "t", "data": {"a": mark}}).json()
     # Nodes ignore the field `signals` when they compare two copies of an event.
     event = {"id": str(uuid.uuid4()), "topic": "a", "type": "t", "source": "ada"}
     node.emit(event | {"signals": mark})
     for method, path, body in [
         ("POST", "/api/events", event), ("POST", "/api/chats", chat), ("PATCH", "/api/chats/again", {}), ("POST", "/api/votes", vote),
         ("POST", "/api/chats/again/messages", {"id": message["id"], "content": "x"}),
-        ("POST", f"/api/nodes/{graph['id']}/edges", {"to": graph["id"], "type": "t"}),
+        ("POST", f"/api/graph/nodes/{graph['id']}/edges", {"to": graph["id"], "type": "t"}),
     ]:
         assert mark not in ask(node, method, path, ada, None, body)[1], path
 

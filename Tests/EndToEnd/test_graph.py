@@ -11,7 +11,7 @@ from test_bad_input import answer_to
 
 
 def make(node, **data) -> dict:
-    reply = node.post("/api/nodes", {"type": "idea", "data": data})
+    reply = node.post("/api/graph/nodes", {"type": "idea", "data": data})
     assert reply.status_code == 201, reply.text
     return reply.json()
 
@@ -25,12 +25,12 @@ def everywhere(three, path: str, seen, what: str):
 
 
 def in_list(three, node_id: str) -> list[bool]:
-    return [node_id in {node["id"] for node in peer.get("/api/nodes").json()} for peer in three]
+    return [node_id in {node["id"] for node in peer.get("/api/graph/nodes").json()} for peer in three]
 
 
 def test_a_node_removed_at_one_peer_is_gone_at_all_and_can_be_made_anew(three):
     node, other = make(three[0], n=1), make(three[0])
-    path = f"/api/nodes/{node['id']}"
+    path = f"/api/graph/nodes/{node['id']}"
     assert three[0].post(f"{path}/edges", {"to": other["id"], "type": "feeds"}).status_code == 201
     everywhere(three, path, lambda r: r.status_code == 200 and r.json()["edges"], "all have the node and its edge")
 
@@ -49,7 +49,7 @@ def test_a_node_removed_at_one_peer_is_gone_at_all_and_can_be_made_anew(three):
             assert reply.status_code == 404 and node["id"] in reply.json()["message"], reply.text
         assert peer.request("PATCH", path, json={"type": "x"}).status_code == 404
 
-    anew = three[2].post("/api/nodes", {"id": node["id"], "type": "new", "data": {"m": 2}})
+    anew = three[2].post("/api/graph/nodes", {"id": node["id"], "type": "new", "data": {"m": 2}})
     assert anew.status_code == 201
     assert anew.json() == {"id": node["id"], "type": "new", "data": {"m": 2}, "edges": []}
     assert anew.headers["Hypha-Stamp"] > removed.headers["Hypha-Stamp"]
@@ -61,7 +61,7 @@ def test_a_node_removed_at_one_peer_is_gone_at_all_and_can_be_made_anew(three):
 
 def test_a_patch_changes_what_it_names(three):
     node = make(three[0], port=80, tags=["a"], deep={"x": 1, "y": 2})
-    path = f"/api/nodes/{node['id']}"
+    path = f"/api/graph/nodes/{node['id']}"
     patch = {"data": {"port": 81, "tags": None, "deep": {"x": None, "z": {"w": 3}}}}
     reply = three[0].request("PATCH", path, json=patch)
     assert reply.status_code == 200
@@ -74,7 +74,7 @@ def test_a_patch_changes_what_it_names(three):
 
 def test_patches_of_different_fields_at_three_peers_at_once_all_survive(three):
     node = make(three[0], gone=True, both=0)
-    path = f"/api/nodes/{node['id']}"
+    path = f"/api/graph/nodes/{node['id']}"
     everywhere(three, path, lambda r: r.status_code == 200, "all have the node")
     patches = [{"type": "service"}, {"data": {"port": 80, "both": 1}}, {"data": {"gone": None, "both": 2}}]
     start = threading.Barrier(3)
@@ -97,7 +97,7 @@ def test_patches_of_different_fields_at_three_peers_at_once_all_survive(three):
 
 def test_edges_are_removed_by_type_or_all_at_once(three):
     node, other, third = make(three[0]), make(three[0]), make(three[0])
-    path = f"/api/nodes/{node['id']}"
+    path = f"/api/graph/nodes/{node['id']}"
     for target, kind in ((other, "reads"), (other, "writes to"), (other, "é/b"), (third, "reads")):
         assert three[0].post(f"{path}/edges", {"to": target["id"], "type": kind}).status_code == 201
     everywhere(three, path, lambda r: r.status_code == 200 and len(r.json()["edges"]) == 4, "all have the edges")
@@ -123,22 +123,22 @@ def test_edges_are_removed_by_type_or_all_at_once(three):
 ])
 def test_a_bad_patch_is_refused(one, body, word):
     node = make(one, n=1)
-    reply = one.request("PATCH", f"/api/nodes/{node['id']}", data=body, headers={"Content-Type": "application/json"})
+    reply = one.request("PATCH", f"/api/graph/nodes/{node['id']}", data=body, headers={"Content-Type": "application/json"})
     assert reply.status_code == 400 and word in reply.json()["message"], reply.text
-    assert one.get(f"/api/nodes/{node['id']}").json() == node
+    assert one.get(f"/api/graph/nodes/{node['id']}").json() == node
 
 
 def test_a_patch_says_that_it_is_json(one):
     node = make(one)
-    reply = one.request("PATCH", f"/api/nodes/{node['id']}", data=b"{}", headers={"Content-Type": "text/plain"})
+    reply = one.request("PATCH", f"/api/graph/nodes/{node['id']}", data=b"{}", headers={"Content-Type": "text/plain"})
     assert reply.status_code == 415, reply.text
 
 
 def test_the_methods_of_the_graph_are_named(one):
     node_id = uuid.UUID(int=1)
-    for path, methods in ((f"/api/nodes/{node_id}", {"GET", "HEAD", "PATCH", "DELETE", "OPTIONS"}),
-                          (f"/api/nodes/{node_id}/edges", {"POST", "OPTIONS"}),
-                          (f"/api/nodes/{node_id}/edges/{node_id}", {"DELETE", "OPTIONS"})):
+    for path, methods in ((f"/api/graph/nodes/{node_id}", {"GET", "HEAD", "PATCH", "DELETE", "OPTIONS"}),
+                          (f"/api/graph/nodes/{node_id}/edges", {"POST", "OPTIONS"}),
+                          (f"/api/graph/nodes/{node_id}/edges/{node_id}", {"DELETE", "OPTIONS"})):
         reply = answer_to(one, request("PUT", path, b"{}"))
         assert reply.status == 405, reply
         assert {name.strip() for name in reply.headers["allow"].split(",")} == methods

@@ -72,7 +72,7 @@ def test_a_batch_returns_the_ids_and_stamps_that_it_wrote(make_cluster):
     ]}).json()
     assert node.get(f"/api/events/{event['id']}").json()["data"] == 1
     assert node.get("/api/context/n/k").headers["ETag"] == f'"{key["stamp"]}"'
-    assert node.get(f"/api/nodes/{graph['id']}").status_code == 200
+    assert node.get(f"/api/graph/nodes/{graph['id']}").status_code == 200
     assert node.get(f"/api/events/{reward['id']}").json()["signals"] == ["p"]
 
 

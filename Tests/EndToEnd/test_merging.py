@@ -195,7 +195,7 @@ def test_documents_that_were_deleted_and_created_again_during_an_absence_stay(wo
     creations = {
         "/api/manifests/ada": ("PUT", "/api/manifests/ada", {"status": "active"}),
         "/api/workflows/report": ("POST", "/api/workflows", {"name": "report", "steps": [{"id": "s", "agent": "ada"}]}),
-        f"/api/nodes/{vertex}": ("POST", "/api/nodes", {"id": vertex, "type": "service", "data": {}}),
+        f"/api/graph/nodes/{vertex}": ("POST", "/api/graph/nodes", {"id": vertex, "type": "service", "data": {}}),
     }
     for creation in creations.values():
         call(a, *creation)

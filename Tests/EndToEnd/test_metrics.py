@@ -76,7 +76,7 @@ def pair(tmp_path_factory):
         assert first.get("/api/signals").status_code == 200
         assert first.get("/no/such/thing").status_code == 404
         assert first.post("/api/events", {"type": "?"}).status_code == 400
-        assert first.post("/api/nodes", {"type": "idea"}).status_code == 201
+        assert first.post("/api/graph/nodes", {"type": "idea"}).status_code == 201
         with connect(first.ws_url, proxy=None) as client:
             client.send("{}")
             client.recv(10)

@@ -28,7 +28,7 @@ def test_the_reference_is_the_same_at_every_node_and_needs_nothing_else(three):
 
 def test_lists_say_how_much_of_the_cluster_they_can_be(make_cluster):
     cluster = make_cluster(3).start()
-    lists = ["/api/events", "/api/events/scope/a", "/api/nodes", "/api/signals", "/api/bus/history", "/api/presence"]
+    lists = ["/api/events", "/api/events/scope/a", "/api/graph/nodes", "/api/signals", "/api/bus/history", "/api/presence"]
     for path in lists:
         assert cluster[0].get(path).headers["Hypha-Reachable"] == "3/3", path
     assert "Hypha-Reachable" not in cluster[0].get("/api/bus/stats").headers

@@ -222,13 +222,13 @@ def events(walk):
 
 
 def graph(walk):
-    node, other = (walk("POST", "/api/nodes", body={"type": "host", "data": {"port": 80}})["id"] for _ in range(2))
-    walk("PATCH", "/api/nodes/{id}", node, body={"data": {"port": None, "tls": {"on": True}}})
-    walk("POST", "/api/nodes/{id}/edges", node, body={"to": other, "type": "link"})
-    walk("GET", "/api/nodes/{id}", node)
-    walk("GET", "/api/nodes")
-    walk("DELETE", "/api/nodes/{id}/edges/{target}", node, other)
-    walk("DELETE", "/api/nodes/{id}", other)
+    node, other = (walk("POST", "/api/graph/nodes", body={"type": "host", "data": {"port": 80}})["id"] for _ in range(2))
+    walk("PATCH", "/api/graph/nodes/{id}", node, body={"data": {"port": None, "tls": {"on": True}}})
+    walk("POST", "/api/graph/nodes/{id}/edges", node, body={"to": other, "type": "link"})
+    walk("GET", "/api/graph/nodes/{id}", node)
+    walk("GET", "/api/graph/nodes")
+    walk("DELETE", "/api/graph/nodes/{id}/edges/{target}", node, other)
+    walk("DELETE", "/api/graph/nodes/{id}", other)
 
 
 def groups(walk, ada):

@@ -316,42 +316,42 @@ def test_a_reward_without_parents_goes_to_the_256_strongest_of_its_scope(one):
 
 
 def test_graph_nodes_and_edges(three):
-    created = three[0].post("/api/nodes", {"type": "service", "data": {"port": 80, "tags": ["a"]}})
+    created = three[0].post("/api/graph/nodes", {"type": "service", "data": {"port": 80, "tags": ["a"]}})
     assert created.status_code == 201, created.text
     node = created.json()
     assert node["id"] and node["type"] == "service" and node["data"] == {"port": 80, "tags": ["a"]}
     assert node["edges"] == []
-    other = three[0].post("/api/nodes", {"type": "store", "data": {}}).json()
+    other = three[0].post("/api/graph/nodes", {"type": "store", "data": {}}).json()
 
     for kind in ("reads", "writes", "reads"):
-        reply = three[0].post(f"/api/nodes/{node['id']}/edges", {"to": other["id"], "type": kind})
+        reply = three[0].post(f"/api/graph/nodes/{node['id']}/edges", {"to": other["id"], "type": kind})
         assert reply.status_code in (200, 201), reply.text
     edges = [{"to": other["id"], "type": "reads"}, {"to": other["id"], "type": "writes"}]
 
     for peer in three:
-        found = poll(lambda: (reply := peer.get(f"/api/nodes/{node['id']}")).status_code == 200
+        found = poll(lambda: (reply := peer.get(f"/api/graph/nodes/{node['id']}")).status_code == 200
                      and len(reply.json()["edges"]) == 2 and reply.json(), 5, f"{peer.name} has node and edges")
         assert sorted(found["edges"], key=lambda edge: edge["type"]) == edges
-        assert {node["id"], other["id"]} <= {n["id"] for n in peer.get("/api/nodes").json()}
+        assert {node["id"], other["id"]} <= {n["id"] for n in peer.get("/api/graph/nodes").json()}
 
 
 def test_edges_from_two_peers_both_stay(three):
-    node, other = (three[0].post("/api/nodes", {"type": kind, "data": {}}).json() for kind in ("hub", "leaf"))
+    node, other = (three[0].post("/api/graph/nodes", {"type": kind, "data": {}}).json() for kind in ("hub", "leaf"))
     for peer in three:
-        poll(lambda: peer.get(f"/api/nodes/{node['id']}").status_code == 200, 5, f"{peer.name} has the node")
+        poll(lambda: peer.get(f"/api/graph/nodes/{node['id']}").status_code == 200, 5, f"{peer.name} has the node")
     for peer in three:
         edge = {"to": other["id"], "type": peer.name}
-        assert peer.post(f"/api/nodes/{node['id']}/edges", edge).status_code in (200, 201)
+        assert peer.post(f"/api/graph/nodes/{node['id']}/edges", edge).status_code in (200, 201)
     for peer in three:
-        poll(lambda: sorted(e["type"] for e in peer.get(f"/api/nodes/{node['id']}").json()["edges"])
+        poll(lambda: sorted(e["type"] for e in peer.get(f"/api/graph/nodes/{node['id']}").json()["edges"])
              == ["n1", "n2", "n3"], 5, f"{peer.name} shows all three edges")
 
 
 @pytest.mark.parametrize("path, body, status, word", [
-    ("/api/nodes", {"data": {}}, 400, "type"),
-    ("/api/nodes", {"type": 5, "data": {}}, 400, "type"),
-    ("/api/nodes", {"type": "x", "data": []}, 400, "data"),
-    (f"/api/nodes/{uuid.UUID(int=9)}/edges", {"to": str(uuid.UUID(int=8)), "type": "y"}, 404, ""),
+    ("/api/graph/nodes", {"data": {}}, 400, "type"),
+    ("/api/graph/nodes", {"type": 5, "data": {}}, 400, "type"),
+    ("/api/graph/nodes", {"type": "x", "data": []}, 400, "data"),
+    (f"/api/graph/nodes/{uuid.UUID(int=9)}/edges", {"to": str(uuid.UUID(int=8)), "type": "y"}, 404, ""),
 ])
 def test_a_bad_graph_node_is_refused(one, path, body, status, word):
     reply = one.post(path, body)
@@ -360,10 +360,10 @@ def test_a_bad_graph_node_is_refused(one, path, body, status, word):
 
 
 def test_a_bad_edge_is_refused(one):
-    node = one.post("/api/nodes", {"type": "x", "data": {}}).json()
-    reply = one.post(f"/api/nodes/{node['id']}/edges", {"type": "y"})
+    node = one.post("/api/graph/nodes", {"type": "x", "data": {}}).json()
+    reply = one.post(f"/api/graph/nodes/{node['id']}/edges", {"type": "y"})
     assert reply.status_code == 400 and "to" in reply.json()["message"]
-    assert one.get(f"/api/nodes/{uuid.uuid4()}").status_code == 404
+    assert one.get(f"/api/graph/nodes/{uuid.uuid4()}").status_code == 404
 
 
 # The node about itself

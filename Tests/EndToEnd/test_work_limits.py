@@ -77,7 +77,7 @@ def test_a_batch_that_takes_too_much_work_writes_nothing(node):
 
 
 def test_a_graph_node_cannot_grow_without_limit(node):
-    path = f"/api/nodes/{node.post('/api/nodes', {'type': 't'}).json()['id']}"
+    path = f"/api/graph/nodes/{node.post('/api/graph/nodes', {'type': 't'}).json()['id']}"
     statuses = [send(node, "PATCH", path, {"data": {f"f{n}": "x" * 1_000_000}}).status_code for n in range(9)]
     assert statuses == [200] * 8 + [413]
     assert send(node, "PATCH", path, {"data": {"f0": None}}).status_code == 200

@@ -131,7 +131,7 @@ class Operator:
                 add(f"{path}/{agent}", Place("agent", agent))
             add(f"/api/agents/{agent}/attention", Place("private", agent))
             add("/api/bus/peek", Place("mailbox", agent), "id", query={"agent": agent, "max": 100})
-        add("/api/nodes", Place("memory", "graph"), "id", query={"limit": 1000})
+        add("/api/graph/nodes", Place("memory", "graph"), "id", query={"limit": 1000})
         add("/v1/events", Place("cluster", "registry"))
         for path in ("/api/access/tokens", "/api/access/roles", "/api/access/tenants"):
             add(path, Place("operator"))
@@ -335,7 +335,7 @@ class Planter:
     def memory(self):
         tenant, ada = self.names.tenant, self.names.ada
         node = {"type": "fact", "data": {"text": self.text("graph", "memory", "graph")}}
-        self.ids["nodes"].append(self.call("POST", "/api/nodes", node)["id"])
+        self.ids["nodes"].append(self.call("POST", "/api/graph/nodes", node)["id"])
         for user, name in zip(self.names.users, self.names.shared):
             def post(path: str, body: dict, method: str = "POST") -> dict:
                 return self.call(method, f"/v1/memory/{path}", body, headers={"X-Tenant-ID": tenant, "X-User-ID": user})

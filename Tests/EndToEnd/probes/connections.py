@@ -91,7 +91,7 @@ def nesting_of_stored_values(t):
             (POST("/api/executions?wait_ms=0", {"steps": [{"id": "s", "agent": "bob"}], "input": deep}), "/api/executions"),
             (POST("/api/chats/c/messages", {"content": deep}, by="ada"), "/api/chats/c/messages"),
             (POST("/api/bus/messages", mail), "/api/bus/peek?agent=bob"),
-            (POST("/api/nodes", {"type": "t", "data": {"x": deep[0]}}), "/api/nodes"),
+            (POST("/api/graph/nodes", {"type": "t", "data": {"x": deep[0]}}), "/api/graph/nodes"),
             (introduce(id, extra=deep), "/api/manifests"),
             (PUT(f"/v1/memory/working/p/{id}", {"value": deep}), f"/v1/memory/working/p/{id}"),
         ):
@@ -142,7 +142,7 @@ def silence(t):
 @probe("connections", open_files=2_048)
 def connections(t):
     served = 0
-    while t.exchange(GET("/api/nodes"), t.connect()).status == 200:
+    while t.exchange(GET("/api/graph/nodes"), t.connect()).status == 200:
         served += 1
     assert 1_024 < served < 2_048
     # A connection beyond the limit keeps its place only after it has begun a request.
@@ -247,7 +247,7 @@ def long_lists(t):
 def list_of_100_000(t):
     for first in range(0, 101_000, 1_000):
         t.send(POST("/api/batch", {"writes": [{"node": {"id": uid(first + n), "type": "t"}} for n in range(1_000)]}))
-    assert len(t.get("/api/nodes?limit=200000")) == 100_000
+    assert len(t.get("/api/graph/nodes?limit=200000")) == 100_000
     t.publish_all(100_001, lambda number: semp(payload={"pattern": name(number)}))
     assert "hypha-more" in t.exchange(GET(f"/api/events?{ALL}")).headers
     t.send(GET("/api/signals"), 422)

@@ -251,19 +251,19 @@ probe = Section("Graph")
 
 @probe("members of a node's data")
 def graph_fields(t):
-    t.boundary(1_024, lambda size: POST("/api/nodes", {"type": "t", "data": fields(1, size)}), 400)
-    t.boundary(4_000, lambda count: POST("/api/nodes", {"id": uid(0), "type": "t", "data": fields(count, 250)}), 400)
-    t.send(PATCH(f"/api/nodes/{uid(0)}", {"data": dict.fromkeys(names(4_000, 250), 1)}))
-    t.send(PATCH(f"/api/nodes/{uid(0)}", {"data": {"more": 1}}), 400)
-    t.read("/api/nodes")
+    t.boundary(1_024, lambda size: POST("/api/graph/nodes", {"type": "t", "data": fields(1, size)}), 400)
+    t.boundary(4_000, lambda count: POST("/api/graph/nodes", {"id": uid(0), "type": "t", "data": fields(count, 250)}), 400)
+    t.send(PATCH(f"/api/graph/nodes/{uid(0)}", {"data": dict.fromkeys(names(4_000, 250), 1)}))
+    t.send(PATCH(f"/api/graph/nodes/{uid(0)}", {"data": {"more": 1}}), 400)
+    t.read("/api/graph/nodes")
 
 
 @probe("edges that one request removes", slow=True)
 def graph_edges(t):
-    edges = f"/api/nodes/{uid(0)}/edges"
-    t.send(POST("/api/nodes", {"id": uid(0), "type": "t"}))
+    edges = f"/api/graph/nodes/{uid(0)}/edges"
+    t.send(POST("/api/graph/nodes", {"id": uid(0), "type": "t"}))
     t.fill(4_097, lambda number: POST(edges, {"to": uid(1), "type": name(number, 200)}))
-    t.read("/api/nodes")
+    t.read("/api/graph/nodes")
     t.send(DELETE(f"{edges}/{uid(1)}"), 409)
     t.send(DELETE(f"{edges}/{uid(1)}?type={name(0, 200)}"))
     t.send(DELETE(f"{edges}/{uid(1)}"))
@@ -271,9 +271,9 @@ def graph_edges(t):
 
 @probe("a node with its data and edges")
 def graph_node_size(t):
-    t.send(POST("/api/nodes", {"id": uid(0), "type": "t"}))
-    t.fill(8, lambda number: PATCH(f"/api/nodes/{uid(0)}", {"data": {name(number): numbers(MIB - KIB)}}), 413)
-    t.read("/api/nodes")
+    t.send(POST("/api/graph/nodes", {"id": uid(0), "type": "t"}))
+    t.fill(8, lambda number: PATCH(f"/api/graph/nodes/{uid(0)}", {"data": {name(number): numbers(MIB - KIB)}}), 413)
+    t.read("/api/graph/nodes")
 
 
 probe = Section("Batches")

@@ -12,7 +12,7 @@ probe = Section("Waits for other nodes")
 @probe("requests that wait for their `Hypha-Clock`", flags=("--clock-wait", "60s"))
 def clock_waits(t):
     unknown_log = (f"Hypha-Clock: {token(('ab' * 8, 1))}",)
-    for wire in t.hold(4_096, lambda _: GET("/api/nodes", headers=unknown_log), "clock_waiting"):
+    for wire in t.hold(4_096, lambda _: GET("/api/graph/nodes", headers=unknown_log), "clock_waiting"):
         wire.socket.close()
     t.await_metric("clock_waiting", 0)
     t.hold(32, lambda _: POST("/api/events", bus("x" * (MIB - 8 * KIB)), headers=unknown_log), "clock_waiting")
@@ -78,7 +78,7 @@ def entry_size(t):
         return POST("/api/batch", {"writes": [{"node": {"type": "t", "data": data}}]})
 
     t.boundary(1_280 * KIB, build, 413, beyond=128 * KIB)
-    t.read("/api/nodes")
+    t.read("/api/graph/nodes")
 
 
 @probe("bytes not yet sent to a peer", peer=True)

@@ -75,11 +75,11 @@ struct RouterTests {
 
     @Test(
         "An unsupported method gets 405 with the list of supported ones",
-        arguments: ["/api/nodes", "/api/%6eodes"])
+        arguments: ["/api/graph/nodes", "/api/graph/%6eodes"])
     func methods(path: String) {
         let refusal = refusal("PUT", path)
         #expect(refusal?.error.status == 405 && refusal?.allow == "GET, HEAD, POST, OPTIONS")
-        #expect(refusal?.error.message == "PUT is not served at /api/nodes; use GET, HEAD, POST, OPTIONS")
+        #expect(refusal?.error.message == "PUT is not served at /api/graph/nodes; use GET, HEAD, POST, OPTIONS")
     }
 
     @Test(

@@ -24,7 +24,7 @@ struct AckTests {
         world.deliver()
         let began = world.now
         #expect(world.write(0, "mem:2", event(2)) == nil)
-        #expect(world.write(0, as: 8, .post("/api/nodes"), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
+        #expect(world.write(0, as: 8, .post("/api/graph/nodes"), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
         #expect(world.metric(0, "ack_waiting") == 2)
         world.silent = [2]
         world.deliver()
@@ -72,9 +72,10 @@ struct AckTests {
         world.open(1, at: 0)
         let before = world.written(0)
         let requests: [(Request, String)] = [
-            (.postEvent, anyEvent), (.post("/api/nodes"), #"{"type":"x"}"#), (.patch("/api/nodes/\(id(1))"), "{}"),
-            (.delete("/api/nodes/\(id(1))"), ""), (.post("/api/nodes/\(id(1))/edges"), "{}"),
-            (.delete("/api/nodes/\(id(1))/edges/\(id(2))"), ""),
+            (.postEvent, anyEvent), (.post("/api/graph/nodes"), #"{"type":"x"}"#),
+            (.patch("/api/graph/nodes/\(id(1))"), "{}"),
+            (.delete("/api/graph/nodes/\(id(1))"), ""), (.post("/api/graph/nodes/\(id(1))/edges"), "{}"),
+            (.delete("/api/graph/nodes/\(id(1))/edges/\(id(2))"), ""),
         ]
         for (request, body) in requests {
             let answer = world.write(0, request, "2", body)
@@ -99,7 +100,7 @@ struct AckTests {
         let far = CompactVector(ReplicaID(0xa2), sequence: 1 << 40)
         #expect(world.write(0, "2", after: far)?.status == 409)
         // A read has nothing to be acknowledged.
-        #expect(world.write(0, .get("/api/nodes?limit=1"), "2", "")?.status == 200)
+        #expect(world.write(0, .get("/api/graph/nodes?limit=1"), "2", "")?.status == 200)
     }
 
     @Test("count dead members until they are removed, but not those that left")
@@ -130,8 +131,8 @@ struct AckTests {
         world.silent = [2]
         let began = world.now
         #expect(world.write(0, "3", event(1)) == nil)
-        #expect(world.write(0, as: 8, .post("/api/nodes"), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
-        #expect(world.write(0, as: 9, .delete("/api/nodes/\(id(9))"), "3", "") == nil)
+        #expect(world.write(0, as: 8, .post("/api/graph/nodes"), "mem:3", #"{"type":"idea","id":"\#(id(9))"}"#) == nil)
+        #expect(world.write(0, as: 9, .delete("/api/graph/nodes/\(id(9))"), "3", "") == nil)
         world.deliver()
         world.tick(0, afterMs: 4_999)
         #expect(world.answers(0).isEmpty)
@@ -194,19 +195,19 @@ struct AckTests {
     @Test("of a write that changes nothing refer to everything that this node has read")
     func nothingToWrite() throws {
         var world = NodeWorld.linked(3)
-        _ = world.ask(1, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
-        _ = world.ask(1, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#)
+        _ = world.ask(1, .post("/api/graph/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
+        _ = world.ask(1, .post("/api/graph/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#)
         world.deliver()
         world.unlink(1, 2)
         let edge = #"{"to":"\#(id(2))","type":"x"}"#
-        _ = world.ask(1, .post("/api/nodes/\(id(1))/edges"), edge)
-        _ = world.ask(1, .patch("/api/nodes/\(id(1))"), #"{"data":{"a":1}}"#)
-        _ = world.ask(1, .patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#)
+        _ = world.ask(1, .post("/api/graph/nodes/\(id(1))/edges"), edge)
+        _ = world.ask(1, .patch("/api/graph/nodes/\(id(1))"), #"{"data":{"a":1}}"#)
+        _ = world.ask(1, .patch("/api/graph/nodes/\(id(1))"), #"{"data":{"a":null}}"#)
         world.deliver()
         let again: [(Request, String, UInt16)] = [
-            (.post("/api/nodes/\(id(1))/edges"), edge, 201),
-            (.patch("/api/nodes/\(id(1))"), #"{"data":{"a":null}}"#, 200),
-            (.post("/api/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#, 200),
+            (.post("/api/graph/nodes/\(id(1))/edges"), edge, 201),
+            (.patch("/api/graph/nodes/\(id(1))"), #"{"data":{"a":null}}"#, 200),
+            (.post("/api/graph/nodes"), #"{"type":"idea","id":"\#(id(2))"}"#, 200),
         ]
         for (i, (request, body, _)) in again.enumerated() {
             #expect(world.write(0, as: UInt64(20 + i), request, "mem:3", body) == nil)

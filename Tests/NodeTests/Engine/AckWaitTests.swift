@@ -151,7 +151,7 @@ struct AckWaitTests {
     @Test("reach their levels in any order, and each gets one response")
     func anyOrder() {
         var world = NodeWorld.linked(4)
-        _ = world.ask(3, .post("/api/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
+        _ = world.ask(3, .post("/api/graph/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
         _ = world.ask(3, .postEvent, event(2))
         world.deliver()
         world.silent = [1, 2, 3]
@@ -162,7 +162,7 @@ struct AckWaitTests {
             let ack = "mem:\(2 + dice.below(3))"
             let answer =
                 switch dice.below(4) {
-                case 0: world.write(0, as: request, .patch("/api/nodes/\(id(1))"), ack, "{}")
+                case 0: world.write(0, as: request, .patch("/api/graph/nodes/\(id(1))"), ack, "{}")
                 case 1: world.write(0, as: request, ack, event(2))
                 default: world.write(0, as: request, ack)
                 }

@@ -42,7 +42,7 @@ struct ClockTests {
         let first = world.post(0, id: id(1), "test", "{}")
         #expect(clock(first.clock) == CompactVector(ReplicaID(0xa1), sequence: 1))
         #expect(
-            clock(world.ask(0, .post("/api/nodes"), #"{"type":"idea"}"#).clock)
+            clock(world.ask(0, .post("/api/graph/nodes"), #"{"type":"idea"}"#).clock)
                 == CompactVector(ReplicaID(0xa1), sequence: 2))
         _ = world.post(1, "test", "{}")
         world.link(0, 1)

@@ -250,6 +250,6 @@ struct PeerEntryTests {
         #expect(world.nodes[0].engine.cluster.log.head(of: ReplicaID(0xbb)) == 5_000)
         #expect(world.nodes[0].engine.counters.malformedEvents > 100)
         #expect(world.ask(0, .get("/api/events?limit=10000")).status == 200)
-        #expect(world.ask(0, .get("/api/nodes?limit=10000")).status == 200)
+        #expect(world.ask(0, .get("/api/graph/nodes?limit=10000")).status == 200)
     }
 }

@@ -19,7 +19,7 @@ import Testing
         world.hasNetwork = true
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 3_000)
-        let node = world.ask(0, .post("/api/nodes"), #"{"type":"plan","data":{"a":1,"b":1}}"#).id
+        let node = world.ask(0, .post("/api/graph/nodes"), #"{"type":"plan","data":{"a":1,"b":1}}"#).id
         world.run(milliseconds: 500)
         world.cutOff = [2]
         world.run(milliseconds: 6_000)
@@ -60,9 +60,9 @@ import Testing
     @Test("A field written on both sides is reported with the winning and the losing value")
     func field() {
         var (world, node) = divided()
-        _ = world.ask(2, .patch("/api/nodes/\(node)"), #"{"data":{"a":3,"c":3}}"#)
+        _ = world.ask(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3,"c":3}}"#)
         world.run(milliseconds: 10)
-        _ = world.ask(1, .patch("/api/nodes/\(node)"), #"{"data":{"a":2,"b":2}}"#)
+        _ = world.ask(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2,"b":2}}"#)
         heal(&world)
         let told = healed(&world, 0)
         #expect(told.count == 1)
@@ -105,13 +105,13 @@ import Testing
     func causes(isOld: Bool) {
         var (world, node) = divided()
         // The side of two writes twice; what the lost one wrote before the cut, all had read.
-        _ = world.ask(0, .patch("/api/nodes/\(node)"), #"{"data":{"a":2}}"#)
-        _ = world.ask(1, .patch("/api/nodes/\(node)"), #"{"data":{"a":3}}"#)
+        _ = world.ask(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
+        _ = world.ask(1, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#)
         // The other side writes the same: both agree.
-        if isOld { _ = world.ask(2, .patch("/api/nodes/\(node)"), #"{"data":{"a":3}}"#) }
+        if isOld { _ = world.ask(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":3}}"#) }
         heal(&world)
         // After the heal, one after the other.
-        _ = world.ask(2, .patch("/api/nodes/\(node)"), #"{"data":{"a":4}}"#)
+        _ = world.ask(2, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":4}}"#)
         world.run(milliseconds: 1_000)
         let told = healed(&world, 1)
         #expect(told.count == 1)
@@ -121,9 +121,9 @@ import Testing
     @Test("A document removed on one side and written on the other is a conflict")
     func removed() {
         var (world, node) = divided()
-        _ = world.ask(0, .patch("/api/nodes/\(node)"), #"{"data":{"a":2}}"#)
+        _ = world.ask(0, .patch("/api/graph/nodes/\(node)"), #"{"data":{"a":2}}"#)
         world.run(milliseconds: 10)
-        _ = world.ask(2, .delete("/api/nodes/\(node)"))
+        _ = world.ask(2, .delete("/api/graph/nodes/\(node)"))
         heal(&world)
         let found = healed(&world, 0).first.map(conflicts) ?? []
         #expect(found.map { $0["detail"] as? String } == ["data/a"])

@@ -20,7 +20,7 @@ extension NodeWorld {
     }
 
     fileprivate mutating func makeNode(_ i: Int, _ number: Int) -> Answer {
-        ask(i, .post("/api/nodes"), #"{"id":"\#(id(number))","type":"idea","data":{"n":\#(number)}}"#)
+        ask(i, .post("/api/graph/nodes"), #"{"id":"\#(id(number))","type":"idea","data":{"n":\#(number)}}"#)
     }
 }
 
@@ -51,7 +51,9 @@ struct MergeTests {
             _ = world.post(2, id: id(number), "reward", #"{"pattern":"own \#(number)","value":0.4}"#)
         }
         _ = world.makeNode(2, 20)
-        for (i, number) in [(0, 3), (2, 4)] { #expect(world.ask(i, .delete("/api/nodes/\(id(number))")).status == 204) }
+        for (i, number) in [(0, 3), (2, 4)] {
+            #expect(world.ask(i, .delete("/api/graph/nodes/\(id(number))")).status == 204)
+        }
         world.run(milliseconds: 60_000)
         world.cutOff = []
         return world
@@ -66,8 +68,8 @@ struct MergeTests {
         #expect(world.nodes[2].engine.replica == old)
         for i in 0..<3 {
             #expect(world.events(i) == ([1, 2, 10, 11] + Array(20..<24)).map(id).reversed())
-            for number in [2, 11, 20] { #expect(world.ask(i, .get("/api/nodes/\(id(number))")).status == 200) }
-            for number in [3, 4] { #expect(world.ask(i, .get("/api/nodes/\(id(number))")).status == 404) }
+            for number in [2, 11, 20] { #expect(world.ask(i, .get("/api/graph/nodes/\(id(number))")).status == 200) }
+            for number in [3, 4] { #expect(world.ask(i, .get("/api/graph/nodes/\(id(number))")).status == 404) }
             #expect(world.ask(i, .get("/api/events/\(id(20))")).text == written)
             #expect(world.nodes[i].engine.documents.hash == world.nodes[0].engine.documents.hash)
         }
@@ -87,7 +89,7 @@ struct MergeTests {
         _ = world.makeNode(1, 1)
         world.run(milliseconds: 2_000)
         world.cutOff = [1]
-        #expect(world.ask(0, .delete("/api/nodes/\(id(1))")).status == 204)
+        #expect(world.ask(0, .delete("/api/graph/nodes/\(id(1))")).status == 204)
         for number in 100..<200 { _ = world.makeNode(0, number) }
         world.run(milliseconds: 5_000)
         world.open(1, at: 1)
@@ -98,13 +100,13 @@ struct MergeTests {
             #expect(world.ask(1, .get("/health")).status == 200)
             #expect(world.makeNode(1, number).status == 201)
             if number == 2 { world.cutOff = [1] }
-            #expect(world.ask(1, .get("/api/nodes/\(id(1))")).status == 200)
+            #expect(world.ask(1, .get("/api/graph/nodes/\(id(1))")).status == 200)
         }
         world.run(milliseconds: 10_000)
         #expect(world.closedSessions[1].isEmpty)
         for i in 0..<2 {
-            #expect(world.ask(i, .get("/api/nodes/\(id(1))")).status == 404)
-            #expect(world.ask(i, .get("/api/nodes?limit=1000")).list.count == 102)
+            #expect(world.ask(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
+            #expect(world.ask(i, .get("/api/graph/nodes?limit=1000")).list.count == 102)
         }
     }
 
@@ -116,14 +118,14 @@ struct MergeTests {
         world.cutOff = [2]
         world.run(milliseconds: 500)
         // Both sides draw edges; node 2 does so first.
-        _ = world.ask(2, .post("/api/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"early"}"#)
+        _ = world.ask(2, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"early"}"#)
         world.run(milliseconds: 1_000)
-        _ = world.ask(0, .post("/api/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"late"}"#)
+        _ = world.ask(0, .post("/api/graph/nodes/\(id(1))/edges"), #"{"to":"\#(id(2))","type":"late"}"#)
         _ = world.post(0, id: id(10), "reward", #"{"pattern":"p","value":0.5}"#)
         world.run(milliseconds: 60_000)
         world.cutOff = []
         world.run(milliseconds: 20_000)
-        let texts = (0..<3).map { world.ask($0, .get("/api/nodes/\(id(1))")).text }
+        let texts = (0..<3).map { world.ask($0, .get("/api/graph/nodes/\(id(1))")).text }
         #expect(texts[0].contains("early") && texts[0].contains("late"))
         #expect(texts[1] == texts[0] && texts[2] == texts[0])
         #expect(world.nodes[0].engine.documents.hash == world.nodes[2].engine.documents.hash)

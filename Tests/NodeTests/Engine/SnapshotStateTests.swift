@@ -40,7 +40,8 @@ extension NodeWorld {
             case 0: _ = post(node, id: id(number), "reward", #"{"pattern":"p\#(number % 7)","value":0.2}"#)
             case 1: _ = post(node, id: id(number), "proposal", #"{"action":"p\#(number % 7)"}"#)
             default:
-                _ = ask(node, .post("/api/nodes"), #"{"id":"\#(id(5_000 + number))","type":"idea","data":{"n":"x"}}"#)
+                _ = ask(
+                    node, .post("/api/graph/nodes"), #"{"id":"\#(id(5_000 + number))","type":"idea","data":{"n":"x"}}"#)
             }
             run(milliseconds: everyMs)
         }
@@ -81,7 +82,9 @@ struct SnapshotStateTests {
         world.run(milliseconds: 2_000)
         #expect(world.state(2) == world.state(0) && world.state(1) == world.state(0))
         #expect(world.strengths(2) == world.strengths(0) && world.strengths(0).count == 7)
-        #expect(world.ask(2, .get("/api/nodes?limit=100")).text == world.ask(0, .get("/api/nodes?limit=100")).text)
+        #expect(
+            world.ask(2, .get("/api/graph/nodes?limit=100")).text
+                == world.ask(0, .get("/api/graph/nodes?limit=100")).text)
         #expect(world.metric(2, "snapshots_read_total") == 1)
         for i in 0..<3 {
             #expect(world.metric(i, "state_mismatches_total") == 0)
@@ -113,10 +116,10 @@ struct SnapshotStateTests {
         world.add(replication: .short(), profile: .fast)
         world.run(milliseconds: 2_000)
         #expect(world.metric(1, "snapshots_read_total") == 1 && world.state(1) == world.state(0))
-        #expect(world.ask(1, .patch("/api/nodes/\(id(5_002))"), #"{"data":{"n":"later"}}"#).status == 200)
+        #expect(world.ask(1, .patch("/api/graph/nodes/\(id(5_002))"), #"{"data":{"n":"later"}}"#).status == 200)
         #expect(world.nodes[1].engine.cluster.nowMs(world.now) < NodeWorld.startMs + 60_000)
         world.run(milliseconds: 1_000)
-        for i in 0..<2 { #expect(world.ask(i, .get("/api/nodes/\(id(5_002))")).text.contains("later")) }
+        for i in 0..<2 { #expect(world.ask(i, .get("/api/graph/nodes/\(id(5_002))")).text.contains("later")) }
     }
 
     @Test("carries the ids of dropped events, so the sender and the new node recognise them when posted again")
@@ -216,7 +219,7 @@ struct StateComparisonTests {
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
         #expect(world.nodes[1 - broken].engine.signals.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
-        let shown = world.ask(1 - broken, .get("/api/nodes/\(id(5_020))")).object["data"] as? [String: Any]
+        let shown = world.ask(1 - broken, .get("/api/graph/nodes/\(id(5_020))")).object["data"] as? [String: Any]
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))
         #expect(world.metric(0, "state_mismatches_total")! + world.metric(1, "state_mismatches_total")! > 0)

@@ -118,9 +118,9 @@ import Testing
     func restart() throws {
         var world = try StoreWorld()
         for i in 0..<50 { #expect(world.post(i, ["proposal", "reward", "penalty"][i % 3]) == 201) }
-        let node = world.ask(.post("/api/nodes"), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
+        let node = world.ask(.post("/api/graph/nodes"), "{\"type\":\"agent\",\"data\":{\"a\":1,\"b\":[2]}}")?.text ?? ""
         let id = String(node.dropFirst(7).prefix(36))
-        #expect(world.ask(.patch("/api/nodes/\(id)"), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
+        #expect(world.ask(.patch("/api/graph/nodes/\(id)"), "{\"data\":{\"a\":null,\"c\":\"d\"}}")?.status == 200)
         let replica = world.node.engine.replica
         let before = world.everything()
         try world.restart()

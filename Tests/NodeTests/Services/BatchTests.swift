@@ -49,8 +49,8 @@ struct BatchTests {
     @Test("writes events, context and the graph, and returns a result for each write")
     mutating func everyKind() {
         _ = world.ask(0, .put("/api/context/a/old"), #"{"value":{"x":1}}"#)
-        _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
-        _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(9))","type":"t","data":{"n":1}}"#)
+        _ = world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
+        _ = world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(9))","type":"t","data":{"n":1}}"#)
         let answer = world.batch(
             0, busEvent(1), set("new", #"{"deep":[1.50]}"#),
             #"{"method":"PATCH","context":{"namespace":"a","key":"old","value":{"y":2}}}"#,
@@ -70,9 +70,9 @@ struct BatchTests {
             #expect(new.text.contains(#""value":{"deep":[1.50]},"agent_name":"ada""#))
             #expect(world.ask(i, .get("/api/context/a/old")).text.contains(#"{"x":1,"y":2}"#))
             #expect(world.ask(i, .get("/api/context/a/history?limit=9")).list.count == 3)
-            let node = world.ask(i, .get("/api/nodes/\(id(9))")).text
+            let node = world.ask(i, .get("/api/graph/nodes/\(id(9))")).text
             #expect(node.contains(#""data":{"n":2},"edges":[{"to":"\#(id(2))","type":"needs"}]"#))
-            #expect(world.ask(i, .get("/api/nodes/\(id(8))")).status == 404)
+            #expect(world.ask(i, .get("/api/graph/nodes/\(id(8))")).status == 404)
         }
     }
 
@@ -88,7 +88,7 @@ struct BatchTests {
         #expect(answer.list.map { $0["status"] as? Int } == [201, 201, 204, 200, 201, 200, 204, 201], "\(answer.text)")
         world.deliver()
         for i in 0...1 {
-            let text = world.ask(i, .get("/api/nodes/\(node)")).text
+            let text = world.ask(i, .get("/api/graph/nodes/\(node)")).text
             #expect(text == #"{"id":"\#(node)","type":"t","data":{"n":1},"edges":[]}"#)
             #expect(world.ask(i, .get("/api/context/a/k")).object["value"] as? Int == 3)
         }
@@ -166,7 +166,7 @@ struct BatchTests {
         ])
     mutating func refusals(write: String, status: Int, message: String) {
         _ = world.post(0, #"{"id":"\#(id(7))","topic":"jobs","type":"t","source":"s"}"#)
-        _ = world.ask(0, .post("/api/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
+        _ = world.ask(0, .post("/api/graph/nodes"), #"{"id":"\#(id(8))","type":"t"}"#)
         let before = world.traces(0)
         let answer = world.batch(0, busEvent(1), set("k", "1", in: "b"), write, busEvent(2), by: "ada")
         #expect(answer.status == status && answer.message.hasPrefix(message), "\(answer.message)")
@@ -271,7 +271,7 @@ struct BatchTests {
         /// How much of a batch a node shows.
         func shown(_ number: Int, at i: Int) -> Int {
             let reads: [Request] = [
-                .get("/api/events/\(id(number * 2))"), .get("/api/nodes/\(id(number * 2 + 1))"),
+                .get("/api/events/\(id(number * 2))"), .get("/api/graph/nodes/\(id(number * 2 + 1))"),
                 .get("/api/context/a/\(number)"), .get("/api/context/n\(number)/k"),
             ]
             return reads.count { world.nodes[i].core.look($0, now: world.now).status == 200 }
@@ -302,7 +302,7 @@ struct BatchTests {
         var world = try StoreWorld()
         _ = world.ask(.put("/api/context/a/before"), #"{"value":1}"#)
         let reads: [Request] = [
-            .get("/api/events?limit=100"), .get("/api/nodes?limit=100"),
+            .get("/api/events?limit=100"), .get("/api/graph/nodes?limit=100"),
             .get("/api/context?limit=9"),
             .get("/api/context/a?limit=9&values=true"),
         ]

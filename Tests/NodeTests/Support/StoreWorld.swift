@@ -174,7 +174,7 @@ struct StoreWorld {
     mutating func everything() -> [String] {
         let at = Self.wallMs + 3_600_000
         return [
-            Request.get("/api/events?limit=100000"), .get("/api/nodes?limit=1000"),
+            Request.get("/api/events?limit=100000"), .get("/api/graph/nodes?limit=1000"),
             .get("/api/signals", query: ["at": at]),
         ].map { ask($0)?.text ?? "nothing" }
     }

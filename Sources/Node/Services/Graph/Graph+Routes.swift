@@ -9,23 +9,27 @@ extension Graph {
     private static let unknown = "No such graph node exists here."
 
     package static let routes: [Route<Self>] = [
-        Route(.get, "/api/nodes", "List the graph's nodes", about: "The newest first.", tag: reading, needs: [read]) {
+        Route(
+            .get, "/api/graph/nodes", "List the graph's nodes", about: "The newest first.", tag: reading, needs: [read]
+        ) {
             (_, query: ListQuery, tx) in try list(query.limit, tx)
         },
         Route(
-            .post, "/api/nodes", "Create a graph node", about: "With an `id` of your own, the request can be repeated.",
+            .post, "/api/graph/nodes", "Create a graph node",
+            about: "With an `id` of your own, the request can be repeated.",
             tag: writing, needs: [write],
             statuses: [
                 201: "The node.", 200: "The node exists already with this content.",
                 409: "It exists with another content, or `ack` asks for more nodes than there are.",
             ]
         ) { try response(post($1, &$2), $2) },
-        Route(.get, "/api/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown]) {
+        Route(.get, "/api/graph/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown])
+        {
             (_, node: NodeID, tx) in .ok(try Node(existing(node.id, tx), tx))
         },
         // The response shows the whole node, so it needs `read`, too.
         Route(
-            .patch, "/api/nodes/{id}", "Change a graph node",
+            .patch, "/api/graph/nodes/{id}", "Change a graph node",
             about: """
                 A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into the \
                 existing one. Changes of different fields at two sides of a partition both stay.
@@ -34,16 +38,17 @@ extension Graph {
             $0.body?.isRequired = true
         },
         Route(
-            .delete, "/api/nodes/{id}", "Remove a graph node", about: "Edges to it stay.", tag: writing, needs: [write],
+            .delete, "/api/graph/nodes/{id}", "Remove a graph node", about: "Edges to it stay.", tag: writing,
+            needs: [write],
             statuses: [404: unknown]
         ) { (_, node: NodeID, tx) -> Response<NoContent> in .noContent(stamp: try delete(node, &tx).reply.stamp) },
         Route(
-            .post, "/api/nodes/{id}/edges", "Add an edge",
+            .post, "/api/graph/nodes/{id}/edges", "Add an edge",
             about: "An edge that exists already is not written again. Its target need not be known here.", tag: writing,
             needs: [write], statuses: [201: "The node with its edges.", 404: unknown]
         ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) },
         Route(
-            .delete, "/api/nodes/{id}/edges/{target}", "Remove edges",
+            .delete, "/api/graph/nodes/{id}/edges/{target}", "Remove edges",
             about: "Those of one type, or all that lead to the target.", tag: writing, needs: [write],
             statuses: [404: "There is no such node or edge here."]
         ) { (_, edges: EdgeQuery, tx) -> Response<NoContent> in

@@ -27,7 +27,7 @@ private func refusal(_ method: String, _ target: String, headers: String = "") -
 struct HTTPRoutingTests {
     @Test("A 405 lists the served methods in the header Allow")
     func allow() {
-        let refusal = refusal("PUT", "/api/nodes")
+        let refusal = refusal("PUT", "/api/graph/nodes")
         #expect(refusal?.status == 405 && refusal?.header?.value == "GET, HEAD, POST, OPTIONS")
     }
 
@@ -48,10 +48,11 @@ struct HTTPRoutingTests {
         for type in ["application/json", "Application/JSON; charset=utf-8", "application/json\t;x=y"] {
             #expect(refusal("POST", "/api/events", headers: "Content-Type: \(type)\r\n") == nil, "\(type)")
         }
-        #expect(refusal("PATCH", "/api/nodes/a", headers: "Content-Type: application/merge-patch+json\r\n") == nil)
+        #expect(
+            refusal("PATCH", "/api/graph/nodes/a", headers: "Content-Type: application/merge-patch+json\r\n") == nil)
         for headers in ["", "Content-Type: text/plain\r\n", "Content-Type: application/jsonp\r\n"] {
             #expect(refusal("POST", "/api/events", headers: headers)?.status == 415, "\(headers)")
-            #expect(refusal("POST", "/api/nodes", headers: headers)?.status == 415, "\(headers)")
+            #expect(refusal("POST", "/api/graph/nodes", headers: headers)?.status == 415, "\(headers)")
         }
     }
 
