@@ -22,7 +22,7 @@ from pathlib import Path
 
 import requests
 
-from cluster import LOOPBACK, Cluster, free_ports, hypha_binary, poll
+from cluster import LOOPBACK, Cluster, clean_environment, free_ports, hypha_binary, poll
 from durable import files
 
 SERVER, LOAD = ("taskset", "-c", "0"), ("taskset", "-c", "1")
@@ -55,7 +55,7 @@ def post(node, seconds: float, connections: int) -> dict:
     syncs = ("hypha_fsyncs_total", "hypha_events_accepted_total")
     before = [metric(node, name) for name in syncs]
     done = subprocess.run([*LOAD, hypha_binary(), "bench", "post", "--node", node.url, "--connections", str(connections),
-                           "--seconds", str(seconds), "--json"], capture_output=True, text=True, check=True)
+                           "--seconds", str(seconds), "--json"], capture_output=True, text=True, check=True, env=clean_environment())
     result = json.loads(done.stdout)
     spent, accepted = (metric(node, name) - was for name, was in zip(syncs, before))
     return {**result, "syncs_per_event": spent / accepted}

@@ -138,7 +138,7 @@ def test_a_bridge_goes_one_way_and_says_what_is_refused(cells):
     poll(lambda: len(jobs(b[0])) == 3, 10, "the next one, too")
     assert len(jobs(a[0])) == 2
     assert "a → b: an event is left out" in bridge.stop()
-    same = subprocess.run([hypha_binary(), "bridge", a[0].url, "--topic", "x", "--node", a[1].url], capture_output=True, text=True, timeout=10)
+    same = subprocess.run([hypha_binary(), "bridge", a[0].url, "--topic", "x", "--node", a[1].url], capture_output=True, text=True, timeout=10, env=clean_environment())
     assert same.returncode == 1 and "both clusters are called a" in same.stderr
 
 

@@ -127,6 +127,11 @@ def test_a_bad_variable_is_named():
     assert done.returncode == 2 and "HYPHA_HTTP" in done.stderr and "here" in done.stderr
 
 
+def test_an_unknown_variable_is_refused():
+    done = hypha("serve", HYPHA_HTPP="127.0.0.1:0")
+    assert done.returncode == 2 and "HYPHA_HTPP" in done.stderr and "HYPHA_HTTP" in done.stderr
+
+
 def test_a_bad_line_in_a_config_file_is_named(tmp_path):
     file = tmp_path / "node.conf"
     file.write_text("# a node\nname = n1\nhtpp = 127.0.0.1:5000\n")

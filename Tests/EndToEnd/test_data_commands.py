@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from cluster import hypha_binary, poll
+from cluster import clean_environment, hypha_binary, poll
 from durable import (Writers, check_kept, check_numbers, data_command, draw_graph, files, fill, flip, own_read, records,
                      replica, seed_of, shown)
 
@@ -229,7 +229,7 @@ def test_a_copy_that_broke_off_is_not_taken_for_a_whole_one(filled, tmp_path):
     for number in range(6):
         target = tmp_path / f"half-{number}"
         child = subprocess.Popen([hypha_binary(), "data", "backup", str(filled.data), str(target)],
-                                 stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+                                 stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=clean_environment())
         poll(lambda: target.exists() and len(os.listdir(target)) > min(number, 2), 20, "the copy has begun", every=0)
         child.kill()
         child.wait(10)

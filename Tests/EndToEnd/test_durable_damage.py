@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import LOOPBACK, free_ports, hypha_binary, poll
+from cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 from durable import (ENTRY, Directory, check_kept, check_numbers, crc32c, draw_graph, files, fill, flip, overwrite,
                      records, replica, seed_of, shown)
 
@@ -381,7 +381,7 @@ def second(node, data=None) -> subprocess.CompletedProcess:
     """Another node on a directory, with ports of its own; it must end by itself."""
     command = [hypha_binary(), "serve", "--name", "second", "--http", f"{LOOPBACK}:{free_ports(1)}",
                "--gossip", f"{LOOPBACK}:{free_ports(1)}", "--profile", "fast", "--data", str(data or node.data)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=20, stdin=subprocess.DEVNULL)
+    return subprocess.run(command, capture_output=True, text=True, timeout=20, stdin=subprocess.DEVNULL, env=clean_environment())
 
 
 def test_a_second_process_on_a_directory_is_refused(alone):
@@ -409,7 +409,7 @@ def test_a_copied_directory_is_refused_and_restored(trio, tmp_path):
     command = command_in(done.stderr, "data restore")
     target = command[-1]
     assert command[2:] == ["restore", str(copy), target] and not os.path.exists(target), command
-    restored = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    restored = subprocess.run(command, capture_output=True, text=True, timeout=60, env=clean_environment())
     assert restored.returncode == 0, restored
 
     added = cluster.add(data=target)

@@ -159,7 +159,7 @@ def test_two_commands_make_a_cluster_whose_wire_tells_nothing(machines):
     poll(lambda: cluster[1].members()["m0"]["found"] == "join", 20, "the seed is listed as found by --join")
 
     # A machine without the key, and one with another key, get nothing and slow nobody down.
-    other = subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True).stdout.strip()
+    other = subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout.strip()
     strangers = [machines(3, "--gossip", "198.18.0.4:7946", "--insecure", "--join", cluster[0].address)]
     strangers[0].wait_said("cannot join", 20)
     strangers[0].kill()
@@ -282,7 +282,7 @@ def test_who_is_thrown_out_stays_out(machines):
 
 def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
     key = tmp_path / "key"
-    key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True).stdout)
+    key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout)
     cluster = make_cluster(4, durable=True, extra=("--key-file", str(key))).start()
 
     def rotate(node):
@@ -329,7 +329,7 @@ def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
 def test_a_running_cluster_gets_its_first_key(make_cluster, tmp_path):
     """One restart after the other, with `--key-optional`; then SIGHUP ends the exception."""
     key, config = tmp_path / "key", tmp_path / "hypha.conf"
-    key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True).stdout)
+    key.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, env=clean_environment()).stdout)
     config.write_text(f"key-file = {key}\nkey-optional = true\n")
     cluster = make_cluster(3, durable=True).start()
     for node in cluster:

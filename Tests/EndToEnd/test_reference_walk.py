@@ -10,7 +10,7 @@ from urllib.parse import quote
 import schemathesis
 from websockets.sync.client import connect
 
-from cluster import hypha_binary, poll
+from cluster import clean_environment, hypha_binary, poll
 from test_quarantine import poisoned
 
 ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/api/context/{namespace}/watch"),
@@ -94,10 +94,10 @@ def quarantine(walk, make_cluster):
 
 def keys(walk, make_cluster, path):
     """Only the operator of a cluster with a key may change it."""
-    path.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, check=True).stdout)
+    path.write_text(subprocess.run([hypha_binary(), "key", "new"], capture_output=True, text=True, check=True, env=clean_environment()).stdout)
     node = make_cluster(1, extra=("--key-file", str(path))).start()[0]
     assert node.get("/api/cluster/keys").status_code == 401
-    shown = subprocess.run([hypha_binary(), "key", "show", "--token", "--key-file", str(path)], capture_output=True, text=True)
+    shown = subprocess.run([hypha_binary(), "key", "show", "--token", "--key-file", str(path)], capture_output=True, text=True, env=clean_environment())
     node.session.headers["Authorization"] = f"Bearer {shown.stdout.strip()}"
     walk("POST", "/api/access/tickets", query={"path": "/ws"}, at=node)
     walk("PUT", "/api/access/tenants/{name}", "acme", at=node)

@@ -52,6 +52,7 @@ enum Invocation {
                 "'\(word)' is not a command; " + (hint ?? "the commands are \(names.joined(separator: ", "))"))
         }
         if rest.prefix(while: { $0 != "--" }).contains(where: isHelp) { return .print(type.help) }
+        try Variables.check(surroundings.environment, commands: commands)
         let command = try type.read(rest, surroundings)
         if let cluster = command as? ClusterCommand { try ServeCommand.check(cluster) }
         return .run(command)

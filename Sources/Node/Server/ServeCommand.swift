@@ -335,31 +335,15 @@ struct ServeCommand: Command, Equatable {
     func run() throws -> Int32 {
         let log = Log(
             name: obeysStdin && logFormat == .text ? nil : name, format: logFormat, minimum: logLevel)
-        for warning in warnings(environment: Surroundings.current.environment) { log(.warning, warning) }
+        if let exposureWarning { log(.warning, exposureWarning) }
         return try serve(self, log: log)
     }
 
-    /// Warnings about settings that are allowed, but may be a mistake.
-    func warnings(environment: [String: String]) -> [String] {
-        var found: [String] = []
+    /// The warning about `--insecure` if other machines can reach the node.
+    var exposureWarning: String? {
         let exposed = (http + channels + nats + [gossip]).filter { !$0.isLoopback }
-        if isInsecure, !exposed.isEmpty {
-            let list = exposed.map(\.description).joined(separator: " and ")
-            found.append(
-                "--insecure: listening on \(list), beyond this machine; whoever reaches it can read and write everything"
-            )
-        }
-        let known =
-            Self.flags.filter(\.row.hasVariable).map(\.row.variable) + [
-                "HYPHA_NODE", "HYPHA_JSON", "HYPHA_KEY", "HYPHA_TOKEN",
-            ]
-        // Kubernetes sets HYPHA_PORT=tcp://… for a service of that name.
-        for (variable, value) in environment.sorted(by: { $0.key < $1.key })
-        where variable.hasPrefix("HYPHA_") && !known.contains(variable) && !value.hasPrefix("tcp://") {
-            if let meant = nearest(to: variable, in: known), edits(from: variable, to: meant) <= 2 {
-                found.append("\(variable) is not a setting and does nothing; did you mean \(meant)?")
-            }
-        }
-        return found
+        guard isInsecure, !exposed.isEmpty else { return nil }
+        let list = exposed.map(\.description).joined(separator: " and ")
+        return "--insecure: listening on \(list), beyond this machine; whoever reaches it can read and write everything"
     }
 }

@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import test_nats
-from cluster import Cluster, hypha_binary, poll
+from cluster import Cluster, clean_environment, hypha_binary, poll
 from probes.inputs import GET, KIB, MINUTE, POST, bus, publish, semp
 from probes.table import Probe
 from rawsocket import CLOSE, PONG, Answer, WebSocketWire, Wire, frame_bytes
@@ -28,7 +28,7 @@ SMALL_BUFFER = 4 * KIB
 
 
 def hypha(*arguments) -> str:
-    return subprocess.run([hypha_binary(), *arguments], capture_output=True, text=True, check=True).stdout.strip()
+    return subprocess.run([hypha_binary(), *arguments], capture_output=True, text=True, check=True, env=clean_environment()).stdout.strip()
 
 
 class Socket(WebSocketWire):

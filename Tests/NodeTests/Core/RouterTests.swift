@@ -162,7 +162,8 @@ struct UnknownInputTests {
         let unknown = problem(.post("/api/groups/g/ack"), #"{"id":"\#(id(1))","idd":1}"#)
         #expect(unknown?.problem == "idd: unknown field; the known ones are id, ids")
         #expect(problem(.post("/api/groups/g/nack"), #"{"id":"\#(id(1))","delay_ms":1}"#) == nil)
-        #expect(problem(.post("/api/tasks"), #"{"description":"x","mine":1}"#) == nil, "tasks keep what is added")
+        #expect(problem(.post("/api/tasks"), #"{"description":"x","mine":1}"#)?.status == 400)
+        #expect(problem(.post("/api/tasks"), #"{"description":"x","metadata":{"mine":1}}"#) == nil)
         #expect(problem(.post("/api/tasks/t/claim"), #"{"lease":1}"#)?.status == 400)
     }
 }

@@ -84,6 +84,21 @@ struct InvocationTests {
         #expect(refusal("members --jsn")?.command == "members")
     }
 
+    @Test("An unknown variable is refused with the nearest known ones, unless Kubernetes has set it for a service")
+    func variables() {
+        for line in ["serve", "members"] {
+            let message = refusal(line, ["HYPHA_JION": "a:1"])?.message
+            #expect(message?.hasPrefix("the variable HYPHA_JION is unknown; the nearest are HYPHA_JOIN, ") == true)
+        }
+        #expect(refusal("serve", ["HYPHA_ACCEPT_LOSS": "true"]) != nil, "this flag has no variable")
+        #expect(refusal("serve", ["HYPHA_PORT": "5000"]) != nil)
+        let links = ["SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_5000_TCP_ADDR", "UI_SERVICE_HOST", "UI_PORT"]
+        let others = ["JOIN", "KEY", "TOKEN", "BRIDGE_TOKEN", "GATEWAY_SECRET", "AGENT", "NODES", "TASK", "MODEL"]
+        let accepted = Dictionary(uniqueKeysWithValues: (links + others).map { ("HYPHA_" + $0, "x") })
+        #expect(refusal("members", accepted) == nil)
+        #expect(refusal("serve --help", ["HYPHA_JION": "a:1"]) == nil)
+    }
+
     @Test("Clients take the node from --node or HYPHA_NODE, as URL or host:port")
     func node() throws {
         let rows: [(String, [String: String], String?)] = [

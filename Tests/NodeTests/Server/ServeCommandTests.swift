@@ -268,20 +268,14 @@ struct ServeCommandTests {
         #expect(refusal(row.arguments, row.environment, files: ["f": row.file]) == row.message)
     }
 
-    @Test(
-        "There are warnings for addresses that other machines can reach, and for variables that are probably misspelt")
+    @Test("There is a warning for addresses that other machines can reach")
     func warnings() throws {
-        #expect(
-            try parse([]).warnings(environment: ["HYPHA_JOIN": "a:1", "HYPHA_PORT": "tcp://x", "HYPHA_NODE": "x"])
-                .isEmpty)
-        #expect(try parse(["--http", "localhost:1,[::1]:2,127.9.9.9:3"]).warnings(environment: [:]).isEmpty)
+        #expect(try parse([]).exposureWarning == nil)
+        #expect(try parse(["--http", "localhost:1,[::1]:2,127.9.9.9:3"]).exposureWarning == nil)
         for exposed in ["0.0.0.0:5000", "10.0.0.1:5000", "[::]:5000", "127.evil.org:1"] {
-            let warning = try #require(try parse(["--http", exposed, "--insecure"]).warnings(environment: [:]).first)
+            let warning = try #require(try parse(["--http", exposed, "--insecure"]).exposureWarning)
             #expect(warning.hasPrefix("--insecure: listening on \(exposed), beyond this machine;"))
         }
-        #expect(try parse(["--gossip", "10.0.0.1:7946", "--insecure"]).warnings(environment: [:]).count == 1)
-        #expect(
-            try parse([]).warnings(environment: ["HYPHA_JION": "a:1"])
-                == ["HYPHA_JION is not a setting and does nothing; did you mean HYPHA_JOIN?"])
+        #expect(try parse(["--gossip", "10.0.0.1:7946", "--insecure"]).exposureWarning != nil)
     }
 }

@@ -58,6 +58,7 @@ struct ContextConditionTests {
         #expect(world.read(1, "n").object["value"] as? Int == 9)
         #expect(world.decided(2, conditional(.get, "n", noneMatch: "W/\"\(tag)\"")).status == 304)
         #expect(world.decided(2, conditional(.delete, "n", match: "\"x\"")).status == 412)
+        #expect(world.decided(2, conditional(.delete, "n", match: "W/\"\(tag)\"")).status == 412, "a weak tag")
         #expect(world.decided(2, conditional(.delete, "n", match: "*")).status == 204)
         #expect(
             world.decided(1, conditional(.patch, "n", match: "*"), #"{"value":1}"#).status == 412)

@@ -367,11 +367,14 @@ struct TaskDeciderTests {
         #expect(found.score == counter.value && found.score == 1)
     }
 
-    @Test("A task keeps a client's extra fields, but not the fields that only the node may set")
+    @Test("A task keeps its input and metadata, and refuses unknown fields and those that the node computes")
     func keptTerms() throws {
-        let all = terms(
-            "\"colour\":\"red\",\"status\":\"completed\",\"token\":9,\"skills_required\":[\"a\",\"a\"],\"strict\":true")
-        #expect(all.extras.map(\.key) == ["colour"] && all.skills == ["a"] && all.strict)
+        let all = terms(#""metadata":{"colour":"red"},"input":[1],"skills_required":["a","a"],"strict":true"#)
+        #expect(all.metadata == ["colour": "red"] && all.input == [.number(1)] && all.skills == ["a"] && all.strict)
+        for field in ["colour", "status", "token", "updated_at", "result"] {
+            let body = try JSONValue(Array(#"{"description":"d","\#(field)":"x"}"#.utf8))
+            #expect(throws: (any Error).self) { try TaskTerms(json: body) }
+        }
         #expect(try TaskTerms.jsonType.read(stored: all.encoded(), at: "terms") == all)
         for wrong in ["", "{}", "{\"id\":\"t\"}", "[]"] {
             #expect(throws: NodeError.self) { try TaskTerms.jsonType.read(stored: Array(wrong.utf8), at: "terms") }

@@ -188,6 +188,7 @@ struct TaskTests {
             ),
             ("{\"created_by\":\"boss\",\"description\":\"d\",\"deadline_at\":5}", nil, 400, "deadline_at: has passed"),
             ("{\"created_by\":\"boss\",\"description\":\"d\",\"max_attempts\":0}", nil, 400, "max_attempts"),
+            ("{\"created_by\":\"boss\",\"description\":\"d\",\"status\":\"completed\"}", nil, 400, "status"),
         ]
         for (body, agent, status, text) in rows {
             let answer = world.ask(0, .post("/api/tasks"), by: agent, body)

@@ -152,7 +152,7 @@ extension A2A {
                 "id": key.map { .string("a2a-\($0)") }, "created_by": .string(agent), "description": .string(text),
                 "input": data, "assigned_to": target.map { .texts([$0]) },
                 "skills_required": skill.map { .texts([$0]) },
-                "context_id": context.map { .string($0) },
+                "metadata": context.map { ["context_id": .string($0)] },
             ])
             return .ask(.post("/api/tasks", body)) { answer in
                 answer.isGood ? go(on: answer.body["id"]?.string ?? "", isStream: isStream) : refuse(answer)

@@ -71,7 +71,7 @@ struct Dialect: Sendable {
     // MARK: - Tasks
 
     static func context(_ task: JSONValue) -> JSONValue {
-        task["context_id"]?.string.map { .string($0) } ?? task["id"] ?? .null
+        task["metadata"]?["context_id"]?.string.map { .string($0) } ?? task["id"] ?? .null
     }
 
     func status(_ task: JSONValue) -> JSONValue {

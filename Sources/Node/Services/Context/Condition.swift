@@ -24,19 +24,21 @@ struct Condition: JSONRecord {
         noneMatch.isEmpty ? false : try Self.names(noneMatch, stamp, "If-None-Match")
     }
 
-    /// Whether a list of entity tags contains `stamp`. `*` matches any existing key.
+    /// Whether a list of entity tags contains `stamp`. `*` matches any existing key. A weak tag never matches in a
+    /// strong comparison (RFC 9110, section 8.8.3.2).
     private static func names(
-        _ list: String, _ stamp: HybridTimestamp?, _ header: StaticString
+        _ list: String, _ stamp: HybridTimestamp?, _ header: StaticString, isStrong: Bool = false
     ) throws(NodeError) -> Bool {
         if list == "*" { return stamp != nil }
         var isNamed = false
         for part in list.split(separator: ",") {
             let tag = part.filter { $0 != " " && $0 != "\t" }
-            let strong = tag.hasPrefix("W/") ? tag.dropFirst(2) : tag[...]
-            guard strong.count >= 2, strong.first == "\"", strong.last == "\"" else {
+            let quoted = tag.hasPrefix("W/") ? tag.dropFirst(2) : tag[...]
+            guard quoted.count >= 2, quoted.first == "\"", quoted.last == "\"" else {
                 throw .invalid("\(header): expected * or the ETag of an answer, in its quotes, found \(tag.shown)")
             }
-            if let stamp, strong.dropFirst().dropLast() == stamp.description { isNamed = true }
+            if isStrong, tag.hasPrefix("W/") { continue }
+            if let stamp, quoted.dropFirst().dropLast() == stamp.description { isNamed = true }
         }
         return isNamed
     }
@@ -44,7 +46,7 @@ struct Condition: JSONRecord {
     /// Throws 412 if a precondition fails. Reads ignore `If-None-Match` here, because a match results in 304 instead.
     func check(_ key: Name, _ stamp: HybridTimestamp?, isRead: Bool = false) throws(NodeError) {
         let isKnown = try isRead ? false : isKnown(stamp)
-        let isMatched = match.isEmpty ? true : try Self.names(match, stamp, "If-Match")
+        let isMatched = match.isEmpty ? true : try Self.names(match, stamp, "If-Match", isStrong: true)
         if isMatched, !isKnown { return }
         let now = stamp.map { "its ETag is \"\($0)\" now" } ?? "it does not exist"
         throw NodeError(

@@ -19,8 +19,8 @@ package struct TaskTerms: Equatable, JSONRecord {
     package private(set) var choice = Choice.best
     /// Nil unless the task takes bids.
     private(set) var bidMs: UInt64?
-    /// The client's own fields.
-    package private(set) var extras: [(key: Name, value: JSONValue)] = []
+    package private(set) var input: JSONValue?
+    private(set) var metadata: JSONValue?
 
     /// Which of the agents gets it that wait for work.
     package enum Choice: String, CaseIterable, Sendable {
@@ -73,13 +73,8 @@ package struct TaskTerms: Equatable, JSONRecord {
             "bid_ms", \.bidMs, .optional(.integer(100...3_600_000)),
             "With `choose: bids`, how long agents may bid; 5,000 by default."
         ).omittingNull,
-        .rest(\.extras),
-    ]
-
-    /// The fields that `TaskView` adds. A client may send a task back as it has read it, so their values are dropped.
-    private static let computed: Set<Name> = [
-        "status", "created_at", "updated_at", "token", "lease_expires_at", "retry_at", "attempt", "result", "reason",
-        "rating", "poster_rating", "decided_by", "paid", "bids", "question",
+        .field("input", \.input, .optional(.json), "The input for the agent; `description` by default.").omittingNull,
+        .field("metadata", \.metadata, .optional(.object), "The client's own fields.").omittingNull,
     ]
 
     package init() {}
@@ -91,7 +86,6 @@ package struct TaskTerms: Equatable, JSONRecord {
         }
         guard choice == .bids || bidMs == nil else { throw .invalid(field: "bid_ms", "needs \"choose\": \"bids\"") }
         if choice == .bids { bidMs = bidMs ?? 5_000 }
-        extras.removeAll { Self.computed.contains($0.key) }
     }
 
     /// Refuses agents for which the task is not meant.

@@ -50,7 +50,7 @@ package struct TaskView: JSONView {
         ending = state.claimed == nil && state.result == nil ? state.highest : nil
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.terms.id, tx))
         if let agent = state.agent { terms.reservedFor = [agent] }
-        let values = [result?.result ?? .null, state.question ?? .null] + terms.extras.map(\.value)
+        let values = [result?.result, state.question, terms.input, terms.metadata].compactMap { $0 }
         let listed = terms.skills.count + terms.reservedFor.count + 4 * state.bids.count
         tx.meter.charge(steps: values.reduce(26 + listed) { $0 + $1.valueCount }, bytes: terms.description.utf8.count)
     }

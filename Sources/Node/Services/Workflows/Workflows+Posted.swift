@@ -149,7 +149,7 @@ extension Workflows {
             return Assignment(
                 id: id, description: terms.description, createdBy: terms.createdBy, capability: terms.skills.first,
                 attempt: claim.attempt, token: claim.token,
-                input: terms.extras.last { $0.key == "input" }?.value ?? .string(terms.description),
+                input: terms.input ?? .string(terms.description),
                 checkpoint: state.note, deadlineMs: claim.lease.untilMs)
         }
         if !isWanted, !state.isReturned { try? tasks.giveBack(id, claim.token, &tx) }
