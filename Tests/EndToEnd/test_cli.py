@@ -236,6 +236,25 @@ def test_emit_signals_and_events(three):
     assert "reward" in text and "proposal" not in text
 
 
+def test_emit_and_events_on_topics(one):
+    at, topic = ("--node", one.url), f"cli.{uuid.uuid4().hex}"
+
+    def emit(*flags):
+        return succeeded(hypha("emit", *at, "--agent", "ada", *flags)).strip()
+
+    def ids(*flags):
+        return [json.loads(line)["id"] for line in succeeded(hypha("events", *at, "--json", *flags)).splitlines()]
+
+    first = emit("--topic", f"{topic}.a", "--type", "requested", "--data", '{"target":"docs"}')
+    between = emit("--scope", topic, "--type", "ready")
+    last = emit("--topic", f"{topic}.b", "--type", "done")
+    assert ids("--topic", f"{topic}.a") == [first] and ids("--topic", f"{topic}.>") == [first, last]
+    assert [found for found in ids() if found in (first, between, last)] == [first, between, last]
+    assert len(ids("--limit", "2")) == 2
+    line = succeeded(hypha("events", *at, "--topic", f"{topic}.a"))
+    assert line.split()[1:] == ["requested", f"{topic}.a", "ada", '{"target":"docs"}', first]
+
+
 def test_what_the_node_refuses_is_shown(one):
     own = str(uuid.uuid4())
     flags = ["emit", "--node", one.url, "--scope", "a", "--agent", "ada", "--id", own, "--type", "ready"]
@@ -329,6 +348,7 @@ def test_bash_completes_commands_flags_and_values(tmp_path):
 def test_watch(three):
     scope = f"watch{uuid.uuid4().hex[:6]}"
     with Terminal("watch", "--node", three[2].url, "--scope", f"{scope}.>", "--json") as watch, \
+            Terminal("watch", "--node", three[2].url, "--topic", f"{scope}.*") as topics, \
             Terminal("watch", "--node", three[2].url) as everything:
         # Posted until seen: when a watcher has subscribed is its own business.
         stored, seen = [], set()
@@ -344,6 +364,10 @@ def test_watch(three):
         last = three[0].emit(event(scope=f"{scope}.last"))
         watch.line_with(last["id"])
         everything.line_with(f"{scope}.last")
+        poll(lambda: three[0].emit({"topic": f"{scope}.job", "type": "done", "source": "ada"}) and not topics.lines.empty(),
+             20, "watch shows an event on a topic", every=0.2)
+        assert topics.lines.get().split()[1:4] == ["done", f"{scope}.job", "ada"]
+        everything.line_with(f"{scope}.job")
         watch.child.send_signal(signal.SIGINT)
         assert watch.child.wait(5) in (0, 130, -signal.SIGINT)
 

@@ -188,7 +188,7 @@ def test_the_namespace_of_an_agent_is_private(cluster, role):
     for path in ("agent.ada/k", "agent.ada", f"agent.ada?q={SECRET}", "agent.ada/history", "agent.ada/watch"):
         assert status(node, "GET", f"/api/context/{path}", eve) == 403, path
     assert "agent.ada" not in ask(node, "GET", "/api/context", eve)[1]
-    for path in ("/api/events/topic/hypha.context.agent.ada", "/api/traces/k"):
+    for path in ("/api/events/topic/hypha.context.agent.ada", "/api/events?topic=hypha.>", "/api/traces/k"):
         assert SECRET not in ask(node, "GET", path, eve)[1], path
     assert SECRET not in mcp(node, "resources/read", {"uri": "context://agent.ada"}, eve).text
     assert status(node, "PUT", "/api/context/agent.ada/k", eve, {"value": 1}) == 403

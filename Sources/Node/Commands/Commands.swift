@@ -1,20 +1,36 @@
-/// The commands of this module, in the order of the help.
+/// The commands under one heading of the help. The program knows commands only through their groups.
+package struct CommandGroup {
+    let title: String
+    package let commands: [any Command.Type]
+
+    package init(_ title: String, _ commands: [any Command.Type]) { (self.title, self.commands) = (title, commands) }
+}
+
+/// The commands of this module, by group.
 package enum Commands {
-    package static var clients: [any Command.Type] {
-        [
-            ClusterCommand.self, MembersCommand.self, MembersRemoveCommand.self, EmitCommand.self, SignalsCommand.self,
-            EventsCommand.self, WatchCommand.self, AgentsCommand.self, ChatsCommand.self, TasksCommand.self,
-            WorkflowCommand.self,
-            ExecutionCommand.self, RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self,
-            GroupsCommand.self, ContextCommand.self, MessagesCommand.self, HealthCommand.self, DemoCommand.self,
-            TokenCreateCommand.self, TokenListCommand.self, TokenRevokeCommand.self, RoleSetCommand.self,
-            RoleListCommand.self, RoleRemoveCommand.self, CanCommand.self, TenantCreateCommand.self,
-            TenantListCommand.self, TenantRemoveCommand.self, CertificateCommand.self, LoginCommand.self,
-            EnvironmentCommand.self, KeyListCommand.self, KeyRotateCommand.self,
-            KeyDropCommand.self, KeyShowCommand.self,
-        ]
-    }
-    package static var benchmarks: [any Command.Type] {
-        [BenchPostCommand.self, BenchFanoutCommand.self, BenchExecutionsCommand.self]
-    }
+    package static let nodes: [any Command.Type] = [
+        ClusterCommand.self, MembersCommand.self, MembersRemoveCommand.self, HealthCommand.self, DemoCommand.self,
+    ]
+    package static let events: [any Command.Type] = [
+        EmitCommand.self, EventsCommand.self, WatchCommand.self, SignalsCommand.self, GroupsCommand.self,
+    ]
+    package static let agents: [any Command.Type] = [
+        AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
+        WorkflowCommand.self, ExecutionCommand.self,
+    ]
+    package static let daemons: [any Command.Type] = [
+        RunCommand.self, LLMCommand.self, MCPCommand.self, BridgeCommand.self,
+    ]
+    package static let access: [any Command.Type] = [
+        TokenCreateCommand.self, TokenListCommand.self, TokenRevokeCommand.self, RoleSetCommand.self,
+        RoleListCommand.self, RoleRemoveCommand.self, CanCommand.self, TenantCreateCommand.self,
+        TenantListCommand.self, TenantRemoveCommand.self, CertificateCommand.self, LoginCommand.self,
+        EnvironmentCommand.self,
+    ]
+    package static let keys: [any Command.Type] = [
+        KeyListCommand.self, KeyRotateCommand.self, KeyDropCommand.self, KeyShowCommand.self,
+    ]
+    package static let benchmarks: [any Command.Type] = [
+        BenchPostCommand.self, BenchFanoutCommand.self, BenchExecutionsCommand.self,
+    ]
 }

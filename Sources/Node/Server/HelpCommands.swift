@@ -34,7 +34,7 @@ struct ManCommand: Command {
         name: "man", summary: "Print the manual page.", examples: [("man > hypha.1", "then: man ./hypha.1")])
 
     func run() throws -> Int32 {
-        say(ManPage.text(Invocation.commands, version: Engine.version))
+        say(ManPage.text(Invocation.groups, version: Engine.version))
         return 0
     }
 }

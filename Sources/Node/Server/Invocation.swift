@@ -7,13 +7,23 @@ enum Invocation {
     case print(String)
     case run(any Command)
 
-    /// Every command, in the order of the help.
-    static var commands: [any Command.Type] {
-        [ServeCommand.self] + Commands.clients + [
-            KeyNewCommand.self,
-            DataCheckCommand.self, DataShowCommand.self, DataBackupCommand.self, DataRestoreCommand.self,
-        ] + Commands.benchmarks + [BenchMergeCommand.self, CompletionsCommand.self, ManCommand.self]
+    /// Every command under its heading, in the order of the help.
+    static var groups: [CommandGroup] {
+        [
+            CommandGroup("nodes and clusters", [ServeCommand.self] + Commands.nodes),
+            CommandGroup("events and signals", Commands.events),
+            CommandGroup("agents and their work", Commands.agents),
+            CommandGroup("runners and gateways", Commands.daemons), CommandGroup("access", Commands.access),
+            CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),
+            CommandGroup(
+                "data directories",
+                [DataCheckCommand.self, DataShowCommand.self, DataBackupCommand.self, DataRestoreCommand.self]),
+            CommandGroup("benchmarks", Commands.benchmarks + [BenchMergeCommand.self]),
+            CommandGroup("shell support", [CompletionsCommand.self, ManCommand.self]),
+        ]
     }
+
+    static var commands: [any Command.Type] { groups.flatMap(\.commands) }
 
     /// Reads the arguments that follow the program's name.
     static func parse(_ arguments: [String], _ surroundings: Surroundings) throws(UsageError) -> Invocation {
@@ -30,15 +40,15 @@ enum Invocation {
             rest = Array(rest.dropFirst()) + ["--help"]
         default: break
         }
-        // `data` and `bench` are groups of commands.
-        let group = commands.filter { $0.page.name.hasPrefix("\(word) ") }
-        let kinds = group.map { String($0.page.name.dropFirst(word.count + 1)) }
+        // `data` and `bench` have subcommands.
+        let subcommands = commands.filter { $0.page.name.hasPrefix("\(word) ") }
+        let kinds = subcommands.map { String($0.page.name.dropFirst(word.count + 1)) }
         // `members` is a command of its own, too.
         let isCommand = commands.contains { $0.page.name == word } && !(rest.first.map(kinds.contains) ?? false)
-        if !group.isEmpty, !isCommand {
+        if !subcommands.isEmpty, !isCommand {
             let expected = "\(word): expected \(kinds.dropLast().joined(separator: ", ")) or \(kinds[kinds.count - 1])"
             guard let kind = rest.first else { throw UsageError(expected, command: word) }
-            if isHelp(kind) { return .print(group.map { $0.help }.joined(separator: "\n")) }
+            if isHelp(kind) { return .print(subcommands.map { $0.help }.joined(separator: "\n")) }
             guard kinds.contains(kind) else {
                 let hint = nearest(to: kind, in: kinds).map { "; did you mean \($0)?" } ?? ""
                 throw UsageError("\(expected), not '\(kind)'\(hint)", command: word)
@@ -67,5 +77,5 @@ enum Invocation {
         }
     }
 
-    private static var overview: String { HelpPage.overview(commands.map { $0.page }, version: Engine.version) }
+    private static var overview: String { HelpPage.overview(groups, version: Engine.version) }
 }

@@ -58,15 +58,21 @@ struct DisplayTests {
             try json(
                 #"{"id":"1","timestamp":"T","type":"reward","scope":"a\nb","agent_id":"ada","payload":{"x":"\n"}}"#))
         #expect(text == "T  reward    a\\nb              ada           {\"x\":\"\\n\"}  1")
-        let long = eventText(try json(#"{"payload":"\#(String(repeating: "x", count: 500))"}"#))
+        let onTopic = try json(
+            #"{"id":"2","timestamp":"T","topic":"jobs.build","type":"done","source":"bob","data":7}"#)
+        #expect(eventText(onTopic) == "T  done      jobs.build        bob           7  2")
+        let long = eventText(try json(#"{"scope":"s","payload":"\#(String(repeating: "x", count: 500))"}"#))
         #expect(long.count < 220 && long.contains("x…") && !long.contains("\n"))
     }
 
-    @Test("watch subscribes to scopes, prints only events, and ends when the node refuses the subscription")
+    @Test("watch subscribes to topics and scopes, prints only events, and ends when the node refuses the subscription")
     func watch() throws {
         #expect(
-            String(decoding: subscription(to: "ui.>"), as: UTF8.self)
-                == #"{"type":"subscribe","filter":{"scope":"ui.>"}}"#)
+            String(decoding: subscription(topic: nil, scope: "ui.>"), as: UTF8.self)
+                == #"{"type":"subscribe","filters":[{"scope":"ui.>"}]}"#)
+        #expect(
+            String(decoding: subscription(topic: nil, scope: nil), as: UTF8.self)
+                == #"{"type":"subscribe","filters":[{"topic":">"},{"scope":">"}]}"#)
         let frame = Array(#"{"type":"event","data":{"id":"1", "α":0.50}}"#.utf8)
         #expect(try watchLine(frame, json: false)?.hasSuffix("1\n") == true)
         #expect(try watchLine(frame, json: true) == "{\"id\":\"1\",\"α\":0.50}\n")

@@ -54,6 +54,9 @@ struct BusEventTests {
         #expect(world.ask(0, .get("/api/events/scope/tasks.build?limit=9")).list.isEmpty)
         #expect(world.ask(0, .get("/api/events/topic/tasks.build?limit=9")).list.count == 1)
         #expect(world.ask(0, .get("/api/events/topic/\("tasks.*")?limit=9")).status == 404, "a pattern is no topic")
+        for (pattern, count) in [("tasks.*", 1), (">", 1), ("tasks.*.*", 0), ("tasks.build", 1), ("tasks", 0)] {
+            #expect(world.ask(0, .get("/api/events", query: ["topic": pattern])).list.count == count, "\(pattern)")
+        }
         world.link(0, 1)
         #expect(world.ask(1, .get("/api/events/\(answer.id)")).text == answer.text)
         #expect(world.ask(1, .get("/api/events/topic/tasks.build?limit=9")).text == "[\(answer.text)]")

@@ -59,6 +59,17 @@ struct InvocationTests {
         #expect(printed("--version") == "hypha \(Engine.version)\n")
     }
 
+    @Test("The program's help and the manual page list each command once, under the heading of its group")
+    func groups() throws {
+        let (help, man) = (try #require(printed("--help")), ManPage.text(Invocation.groups, version: "1"))
+        for group in Invocation.groups {
+            let first = try #require(group.commands.first).page.name
+            #expect(help.contains("\n\n\(group.title):\n  \(first) "))
+            #expect(man.contains("\(group.title.uppercased())\"\n.SS \"hypha \(first)"))
+        }
+        #expect(Set(Invocation.commands.map { $0.page.name }).count == Invocation.commands.count)
+    }
+
     @Test("The flag column is aligned regardless of the flags' lengths")
     func alignment() throws {
         let lines = try #require(printed("emit --help")).split(separator: "\n").filter { $0.hasPrefix("  --") }
@@ -74,8 +85,9 @@ struct InvocationTests {
         #expect(refusal("emitt --type x")?.message == "'emitt' is not a command; did you mean emit?")
         #expect(
             refusal("xyzzy")?.message.hasSuffix(
-                "serve, cluster, members, emit, signals, events, watch, agents, chats, tasks, workflow, execution, run, llm, mcp, bridge, groups, context, messages, "
-                    + "health, demo, token, role, can, tenant, cert, login, env, key, data, bench, completions, man")
+                "serve, cluster, members, health, demo, emit, events, watch, signals, groups, agents, messages, chats, context, "
+                    + "tasks, workflow, execution, run, llm, mcp, bridge, token, role, can, tenant, cert, login, env, key, data, bench, completions, man"
+            )
                 == true)
         #expect(refusal("")?.message.hasPrefix("a command is missing") == true)
         #expect(
@@ -133,17 +145,29 @@ struct InvocationTests {
                 + #""agent_id":"a1","parent_ids":["p1","p,2"],"payload":{"why":"x","value":0.50,"pattern":"fast"}}"#)
     }
 
+    @Test("emit with a topic makes a bus event of any type")
+    func emitOnTopic() throws {
+        let command = try read(EmitCommand.self, "emit --topic jobs.build --type done --agent ada --trace c --data [1]")
+        #expect(
+            String(decoding: command.event(freshTrace: "t").encoded(), as: UTF8.self)
+                == #"{"topic":"jobs.build","type":"done","source":"ada","correlation_id":"c","data":[1]}"#)
+    }
+
     @Test("emit reports missing or invalid flags before it contacts a node")
     func emitMistakes() {
         let start = "emit --type reward --scope s --agent a "
-        #expect(refusal("emit --agent a")?.message.hasPrefix("--type and --scope are missing; for example") == true)
-        #expect(refusal("emit --type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?") == true)
+        #expect(
+            refusal("emit --agent a")?.message.hasPrefix("--type and --topic (or --scope) are missing; for") == true)
+        #expect(refusal(start + "--type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?") == true)
         #expect(refusal(start + "--payload [1]")?.message.contains("expected a JSON object, for example") == true)
         #expect(
             refusal(start + "--payload {")?.message
-                .contains("a JSON object (the text ends inside an object or array at byte 1)") == true)
+                .contains("JSON (the text ends inside an object or array at byte 1)") == true)
         #expect(refusal(start + "--value x")?.message == "--value: expected a number, for example 0.5, not 'x'")
         #expect(refusal(start + "--id 12")?.message.contains("expected a UUID") == true)
+        #expect(refusal(start + "--topic t")?.message.hasPrefix("--topic and --scope cannot go together") == true)
+        #expect(refusal(start + "--data 1")?.message.hasPrefix("--scope and --data cannot go together") == true)
+        #expect(refusal("emit --topic t --type x --agent a --value 1")?.message.contains("--value cannot") == true)
         #expect(refusal("events --scope a --id b")?.message == "--scope and --id cannot go together; choose one")
     }
 
@@ -228,7 +252,7 @@ struct InvocationTests {
 
     @Test("Completions and the manual page list exactly the commands and flags of the help")
     func tables() throws {
-        let man = ManPage.text(Invocation.commands, version: "1").replacing("\\-", with: "-")
+        let man = ManPage.text(Invocation.groups, version: "1").replacing("\\-", with: "-")
         let scripts = Completions.shells.map { Completions.script($0, for: Invocation.commands) }
         for command in Invocation.commands {
             let help = try #require(printed("\(command.page.name) --help"))

@@ -6,21 +6,33 @@ import Transport
 struct EmitCommand: Command {
     var access = Access()
     var type = ""
+    var topic = ""
     var scope = ""
     var agent = ""
     var trace = ""
+    var data: JSONValue?
     var parents: [String] = []
-    var payload = JSONValue.object([])
+    var payload: JSONValue?
     var value: JSONValue?
     var pattern: String?
     var id: String?
     var clock = ClockOption()
 
-    static let types = ["proposal", "ready", "test", "reward", "penalty"]
+    private static let sempTypes = ["proposal", "ready", "test", "reward", "penalty"]
 
     static let page = HelpPage(
-        name: "emit", summary: "Post one event and print its id.", detail: ClockOption.explanation,
+        name: "emit", summary: "Post one event and print its id.",
+        detail: """
+            An event has either a topic or a scope. An event with a scope is a SEMP event: it changes signals, and its type
+            is one of \(sempTypes.joined(separator: ", ")).
+
+            \(ClockOption.explanation)
+            """,
         examples: [
+            (
+                "emit --topic jobs.build --type requested --agent ada --data '{\"target\":\"docs\"}'",
+                "an event on a topic"
+            ),
             ("emit --type proposal --scope ui.login --agent ada --pattern passkeys", "a new signal"),
             ("emit --type reward --scope ui.login --agent bob --pattern passkeys --value 0.5", "a stronger one"),
             ("emit --type ready --scope ui.login --agent ada --payload '{\"status\":\"done\"}'", "any payload"),
@@ -28,19 +40,24 @@ struct EmitCommand: Command {
 
     static var flags: [Flag<Self>] {
         [
+            .value("type", "TYPE", \.type, "The event's type; required", variable: false, Read.text),
+            .value("topic", "TOPIC", \.topic, "The topic, for example jobs.build", variable: false, Read.text),
+            .value("scope", "SCOPE", \.scope, "Or the scope, for example ui.login", variable: false, Read.text),
+            .value("agent", "ID", \.agent, "The agent that sends it; required", Read.text),
             .value(
-                "type", "TYPE", \.type, "\(types.joined(separator: ", ")); required", variable: false,
-                Read.choice(types.map { ($0, $0) })),
-            .value(
-                "scope", "SCOPE", \.scope, "What it is about, for example ui.login; required", variable: false,
+                "trace", "ID", \.trace, "Its correlation_id, or with --scope its trace_id (a new one by default)",
                 Read.text),
-            .value("agent", "ID", \.agent, "Who says so; required", Read.text),
-            .value("trace", "ID", \.trace, "The piece of work it belongs to", default: "a new one", Read.text),
-            .list("parent", "ID", \.parents, "An event it answers", variable: false, splits: false, Read.text),
-            .value("payload", "JSON", \.payload, "An object", default: "{}", variable: false, jsonObject),
+            .value("data", "JSON", \.data, "With --topic: any JSON", variable: false, json),
+            .list(
+                "parent", "ID", \.parents, "With --scope: an event that it answers", variable: false, splits: false,
+                Read.text),
+            .value("payload", "JSON", \.payload, "With --scope: an object", default: "{}", variable: false, jsonObject),
             .value(
-                "value", "NUMBER", \.value, "Size of a reward or penalty: payload.value", variable: false, jsonNumber),
-            .value("pattern", "NAME", \.pattern, "The signal it touches: payload.pattern", variable: false, Read.text),
+                "value", "NUMBER", \.value, "With --scope: the size of a reward or penalty, payload.value",
+                variable: false, jsonNumber),
+            .value(
+                "pattern", "NAME", \.pattern, "With --scope: the signal that it changes, payload.pattern",
+                variable: false, Read.text),
             .value(
                 "id", "UUID", \.id, "Your own id: posted again, at any node, it stays one event", variable: false, uuid),
             ClockOption.flag(\.clock),
@@ -48,11 +65,27 @@ struct EmitCommand: Command {
     }
 
     func check() throws(UsageError) {
-        let missing = [("type", type), ("scope", scope), ("agent", agent)].filter(\.1.isEmpty).map { "--\($0.0)" }
-        guard !missing.isEmpty else { return }
-        throw Self.refusal(
-            "\(missing.joined(separator: " and ")) \(missing.count == 1 ? "is" : "are") missing; for example "
-                + "hypha emit --type reward --scope ui.login --agent ada --value 0.5")
+        let required = [("--type", type), ("--topic (or --scope)", topic + scope), ("--agent", agent)]
+        let missing = required.filter(\.1.isEmpty).map(\.0)
+        guard missing.isEmpty else {
+            throw Self.refusal(
+                "\(missing.joined(separator: " and ")) \(missing.count == 1 ? "is" : "are") missing; for example "
+                    + "hypha emit --topic jobs.build --type requested --agent ada")
+        }
+        let sempFlags = [
+            ("scope", !scope.isEmpty), ("parent", !parents.isEmpty), ("payload", payload != nil),
+            ("value", value != nil), ("pattern", pattern != nil),
+        ]
+        guard topic.isEmpty else {
+            guard let (flag, _) = sempFlags.first(where: \.1) else { return }
+            throw Self.refusal("--topic and --\(flag) cannot go together; an event on a topic has only --data")
+        }
+        guard data == nil else { throw Self.refusal("--scope and --data cannot go together; use --payload") }
+        guard Self.sempTypes.contains(type) else {
+            let hint = nearest(to: type, in: Self.sempTypes).map { "; did you mean '\($0)'?" } ?? ""
+            throw Self.refusal(
+                "--type: with --scope, expected one of \(Self.sempTypes.joined(separator: ", ")), not '\(type)'\(hint)")
+        }
     }
 
     func run() throws -> Int32 {
@@ -62,30 +95,37 @@ struct EmitCommand: Command {
         return 0
     }
 
-    /// The event to post. Without `--trace` it belongs to the trace `freshTrace`.
+    /// The event to post. Without `--trace`, a SEMP event belongs to the trace `freshTrace`.
     func event(freshTrace: String) -> JSONValue {
-        guard case .object(var payload) = payload else { return .null }
+        func object(_ fields: KeyValuePairs<String, JSONValue?>) -> JSONValue {
+            .object(fields.compactMap { key, value in value.map { (key, $0) } })
+        }
+        guard topic.isEmpty else {
+            return object([
+                "id": id.map(JSONValue.string), "topic": .string(topic), "type": .string(type),
+                "source": .string(agent),
+                "correlation_id": trace.isEmpty ? .none : .string(trace), "data": data,
+            ])
+        }
+        guard case .object(var payload) = payload ?? .object([]) else { return .null }
         for (key, value) in [("value", value), ("pattern", pattern.map(JSONValue.string))] {
             guard let value else { continue }
             payload.removeAll { $0.key == key }
             payload.append((key, value))
         }
-        return .object(
-            (id.map { [("id", .string($0))] } ?? []) + [
-                ("type", .string(type)), ("scope", .string(scope)),
-                ("trace_id", .string(trace.isEmpty ? freshTrace : trace)), ("agent_id", .string(agent)),
-                ("parent_ids", .array(parents.map(JSONValue.string))), ("payload", .object(payload)),
-            ])
+        return object([
+            "id": id.map(JSONValue.string), "type": .string(type), "scope": .string(scope),
+            "trace_id": .string(trace.isEmpty ? freshTrace : trace), "agent_id": .string(agent),
+            "parent_ids": .texts(parents), "payload": .object(payload),
+        ])
     }
 
-    private static func jsonObject(_ text: String) throws(BadValue) -> JSONValue {
-        let value: JSONValue
-        do throws(JSONValue.Malformed) {
-            value = try JSONValue(Array(text.utf8))
-        } catch {
-            throw BadValue(expected: "a JSON object (\(error))")
-        }
-        guard case .object = value else {
+    private static func json(_ text: String) throws(BadValue) -> JSONValue? {
+        do { return try JSONValue(Array(text.utf8)) } catch { throw BadValue(expected: "JSON (\(error))") }
+    }
+
+    private static func jsonObject(_ text: String) throws(BadValue) -> JSONValue? {
+        guard let value = try json(text), case .object = value else {
             throw BadValue(expected: "a JSON object, for example '{\"status\":\"done\"}'")
         }
         return value

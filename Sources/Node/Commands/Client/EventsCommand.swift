@@ -5,21 +5,27 @@ import Transport
 /// `hypha events`: prints one line per event. The newest comes last, directly above the prompt.
 struct EventsCommand: Command {
     var access = Access()
+    var topic: String?
     var scope: String?
     var trace: String?
     var id: String?
-    var limit: Int?
+    var limit = 100
     var clock = ClockOption()
 
     static let page = HelpPage(
         name: "events", summary: "List events, the newest last.", detail: ClockOption.explanation,
         examples: [
-            ("events --limit 20", "the last twenty"), ("events --scope ui.login", "those of one scope"),
+            ("events --limit 20", "the last twenty, with a topic or a scope"),
+            ("events --topic 'jobs.>'", "those on matching topics"),
+            ("events --scope ui.login", "those of one scope"),
             ("events --id 9b2f6c1e-5f0a-4d59-9a3e-0c6f1d2b7a48 --json", "one, whole"),
         ])
 
     static var flags: [Flag<Self>] {
         [
+            .value(
+                "topic", "PATTERN", \.topic, "Only matching topics: * is one segment, > the rest", variable: false,
+                Read.text),
             .value("scope", "SCOPE", \.scope, "Only this scope", variable: false, Read.text),
             .value("trace", "ID", \.trace, "Only this trace", variable: false, Read.text),
             .value("id", "UUID", \.id, "Only this event", variable: false, Read.text),
@@ -30,7 +36,9 @@ struct EventsCommand: Command {
     }
 
     func check() throws(UsageError) {
-        let chosen = [("scope", scope), ("trace", trace), ("id", id)].filter { $0.1 != nil }.map { "--\($0.0)" }
+        let chosen = [("topic", topic), ("scope", scope), ("trace", trace), ("id", id)].filter { $0.1 != nil }.map {
+            "--\($0.0)"
+        }
         guard chosen.count < 2 else {
             throw Self.refusal("\(chosen.joined(separator: " and ")) cannot go together; choose one")
         }
@@ -39,22 +47,34 @@ struct EventsCommand: Command {
     func run() throws -> Int32 {
         let chosen = [("/", id), ("/scope/", scope), ("/trace/", trace)].first { $0.1 != nil }
         let path = chosen.map { $0.0 + ($0.1 ?? "").percentEncoded } ?? ""
-        let limit = id == nil ? query([("limit", limit.map { "\($0)" })]) : ""
-        let (found, _) = try clock.ask(access.node, "GET", "/api/events\(path)\(limit)")
-        let events = found.elements.map { $0.reversed() } ?? [found]
+        // Nodes list the two kinds separately. The text of the stamps gives their common order.
+        var events: [JSONValue] = []
+        if chosen == nil, topic == nil {
+            let client = HTTPClient(access.node, clock: clock.tokens)
+            events = try client.json("GET", "/api/events?topic=%3E&limit=\(limit)").0.elements ?? []
+        }
+        let parameters = id == nil ? query([("topic", topic), ("limit", "\(limit)")]) : ""
+        let (found, _) = try clock.ask(access.node, "GET", "/api/events\(path)\(parameters)")
+        events += found.elements ?? [found]
+        events = events.sorted { $0["stamp"]?.string ?? "" < $1["stamp"]?.string ?? "" }.suffix(limit)
         say(events.map { access.json ? line($0) : eventText($0) + "\n" }.joined())
         if events.isEmpty, !access.json { say("no events\n") }
         return 0
     }
 }
 
-/// One event in one line: time, type, scope, agent, payload, id.
+/// One event in one line: time, type, topic or scope, agent, content, id. A message shows its receiver as the topic.
 func eventText(_ event: JSONValue) -> String {
-    let cell = { (key: String) in printable(event[key]?.plain ?? "-") }
-    var payload = event["payload"].map { String(decoding: $0.encoded(), as: UTF8.self) } ?? "{}"
-    if payload.count > 120 { payload = payload.prefix(119) + "…" }
+    func field(_ keys: String...) -> JSONValue? { keys.lazy.compactMap { event[$0] }.first }
+    func cell(_ value: JSONValue?, _ width: Int = 0) -> String { padded(printable(value?.plain ?? "-"), width) }
+    // Clients may add fields of any name, so the fields of the event's own kind come first.
+    let (agent, content) =
+        event["scope"] == nil
+        ? (field("source", "sender"), field("data", "content")) : (event["agent_id"], event["payload"])
+    var text = content.map { String(decoding: $0.encoded(), as: UTF8.self) } ?? "{}"
+    if text.count > 120 { text = text.prefix(119) + "…" }
     return [
-        cell("timestamp"), padded(cell("type"), 8), padded(cell("scope"), 16), padded(cell("agent_id"), 12),
-        printable(payload), cell("id"),
+        cell(event["timestamp"]), cell(field("type", "message_type"), 8), cell(field("scope", "topic", "receiver"), 16),
+        cell(agent, 12), printable(text), cell(event["id"]),
     ].joined(separator: "  ")
 }

@@ -5,18 +5,23 @@ import JSON
 /// `hypha watch`: prints events as they happen. It exits on a signal, or if the node is unreachable at startup.
 struct WatchCommand: Command {
     var access = Access()
+    var topic: String?
     var scope: String?
 
     static let page = HelpPage(
         name: "watch", summary: "Print events of the whole cluster as they happen, until Ctrl-C.",
         detail: "When the connection is lost it is made again after 1 s, then 2 s, up to 30 s.",
-        examples: [("watch", "everything"), ("watch --scope 'ui.>'", "ui.login, ui.login.form, …")])
+        examples: [
+            ("watch", "all events, with a topic or a scope"), ("watch --topic 'jobs.*'", "jobs.build, jobs.test, …"),
+            ("watch --scope 'ui.>'", "ui.login, ui.login.form, …"),
+        ])
 
     static var flags: [Flag<Self>] {
         [
             .value(
-                "scope", "PATTERN", \.scope, "Only matching scopes: * is one segment, > the rest", variable: false,
-                Read.text)
+                "topic", "PATTERN", \.topic, "Matching topics: * is one segment, > the rest", variable: false,
+                Read.text),
+            .value("scope", "PATTERN", \.scope, "Matching scopes", variable: false, Read.text),
         ] + Access.flags(\.access)
     }
 
@@ -26,8 +31,9 @@ struct WatchCommand: Command {
         while true {
             do throws(ClientError) {
                 var connection = try WebSocketClient(to: access.node, path: "/ws")
-                if let scope { try connection.send(subscription(to: scope)) }
-                complain("watching \(scope ?? "all events") at \(access.node)")
+                try connection.send(subscription(topic: topic, scope: scope))
+                let patterns = [topic, scope].compactMap { $0 }.joined(separator: " and ")
+                complain("watching \(patterns.isEmpty ? "all events" : patterns) at \(access.node)")
                 wasConnected = true
                 backoff.reset()
                 while true {
@@ -45,9 +51,13 @@ struct WatchCommand: Command {
     }
 }
 
-/// The frame that subscribes to the matching scopes.
-func subscription(to scope: String) -> [UInt8] {
-    JSONValue.object([("type", .string("subscribe")), ("filter", .object([("scope", .string(scope))]))]).encoded()
+/// The frame that subscribes to the matching topics and scopes, or to all events if there is no pattern.
+func subscription(topic: String?, scope: String?) -> [UInt8] {
+    let all = topic == nil && scope == nil ? ">" : nil
+    let filters = [("topic", topic ?? all), ("scope", scope ?? all)].compactMap { key, pattern in
+        pattern.map { JSONValue.object([(key, .string($0))]) }
+    }
+    return JSONValue.object([("type", .string("subscribe")), ("filters", .array(filters))]).encoded()
 }
 
 /// The line to print for a frame; nil if the frame is not an event. Throws if the node refused the subscription.

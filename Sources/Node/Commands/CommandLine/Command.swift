@@ -1,7 +1,7 @@
 import Client
 
 /// A subcommand of the program. Its properties are its settings.
-package protocol Command {
+package protocol Command: SendableMetatype {
     /// Every setting at its default.
     init()
     /// The command in the help: name, purpose, examples.

@@ -46,20 +46,23 @@ package struct HelpPage: Sendable {
         return lines.joined(separator: "\n") + "\n"
     }
 
-    /// The help of the program: every command in one line, and where to start.
-    package static func overview(_ pages: [HelpPage], version: String) -> String {
-        let width = pages.map(\.name.count).max() ?? 0
+    /// The help of the program: every command in one line under its heading, and where to start.
+    package static func overview(_ groups: [CommandGroup], version: String) -> String {
+        let width = groups.flatMap(\.commands).map { $0.page.name.count }.max() ?? 0
         var lines = [
             "hypha \(version): a peer for clusters of AI agents; no broker, every node takes every request", "",
-            "usage: hypha <command> [flags]", "",
+            "usage: hypha <command> [flags]",
         ]
-        for page in pages { lines.append("  \(padded(page.name, width))  \(page.summary)") }
+        for group in groups {
+            lines += ["", "\(group.title):"]
+            lines += group.commands.map { "  \(padded($0.page.name, width))  \($0.page.summary)" }
+        }
         lines += [
             "", "start here:",
             "  hypha cluster                 # three nodes on this machine, until Ctrl-C",
             "  hypha watch                   # in a second terminal: events as they happen",
-            "  hypha emit --type reward --scope ui.login --agent ada --pattern fast --value 0.5",
-            "  hypha signals --node http://127.0.0.1:5002   # what it left, read at another node", "",
+            "  hypha emit --topic jobs.build --type requested --agent ada",
+            "  hypha events --node http://127.0.0.1:5002   # the same event, read at another node", "",
             "hypha <command> --help explains a command; hypha --version prints the version.",
         ]
         return lines.joined(separator: "\n") + "\n"

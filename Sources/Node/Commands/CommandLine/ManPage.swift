@@ -1,6 +1,6 @@
 /// The manual page `hypha(1)` in the macros of man(7), from the commands' own tables.
 package enum ManPage {
-    package static func text(_ commands: [any Command.Type], version: String) -> String {
+    package static func text(_ groups: [CommandGroup], version: String) -> String {
         var lines = [
             ".TH HYPHA 1 \"\" \"hypha \(version)\" \"User Commands\"", ".SH NAME",
             "hypha \\- a peer for clusters of AI agents", ".SH SYNOPSIS", ".B hypha", ".I command",
@@ -9,9 +9,10 @@ package enum ManPage {
             "Each machine runs one node, and an agent connects to any of them over HTTP, WebSocket or Server-Sent Events.",
             "There is no broker, no database server and no leader.", ".PP",
             "A node shows the cluster at its address in a browser, and its HTTP reference at",
-            ".IR /docs .", ".SH COMMANDS",
+            ".IR /docs .",
         ]
-        for command in commands {
+        for (group, command) in groups.flatMap({ group in group.commands.map { (group, $0) } }) {
+            if command == group.commands[0] { lines.append(".SH \"COMMANDS: \(group.title.uppercased())\"") }
             let page = command.page
             let words = command.words.map { " \($0.usage)" }.joined()
             let flags = command.rows.isEmpty ? "" : " [flags]"

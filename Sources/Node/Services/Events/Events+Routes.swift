@@ -5,7 +5,6 @@ import Kit
 extension Events {
     private static let events = Tag("Events and signals", label: "events", readsAgent: false)
     private static let signals = Tag("Events and signals", label: "signals", readsAgent: false)
-    private static let noTopic = "The topic has a wildcard or an empty segment."
     private static let tooOld = "The moment is older than the history that is kept."
 
     package static let routes: [Route<Self>] = [
@@ -15,10 +14,9 @@ extension Events {
             about: """
                 Bus events if `topic` is given, otherwise SEMP events, the newest first. A list ends at 16 MiB; then \
                 `Hypha-More` holds the next `before`.
-                """, tag: events, needs: [.read(.scope, "{scope}"), .read(.topic, "{topic}")],
-            statuses: [200: "The events.", 404: noTopic]
+                """, tag: events, needs: [.read(.scope, "{scope}")], statuses: [200: "The events."]
         ) { (_, query: EventQuery, tx) -> Response<[Encoded<AnyEvent>]> in
-            if let topic = query.topic { return try list(.bus, on: topic, query.page, tx) }
+            if let topic = query.topic { return try list(matching: topic, query.page, tx) }
             if let scope = query.scope { return try list(.semp, on: scope, query.page, tx) }
             let before = try tx.events.stamp(before: query.page.before)
             return try .events(tx.events.newestPage(before: before, most: query.page.limit), tx)
@@ -41,7 +39,8 @@ extension Events {
             .get, "/api/events/topic/{topic...}", "The bus events on a topic",
             about: "The newest first. The topic cannot be a pattern.",
             tag: Tag("Bus", label: "events", readsAgent: false),
-            needs: [.read(.topic, "{topic}")], statuses: [200: "The events.", 404: noTopic]
+            needs: [.read(.topic, "{topic}")],
+            statuses: [200: "The events.", 404: "The topic has a wildcard or an empty segment."]
         ) { (_, query: TopicQuery, tx) -> Response<[Encoded<BusEvent>]> in
             try list(.bus, on: query.topic, query.page, tx)
         }.paged,
@@ -111,7 +110,10 @@ private struct EventQuery: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .field("scope", \.scope, .optional(.anyName), "Only events of this scope."),
-        .field("topic", \.topic, .optional(.anyName), "The bus events on this exact topic. Not together with `scope`."),
+        .field(
+            "topic", \.topic, .optional(.anyName),
+            "The bus events on this topic, which needs `read topic`. A pattern selects the readable ones on all topics that match. "
+                + "Not together with `scope`."),
         .limit(\.page.limit), .before(\.page.before),
     ]
 

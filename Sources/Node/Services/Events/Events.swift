@@ -41,12 +41,27 @@ package struct Events: Service {
         let text = address.canonical
         let candidates = tx.events.index.candidates(kind, address: text.span.bytes)
         guard kind != .bus || !candidates.isEmpty || AddressPattern.isAddress(text.span.bytes) else {
-            throw .notFound("\"\(address.shown)\" is not a topic; name one topic, or give a pattern to GET /api/stream")
+            throw .notFound(
+                "\"\(address.shown)\" is not a topic; name one topic, or give a pattern to GET /api/events?topic=")
         }
         let found = tx.events.page(candidates, before: try tx.events.stamp(before: page.before), most: page.limit) {
             $0.kind == kind && $1.extracting($0.address).isEqual(to: text)
         }
         return try .events(found, tx)
+    }
+
+    /// The newest events on a topic, or those that the caller may read on the topics of a pattern.
+    static func list(
+        matching topic: Name, _ page: PageQuery, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[Encoded<AnyEvent>]> {
+        guard !AddressPattern.isAddress(topic.canonical.span.bytes) else {
+            try tx.check(.read, .topic, topic)
+            return try list(.bus, on: topic, page, tx)
+        }
+        let (filter, before) = (try Filter(scope: nil, topic: topic.text), try tx.events.stamp(before: page.before))
+        let index = tx.events.index
+        let candidates = index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
+        return try .events(tx.events.page(candidates, before: before, most: page.limit) { filter.matches($0, $1) }, tx)
     }
 
     static func trace(
