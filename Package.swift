@@ -60,6 +60,7 @@ let features: [Target] = [
     adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
     adapter("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
     adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "SoormaEvents", "Search"]),
+    adapter("SoormaPlans", "Soorma/Plans", uses: ["Soorma", "Workflows"]),
     adapter("SoormaTracker", "Soorma/Tracker", uses: ["Soorma", "SoormaMemory"]),
 ]
 

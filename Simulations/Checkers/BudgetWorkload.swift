@@ -43,7 +43,7 @@ final class BudgetWorkload: Workload {
 
     private func reserve(_ budget: Budget, at node: Node) {
         let (amount, sentIn) = (1 + Int(random.below(150)), period(of: budget))
-        let body = #"{"model":"m","promptTokens":\#(amount)}"#
+        let body = #"{"model":"m","prompt_tokens":\#(amount)}"#
         cluster.send(.post("/api/budgets/\(budget.agent)/reserve"), body, by: node.operatorClaim, to: node) {
             [self] (response) throws(Violation) in
             // A node that does not know the budget returns no id.
@@ -69,7 +69,7 @@ final class BudgetWorkload: Workload {
             for budget in budgets {
                 let spent = budget.allowed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
                     .reduce(0) { $0 + $1.amount }
-                let left = list.first { $0["agent"]?.text == budget.agent }?["tokensLeft"]?.number
+                let left = list.first { $0["agent_id"]?.text == budget.agent }?["tokens_left"]?.number
                 guard spent > 0, left.map({ Int($0) > max(0, Self.limit - spent) }) ?? true else { continue }
                 throw Violation(
                     "acknowledged spending stays spent",

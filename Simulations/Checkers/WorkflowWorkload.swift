@@ -174,7 +174,7 @@ struct SumWorkflow {
     func definition(timeoutMs: Int) -> String {
         let list = steps.enumerated().map { number, before in
             let input = (["\(number)"] + before.map { "\"{{s\($0).output}}\"" }).joined(separator: ",")
-            return #"{"id":"s\#(number)","agent":"\#(Self.agent)","input":[\#(input)],"timeout_ms":\#(timeoutMs),"#
+            return #"{"id":"s\#(number)","agent_id":"\#(Self.agent)","input":[\#(input)],"timeout_ms":\#(timeoutMs),"#
                 + #""retry":{"attempts":1000,"delays_ms":[100]}}"#
         }
         return #"{"steps":[\#(list.joined(separator: ","))]}"#
@@ -185,6 +185,6 @@ struct SumWorkflow {
         var results: [Int] = []
         for (number, before) in steps.enumerated() { results.append(before.reduce(number) { $0 + results[$1] }) }
         return execution["status"]?.text == "completed"
-            && results.enumerated().allSatisfy { execution["stepResults"]?["s\($0)"] == .number(Double($1)) }
+            && results.enumerated().allSatisfy { execution["step_results"]?["s\($0)"] == .number(Double($1)) }
     }
 }

@@ -110,7 +110,7 @@ struct StrictAtTheCut: Scenario {
             }
             cluster.introduce("other", at: first)
             cluster.send(.put("/api/chats/\(name)/members/other"), "{}", to: first)
-            let step = #"{"id":"\#(name)","agent":"worker","strict":true,"timeout_ms":900000}"#
+            let step = #"{"id":"\#(name)","agent_id":"worker","strict":true,"timeout_ms":900000}"#
             cluster.send(
                 .post("/api/executions?wait_ms=0"), #"{"id":"run\#(round)","name":"w","steps":[\#(step)]}"#, to: first)
             cluster.send(.post("/api/tasks/\("warm-\(round)")/claim"), #"{"agent_id":"other"}"#, to: first)

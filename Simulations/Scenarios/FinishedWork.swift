@@ -28,7 +28,7 @@ struct FinishedWhileOff: Scenario {
         try cluster.submit(.put("/api/workflows/pay"), Cluster.oneStep)
         try cluster.submit(
             .put("/api/workflows/pay-later"),
-            #"{"steps":[{"id":"s","wait":{"for_ms":3600000}},{"id":"t","workflow":"pay","dependsOn":["s"]}]}"#)
+            #"{"steps":[{"id":"s","wait":{"for_ms":3600000}},{"id":"t","workflow":"pay","depends_on":["s"]}]}"#)
         try cluster.submit(.post("/api/workflows/pay-later/execute?wait_ms=0"), "{}")
         try cluster.submit(.put("/api/schedules/pay"), #"{"workflow":"pay","every_ms":\#(300 * dayMs)}"#)
         try cluster.run(milliseconds: 3_000)
@@ -165,7 +165,7 @@ struct OverlappingRuns: Scenario {
 }
 
 extension Cluster {
-    fileprivate static let oneStep = #"{"steps":[{"id":"s","agent":"ada","input":[]}]}"#
+    fileprivate static let oneStep = #"{"steps":[{"id":"s","agent_id":"ada","input":[]}]}"#
     fileprivate static var allExecutions: Request {
         .get("/api/executions?limit=100")
     }

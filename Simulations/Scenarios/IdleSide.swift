@@ -20,7 +20,7 @@ extension IdleSide {
     }
 }
 
-private let nextStep = #"{"id":"t","agent":"later","dependsOn":["s"]}"#
+private let nextStep = #"{"id":"t","agent_id":"later","depends_on":["s"]}"#
 
 private func payment(withinMs: Int = 90_000) -> String {
     #"{"id":"s","wait":{"topic":"\#(Crowd.topics[0])","correlation_id":"o1","within_ms":\#(withinMs)}}"#
@@ -31,7 +31,7 @@ private func approval(else otherwise: String) -> String {
 }
 
 private func singleAttempt(by agent: String, _ more: String = "") -> String {
-    #"{"id":"s","agent":"\#(agent)","timeout_ms":90000,"retry":{"attempts":1}\#(more)}"#
+    #"{"id":"s","agent_id":"\#(agent)","timeout_ms":90000,"retry":{"attempts":1}\#(more)}"#
 }
 
 extension Cluster {
@@ -122,7 +122,7 @@ struct StepAfterConflict: IdleSide {
     static let promise = "A step that one side has done is not repeated because both sides did the step before it."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        let each = #"{"id":"t","agent":"later","forEach":"{{s.output.list}}","input":"{{s.output.side}}"}"#
+        let each = #"{"id":"t","agent_id":"later","for_each":"{{s.output.list}}","input":"{{s.output.side}}"}"#
         try cluster.execute("e", singleAttempt(by: "x"), each)
         let tasks = try cluster.claim(1, as: "x")
         try cluster.part([2])
@@ -168,10 +168,10 @@ struct IdleSideChildren: IdleSide {
     static let promise = "Workflows that a cut-off node started after a timeout are cancelled if the step was rejected."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        try cluster.define("idle-grandchild", #"{"id":"k","agent":"publisher"}"#)
+        try cluster.define("idle-grandchild", #"{"id":"k","agent_id":"publisher"}"#)
         try cluster.define(
-            "idle-child", #"{"id":"k","agent":"publisher"}"#, #"{"id":"g","workflow":"idle-grandchild"}"#)
-        try cluster.execute("e", approval(else: "approve"), #"{"id":"t","workflow":"idle-child","dependsOn":["s"]}"#)
+            "idle-child", #"{"id":"k","agent_id":"publisher"}"#, #"{"id":"g","workflow":"idle-grandchild"}"#)
+        try cluster.execute("e", approval(else: "approve"), #"{"id":"t","workflow":"idle-child","depends_on":["s"]}"#)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
         try cluster.perform(.post("/api/executions/e/steps/s/answer"), #"{"approved":false}"#)
@@ -190,13 +190,13 @@ struct IdleSideParents: IdleSide {
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.define("idle-fails", singleAttempt(by: "x"), nextStep)
         try cluster.define("idle-passes", approval(else: "approve"))
-        let reserve = #"{"id":"r","agent":"hotel","undo":{"agent":"hotel"}}"#
+        let reserve = #"{"id":"r","agent_id":"hotel","undo":{"agent_id":"hotel"}}"#
         try cluster.execute("a", reserve, #"{"id":"c","workflow":"idle-fails"}"#)
         try cluster.execute("b", #"{"id":"s","workflow":"idle-passes"}"#, nextStep)
         try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
         let tasks = try cluster.claim(1, as: "x")
         let children = Request.get("/api/executions?workflow=idle-passes&limit=1")
-        let child = try cluster.answer(children, at: 0).1.array?.first?["executionId"]?.text ?? ""
+        let child = try cluster.answer(children, at: 0).1.array?.first?["id"]?.text ?? ""
         try cluster.part([2])
         try cluster.report(tasks, as: "x")
         try cluster.perform(.post("/api/executions/\(child)/steps/s/answer"), #"{"approved":false}"#)
@@ -216,7 +216,7 @@ struct IdleSideClaims: IdleSide {
 
     func play(_ cluster: Cluster) throws(Violation) {
         try cluster.execute("again", singleAttempt(by: "x"))
-        try cluster.execute("final", #"{"id":"s","agent":"y","timeout_ms":90000}"#)
+        try cluster.execute("final", #"{"id":"s","agent_id":"y","timeout_ms":90000}"#)
         let (lost, refused) = (try cluster.claim(1, as: "x"), try cluster.claim(1, as: "y"))
         try cluster.part([2])
         try cluster.report(refused, as: "y", "fail", #""retry":false"#)
@@ -278,7 +278,7 @@ struct StrandedStep: IdleSide {
     static let promise = "A proposal that no majority had stored does not replace the claim of a strict step."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        try cluster.execute("e", #"{"id":"s","agent":"x","timeout_ms":900000,"strict":true}"#)
+        try cluster.execute("e", #"{"id":"s","agent_id":"x","timeout_ms":900000,"strict":true}"#)
         // A first attempt uses the first term.
         try cluster.report(try cluster.claim(1, as: "x"), as: "x", "fail", #""retry_after_ms":5000"#)
         try cluster.run(milliseconds: 2_000)
@@ -314,9 +314,9 @@ struct IdleSideCancellation: IdleSide {
     static let promise = "A child that a cut-off node has started is cancelled if its parent was."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        try cluster.define("idle-child", #"{"id":"k","agent":"publisher"}"#)
+        try cluster.define("idle-child", #"{"id":"k","agent_id":"publisher"}"#)
         try cluster.execute(
-            "e", #"{"id":"s","wait":{"for_ms":90000}}"#, #"{"id":"t","workflow":"idle-child","dependsOn":["s"]}"#)
+            "e", #"{"id":"s","wait":{"for_ms":90000}}"#, #"{"id":"t","workflow":"idle-child","depends_on":["s"]}"#)
         try cluster.run(milliseconds: 1_000)
         try cluster.part([2])
         try cluster.perform(.post("/api/executions/e/cancel"), "{}")
@@ -331,7 +331,7 @@ struct LateResult: IdleSide {
     static let promise = "A result after the last timeout does not revive an execution that is being undone."
 
     func play(_ cluster: Cluster) throws(Violation) {
-        let reserve = #"{"id":"r","agent":"hotel","undo":{"agent":"hotel"}}"#
+        let reserve = #"{"id":"r","agent_id":"hotel","undo":{"agent_id":"hotel"}}"#
         try cluster.execute("e", reserve, singleAttempt(by: "x"))
         try cluster.report(try cluster.claim(1, as: "hotel"), as: "hotel")
         let task = try cluster.claim(1, as: "x")[0]

@@ -20,7 +20,7 @@ struct LostSpending: Scenario {
             repeat {
                 before = spent
                 cluster.send(
-                    .post("/api/budgets/ada/reserve"), #"{"model":"m","promptTokens":10}"#, to: cluster.nodes[node]
+                    .post("/api/budgets/ada/reserve"), #"{"model":"m","prompt_tokens":10}"#, to: cluster.nodes[node]
                 ) {
                     if $0.json["id"] != nil { spent += 10 }
                 }

@@ -104,7 +104,7 @@ def values(name: str, path: str, names: dict[str, str]) -> list[str]:
 def ways(document, names):
     """Every way to read: each GET of the reference, with all that was planted in its path and its query."""
     for path, methods in document["paths"].items():
-        if "get" not in methods or path in OPEN or path == "/ws":
+        if "get" not in methods or path in OPEN or path.endswith("/ws"):
             continue
         targets = [path]
         while any("{" in target for target in targets):

@@ -37,7 +37,7 @@ def test_two_sides_keep_to_one_budget(hosts, make_cluster, tmp_path):
     hosts.join(2)
 
     def counted():
-        return {node.get("/api/costs/summary").json()["totalTokens"] for node in cluster}
+        return {node.get("/api/costs/summary").json()["total_tokens"] for node in cluster}
 
     poll(lambda: counted() == {sum(spent)}, 30, "all nodes have counted what both sides spent")
     # What one side had left, the other one may use now.

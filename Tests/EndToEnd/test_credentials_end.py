@@ -34,7 +34,7 @@ def test_a_revocation_ends_every_stream_and_ticket_at_another_node(pair):
     ada = pair.agent("ada")
     remote, nobody = ada.at(pair[1]), Client(pair[1], None)
     with_ticket = "/api/stream?topic=news&ticket=" + remote.ok("POST", "/api/access/tickets?path=/api/stream")["ticket"]
-    paths = ["/api/stream?topic=news", "/api/stream?topic=news&group=g", "/api/logs/stream", "/api/context/x/watch",
+    paths = ["/api/stream?topic=news", "/api/stream?topic=news&group=g", "/compat/aethermind/api/logs/stream", "/api/context/x/watch",
              "/v1/events/stream?topics=business-facts&agent_id=ada"]
     with contextlib.ExitStack() as stack:
         streams = [stack.enter_context(stream) for stream in [*map(remote.stream, paths), nobody.stream(with_ticket)]]
@@ -77,7 +77,7 @@ def open_channels(client: Client) -> Wire:
 
 
 @pytest.mark.parametrize("follow", [
-    lambda client: client.stream("/api/stream?topic=news"), lambda client: client.stream("/api/logs/stream"), open_channels,
+    lambda client: client.stream("/api/stream?topic=news"), lambda client: client.stream("/compat/aethermind/api/logs/stream"), open_channels,
 ], ids=["events", "logs", "channels"])
 def test_a_narrowed_role_applies_to_open_streams(shared, follow):
     def publish() -> str:

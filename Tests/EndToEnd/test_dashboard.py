@@ -3,7 +3,6 @@ strategies of an orchestrator that runs agents in a row, side by side, or as eac
 
 import json
 import re
-import socket
 
 import pytest
 import requests
@@ -12,17 +11,14 @@ from websockets.sync.client import connect
 from cluster import Cluster, poll
 from workers import Agent
 
+BASE = "/compat/aethermind"
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
     cluster = Cluster(3, tmp_path_factory.mktemp("dashboard")).start()
-    watched = Cluster(1, tmp_path_factory.mktemp("channels"), extra=["--channels", f"127.0.0.1:{port}"]).start()
-    yield cluster, watched[0], port
+    yield cluster
     cluster.stop()
-    watched.stop()
 
 
 class Dashboard:
@@ -32,7 +28,7 @@ class Dashboard:
         self.node = node
 
     def get(self, path):
-        reply = self.node.get(path)
+        reply = self.node.get(BASE + path)
         assert reply.ok, reply.text
         return reply.json()
 
@@ -53,33 +49,33 @@ class Dashboard:
 
 
 def test_a_dashboard_lists_runs_and_watches(cluster):
-    (one, two, three), _, _ = cluster
+    one, two, three = cluster
     dashboard = Dashboard(one)
     health = dashboard.get("/api/health")
     assert health["status"] == "ok" and health["checked_at"].endswith("Z")
 
-    made = one.post("/api/agents", {"name": "poet", "model": "gpt-4o", "systemPrompt": "You rhyme."})
+    made = one.post(f"{BASE}/api/agents", {"name": "poet", "model": "gpt-4o", "systemPrompt": "You rhyme."})
     assert made.status_code == 201 and made.json()["config"]["systemPrompt"] == "You rhyme."
     poll(lambda: "poet" in Dashboard(two).agents(), 5, "another node knows the agent")
     assert Dashboard(two).agents()["poet"] == made.json(), "the id is the same everywhere"
-    waiting = one.post(f"/api/agents/{made.json()['id']}/execute?wait_ms=100", {"input": "a verse"})
+    waiting = one.post(f"{BASE}/api/agents/{made.json()['id']}/execute?wait_ms=100", {"input": "a verse"})
     assert waiting.status_code == 202 and waiting.json()["status"] == "running"
     assert "is a model and a prompt" in waiting.json()["waiting"][0]["why"]
 
     poet = Agent(three, "poet", lambda task: f"{task['input']}, my dear", usage={"model": "gpt-4o", "prompt_tokens": 900, "completion_tokens": 100})
-    done = one.get(f"/api/executions/{waiting.json()['executionId']}?wait_ms=10000").json()
+    done = one.get(f"{BASE}/api/executions/{waiting.json()['executionId']}?wait_ms=10000").json()
     assert done["output"] == "a verse, my dear" and done["agentId"] == made.json()["id"] and done["duration"] > 0
-    run = one.post(f"/api/agents/{made.json()['id']}/execute", {"input": "more"}).json()
+    run = one.post(f"{BASE}/api/agents/{made.json()['id']}/execute", {"input": "more"}).json()
     assert run["status"] == "completed" and run["output"] == "more, my dear" and run["tokenUsage"]["totalTokens"] == 1_000
 
-    assert one.post("/api/workflows", {"name": "verses", "steps": [{"id": "first", "agent": "poet", "next": "second"}, {"id": "second", "agent": "poet"}],
+    assert one.post(f"{BASE}/api/workflows", {"name": "verses", "steps": [{"id": "first", "agent": "poet", "next": "second"}, {"id": "second", "agent": "poet"}],
                                        "entryPoint": "first"}).status_code == 201
-    guess = one.post("/api/workflows/verses/estimate", {"input": {}}).json()
+    guess = one.post(f"{BASE}/api/workflows/verses/estimate", {"input": {}}).json()
     assert guess["basedOn"] == "heuristic" and guess["tokenCount"]["totalTokens"] == 3_000 and len(guess["breakdown"]) == 2
     assert one.request("PUT", "/api/context/prices/gpt-4o", json={"value": {"input": 2.5, "output": 10}}).ok
-    run = one.post("/api/workflows/verses/execute", {"input": "x"}).json()
+    run = one.post(f"{BASE}/api/workflows/verses/execute", {"input": "x"}).json()
     assert run["status"] == "completed" and run["workflowName"] == "verses", run
-    guess = one.post("/api/workflows/verses/estimate", {"input": {}}).json()
+    guess = one.post(f"{BASE}/api/workflows/verses/estimate", {"input": {}}).json()
     assert guess["basedOn"] == "historical" and guess["tokenCount"]["totalTokens"] == 2_000
     assert guess["estimatedCost"] == pytest.approx(2 * (900 * 2.5 + 100 * 10) / 1e6)
 
@@ -103,34 +99,57 @@ def test_a_dashboard_lists_runs_and_watches(cluster):
 
 
 def test_logs_are_kept_without_the_secrets_in_them(cluster):
-    (one, two, _), _, _ = cluster
-    stream = requests.get(two.url + "/api/logs/stream", stream=True, timeout=10)
+    one, two, _ = cluster
+    stream = requests.get(two.url + f"{BASE}/api/logs/stream", stream=True, timeout=10)
     said = "sign in as ann@example.com with password: hunter2 and sk-abcdefgh12345678; 3 tokens left"
-    assert one.post("/api/logs", {"level": "warn", "message": said, "agentId": "ann", "metadata": {"api_key": "k", "page": 7}}).status_code == 201
+    assert one.post("/api/logs", {"level": "warn", "message": said, "agent_id": "ann", "metadata": {"api_key": "k", "page": 7}}).status_code == 201
     line = next(line for line in stream.iter_lines() if line.startswith(b"data: "))
     log = json.loads(line[6:])
     assert log["message"] == "sign in as [removed] with password: [removed] and [removed]; 3 tokens left"
     assert log["level"] == "warn" and log["metadata"] == {"api_key": "[removed]", "page": 7}
     stream.close()
-    logs = two.get("/api/logs?level=warn&agentId=ann&limit=10").json()
+    logs = two.get(f"{BASE}/api/logs?level=warn&agentId=ann&limit=10").json()
     assert logs == {"logs": [log], "total": 1}
-    assert two.get("/api/logs?level=debug").json() == {"logs": [], "total": 0}
+    assert two.get(f"{BASE}/api/logs?level=debug").json() == {"logs": [], "total": 0}
     assert one.post("/api/logs", {"level": "loud", "message": "x"}).status_code == 400
 
 
-def test_a_port_for_dashboards_tells_of_everything_by_itself(cluster):
-    _, node, port = cluster
-    with connect(f"ws://127.0.0.1:{port}/ws", proxy=None) as page:
+def test_only_declared_fields_get_other_names(cluster):
+    node, data = cluster[0], {"agent_id": "a", "duration_ms": 1, "steps": [{"depends_on": []}]}
+    echo = Agent(node, "echo", lambda task: task["input"])
+    steps = [{"id": "first_step", "agent": "echo"}, {"id": "next_step", "agent": "echo", "input": data, "dependsOn": ["first_step"]}]
+    assert node.post(f"{BASE}/api/workflows", {"name": "echo", "steps": steps}).status_code == 201
+    assert Dashboard(node).get("/api/workflows/echo")["steps"][1] == steps[1]
+    run = node.post(f"{BASE}/api/workflows/echo/execute", {"input": data}).json()
+    assert run["input"] == run["output"] == data and run["stepResults"] == {"first_step": data, "next_step": data}
+    assert [(step["id"], step["agent"]) for step in run["steps"]] == [("first_step", "echo"), ("next_step", "echo")]
+    echo.close()
+
+
+def test_the_settings_of_an_agent_have_an_effect_or_are_refused(cluster):
+    node = cluster[0]
+    assert "tools: unknown field" in node.post(f"{BASE}/api/agents", {"name": "brief", "tools": []}).json()["message"]
+    settings = {"name": "brief", "provider": "local", "model": "m", "systemPrompt": "", "timeout": 100, "maxRetries": 0}
+    assert node.post(f"{BASE}/api/agents", settings).json()["model"] == "local/m"
+    run = node.post("/api/agents/brief/execute?wait_ms=0", {}).json()
+    assert node.post("/api/tasks/claim", {"agent_id": "brief", "wait_ms": 5000}).json()
+    run = node.get(f"/api/executions/{run['id']}?wait_ms=20000").json()
+    assert (run["status"], run["error"]["message"], run["steps"][0]["attempt"]) == ("failed", "answer: timeout", 1)
+
+
+def test_the_websocket_of_dashboards_pushes_without_a_subscription(make_cluster):
+    node = make_cluster(1).start()[0]
+    with connect(node.url.replace("http", "ws") + f"{BASE}/ws", proxy=None) as page:
         poll(lambda: node.metric("hypha_execution_watchers") == 1, 5, "the node knows who watches")
         ada = Agent(node, "ada", lambda task: task["input"])
-        run = node.post("/api/executions", {"name": "one", "steps": [{"id": "only", "agent": "ada"}], "input": 5}).json()
+        run = node.post("/api/executions", {"name": "one", "steps": [{"id": "only", "agent_id": "ada"}], "input": 5}).json()
         assert run["output"] == 5
-        node.post("/api/logs", {"message": "done", "executionId": run["executionId"]})
+        node.post("/api/logs", {"message": "done", "execution_id": run["id"]})
         frames = [json.loads(page.recv(timeout=5)) for _ in range(4)]
         assert [frame["type"] for frame in frames] == ["workflow:started", "agent:event", "workflow:completed", "log"]
         assert frames[0]["data"]["input"] == 5 and frames[1]["data"]["type"] == "agent:completed"
         assert frames[2]["data"]["output"] == 5 and len(frames[2]["data"]["trace"]["rootNode"]["children"]) == 1
-        assert frames[3]["data"]["executionId"] == run["executionId"] and all(frame["timestamp"] for frame in frames)
+        assert frames[3]["data"]["executionId"] == run["id"] and all(frame["timestamp"] for frame in frames)
         ada.close()
 
 
@@ -143,13 +162,13 @@ class Orchestrator:
     def run(self, task, execution_mode="sequential"):
         run = self.node.post("/api/executions", {"agents": self.agent_names, "mode": execution_mode, "input": task}).json()
         return {"task": task, "state": run["status"], "outputs": [
-            {"agent": step["agent"], "output": run["stepResults"].get(step["id"]),
+            {"agent": step["agent_id"], "output": run["step_results"].get(step["id"]),
              "status": "success" if step["status"] == "completed" else "error"}
             for step in run["steps"] if step["status"] != "skipped"]}
 
 
 def test_an_orchestrator_has_its_three_strategies(cluster):
-    (one, two, three), _, _ = cluster
+    one, two, three = cluster
     agents = [Agent(two, "planner", lambda task: {"next": "critic", "plan": task["input"]}),
               Agent(three, "writer", lambda task: "written"), Agent(one, "critic", lambda task: "fine")]
     orchestrator = Orchestrator(one, ["planner", "writer", "critic"])
@@ -165,7 +184,7 @@ def test_an_orchestrator_has_its_three_strategies(cluster):
 
 
 def test_an_execution_can_begin_anew_from_a_step(cluster):
-    (one, _, _), _, _ = cluster
+    one = cluster[0]
     seen = []
 
     def add(task):
@@ -173,21 +192,21 @@ def test_an_execution_can_begin_anew_from_a_step(cluster):
         return task["input"] + 1
 
     ada = Agent(one, "ada", add)
-    steps = [{"id": "a", "agent": "ada", "input": 1}, {"id": "b", "agent": "ada", "input": "{{a.output}}"},
-             {"id": "c", "agent": "ada", "input": "{{b.output}}"}]
+    steps = [{"id": "a", "agent_id": "ada", "input": 1}, {"id": "b", "agent_id": "ada", "input": "{{a.output}}"},
+             {"id": "c", "agent_id": "ada", "input": "{{b.output}}"}]
     run = one.post("/api/executions", {"steps": steps}).json()
     assert run["output"] == 4
-    other = one.post(f"/api/executions/{run['executionId']}/fork", {"from": "c", "outputs": {"b": 40}})
+    other = one.post(f"/api/executions/{run['id']}/fork", {"from": "c", "outputs": {"b": 40}})
     assert other.status_code == 201, other.text
-    done = one.get(f"/api/executions/{other.json()['executionId']}?wait_ms=10000").json()
-    assert done["output"] == 41 and done["forkOf"] == run["executionId"] and seen == ["a", "b", "c", "c"]
-    assert one.post(f"/api/executions/{run['executionId']}/fork", {"from": "z"}).status_code == 400
+    done = one.get(f"/api/executions/{other.json()['id']}?wait_ms=10000").json()
+    assert done["output"] == 41 and done["fork_of"] == run["id"] and seen == ["a", "b", "c", "c"]
+    assert one.post(f"/api/executions/{run['id']}/fork", {"from": "z"}).status_code == 400
     ada.close()
 
 
 def test_the_next_attempt_is_given_what_the_last_one_noted(cluster):
-    (one, two, _), _, _ = cluster
-    run = one.post("/api/executions?wait_ms=0", {"steps": [{"id": "read", "agent": "reader", "retry": {"delays_ms": [10]}}]}).json()
+    one, two, _ = cluster
+    run = one.post("/api/executions?wait_ms=0", {"steps": [{"id": "read", "agent_id": "reader", "retry": {"delays_ms": [10]}}]}).json()
     first = one.post("/api/tasks/claim", {"agent_id": "reader", "wait_ms": 5000}).json()[0]
     assert first["checkpoint"] is None
     said = {"agent_id": "reader", "token": first["token"]}
@@ -197,4 +216,4 @@ def test_the_next_attempt_is_given_what_the_last_one_noted(cluster):
     second = one.post("/api/tasks/claim", {"agent_id": "reader", "wait_ms": 5000}).json()[0]
     assert second["attempt"] == 2 and second["checkpoint"] == {"page": 7}
     assert one.post(f"/api/tasks/{second['id']}/complete", {"agent_id": "reader", "token": second["token"], "result": 1}).ok
-    poll(lambda: two.get(f"/api/logs?executionId={run['executionId']}").json()["total"] == 1, 5, "the line is found by its execution")
+    poll(lambda: len(two.get(f"/api/logs?execution_id={run['id']}").json()) == 1, 5, "the line is found by its execution")

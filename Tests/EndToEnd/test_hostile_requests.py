@@ -57,7 +57,7 @@ def start(client: Client, steps: list[dict], **fields) -> str | None:
         assert reply.json()["message"]
         return None
     assert reply.ok, reply.text[:500]
-    return reply.json()["executionId"]
+    return reply.json()["id"]
 
 
 def outcome(client: Client, execution: str | None) -> str:
@@ -74,7 +74,7 @@ def run_after_replication(cluster, client: Client, step: dict, **fields) -> str:
     """Runs a step once its execution is on every node's disk, where it would harm any node that takes over."""
     gate = secret()
     first = {"id": "first", "wait": {"topic": "gate", "correlation_id": gate}}
-    if execution := start(client, [first, step | {"id": "second", "dependsOn": ["first"]}], **fields):
+    if execution := start(client, [first, step | {"id": "second", "depends_on": ["first"]}], **fields):
         for node in cluster:
             poll(lambda: node.get(f"/api/executions/{execution}").ok, 10, f"{node.name} has the execution")
         cluster[0].emit(event("gate", correlation_id=gate))
@@ -142,7 +142,7 @@ def test_a_step_input_that_would_render_24_gigabytes_fails(pair):
 @pytest.mark.parametrize("author, width", [("narrow", 2), ("operator", 3)])
 def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width):
     client = pair.operator if author == "operator" else pair.client("mallory", *MINE, "read topic gate")
-    reply = client.request("PUT", "/api/workflows/mine", {"steps": [{"id": "each", "forEach": "input", "workflow": "mine"}]})
+    reply = client.request("PUT", "/api/workflows/mine", {"steps": [{"id": "each", "for_each": "input", "workflow": "mine"}]})
     if reply.status_code not in REFUSED:
         assert run_after_replication(pair, client, {"workflow": "mine"}, input=[]) == "completed"
         assert run_after_replication(pair, client, {"workflow": "mine"}, input=[0] * width) in ("refused", "failed")
@@ -150,12 +150,13 @@ def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width)
 
 
 @pytest.mark.parametrize("steps", [
-    [{"id": "a", "next": "b"}] * 6_000, [{"id": f"s{number}", "next": "s"} for number in range(30_000)],
+    [{"id": "a", "agent": "x", "next": "b"}] * 6_000, [{"id": f"s{number}", "agent": "x", "next": "s"} for number in range(30_000)],
 ], ids=["6000", "30000"])
 def test_a_workflow_with_too_many_linked_steps_is_refused(lone, steps):
-    client = lone.client("mallory", *MINE)
-    client.ok("PUT", "/api/workflows/mine", {"steps": [PAUSE | {"next": "b"}, PAUSE | {"id": "b"}]})
-    assert client.request("PUT", "/api/workflows/mine", {"steps": steps}).status_code in (400, 413, 422)
+    client = lone.client("mallory", *MINE, "write agent x")
+    path = "/compat/aethermind/api/workflows"
+    client.ok("POST", path, {"name": "mine", "steps": [{"id": "a", "agent": "x", "next": "b"}, {"id": "b", "agent": "x"}]})
+    assert client.request("POST", path, {"name": "mine", "steps": steps}).status_code in (400, 413, 422)
     assert_serving(lone)
 
 
@@ -193,7 +194,7 @@ def test_conditions_have_a_limit_on_their_work(lone):
 def test_huge_usage_in_results_ends_no_node(pair, tokens):
     operator = pair.operator
     operator.ok("PUT", "/api/context/prices/m", {"value": {"input": 1e300, "output": 1e300}})
-    operator.ok("PUT", "/api/workflows/spend", {"steps": [{"id": "a", "agent": "spender"}]})
+    operator.ok("PUT", "/api/workflows/spend", {"steps": [{"id": "a", "agent_id": "spender"}]})
 
     def report(count: int, times: int) -> bool:
         operator.ok("POST", "/api/workflows/spend/execute?wait_ms=0", {})
@@ -210,9 +211,9 @@ def test_huge_usage_in_results_ends_no_node(pair, tokens):
         replies = [node.get(path) for path in ("/api/costs/summary", "/api/costs", "/api/executions", "/api/traces", "/api/budgets")]
         for reply in [*replies, node.post("/api/workflows/spend/estimate", {})]:
             assert reply.ok and reply.json() is not None, reply.url
-        assert replies[0].json()["totalTokens"] >= 0
+        assert replies[0].json()["total_tokens"] >= 0
 
-    assert report(5, 1) and operator.ok("GET", "/api/costs/summary")["totalTokens"] == 10
+    assert report(5, 1) and operator.ok("GET", "/api/costs/summary")["total_tokens"] == 10
     for _ in range(2):
         report(tokens, 1_000)
     assert_survives(pair, read_sums)
@@ -223,9 +224,9 @@ def test_huge_usage_that_settles_a_reservation_ends_no_node(pair):
     operator.ok("PUT", "/api/context/prices/m", {"value": {"input": 1e9, "output": 1}})
     operator.ok("PUT", "/api/context/budgets/ada", {"value": {"usd": 5, "tokens": 1_000, "per": "day"}})
     for tokens, accepted in [(0, (201,)), (1 << 40, (201, *REFUSED))]:
-        usage = {"model": "m", "promptTokens": 0, "completionTokens": 1}
+        usage = {"model": "m", "prompt_tokens": 0, "completion_tokens": 1}
         reservation = poll(lambda: operator.ok("POST", "/api/budgets/ada/reserve", usage)["id"], 10, "the budget is available", every=0.1)
-        reply = operator.request("POST", "/api/costs", usage | {"promptTokens": tokens, "agentId": "ada", "reservation": reservation})
+        reply = operator.request("POST", "/api/costs", usage | {"prompt_tokens": tokens, "agent_id": "ada", "reservation": reservation})
         assert reply.status_code in accepted, reply.text
     assert_survives(pair)
 
@@ -350,7 +351,7 @@ def test_an_event_for_4300_queue_groups_with_long_names_at_a_peer_ends_no_node(p
 def test_one_event_does_not_overfill_the_memory_of_executions_that_wait_for_it(secured):
     cluster = secured(flags=["--documents-bytes", "16MiB"])
     eve, ann = cluster.agent("eve"), cluster.agent("ann")
-    steps = [{"id": "a", "wait": {"topic": "t"}}, {"id": "b", "dependsOn": ["a"], "wait": {"for_ms": 3_600_000}}]
+    steps = [{"id": "a", "wait": {"topic": "t"}}, {"id": "b", "depends_on": ["a"], "wait": {"for_ms": 3_600_000}}]
     ids = [start(eve, steps) for _ in range(40)]
     eve.ok("POST", "/api/events", event("t", "x" * 300_000, source="eve"))
     poll(lambda: eve.ok("GET", f"/api/executions/{max(ids)}")["status"] == "failed", 60, "the last execution finds no room")

@@ -76,7 +76,7 @@ def ask(client, stream=False, **more):
 
 
 def tokens(node) -> int:
-    return node.get("/api/costs/summary").json()["totalTokens"]
+    return node.get("/api/costs/summary").json()["total_tokens"]
 
 
 def test_one_answer_whatever_providers_do(cluster, gateway, first, second):
@@ -149,15 +149,15 @@ def test_nodes_send_clients_to_the_gateway(cluster, gateway):
 
 
 def test_an_agent_that_is_a_model_and_a_prompt(cluster, gateway, first):
-    made = cluster[1].post("/api/agents", {"name": "poet", "model": "writer", "systemPrompt": "Rhyme."})
+    made = cluster[1].post("/compat/aethermind/api/agents", {"name": "poet", "model": "writer", "systemPrompt": "Rhyme."})
     assert made.status_code == 201
     poll(lambda: cluster[0].metric("hypha_workers") >= 1, 5, "node 1 knows the gateway")
     run = cluster[0].post("/api/agents/poet/execute", {"input": "ants", "id": "p1"}).json()
     assert run["status"] == "completed" and run["output"] == "You said: ants", run
     assert first.seen[0][2]["messages"][0] == {"role": "system", "content": "Rhyme."}
-    usage = poll(lambda: cluster[2].get("/api/executions/p1").json().get("tokenUsage"), 5, "its tokens are known")
-    assert usage["totalTokens"] == 15
-    assert cluster[2].get("/api/costs/summary").json()["byAgent"]["poet"]["tokens"] == 15
+    usage = poll(lambda: cluster[2].get("/api/executions/p1").json().get("token_usage"), 5, "its tokens are known")
+    assert usage["total_tokens"] == 15
+    assert cluster[2].get("/api/costs/summary").json()["by_agent"]["poet"]["tokens"] == 15
 
 
 def test_a_budget(cluster, gateway):
@@ -169,7 +169,7 @@ def test_a_budget(cluster, gateway):
             answers += 1
     assert 4 <= answers <= 6, "100 tokens are six questions at most"
     left = cluster[1].get("/api/budgets").json()
-    assert left[0]["agent"] == "ada" and left[0]["tokensLeft"] >= 0, left
+    assert left[0]["agent_id"] == "ada" and left[0]["tokens_left"] >= 0, left
     assert ask(gateway.client("bob")) == "You said: hello there", "bob has no budget"
 
 
@@ -183,7 +183,7 @@ def test_no_number_is_too_large(cluster, gateway):
             answer = requests.post(gateway.url + "/v1/chat/completions", json=asked,
                                    headers={"Authorization": "Bearer hypha:eve"}, timeout=20)
             assert answer.status_code in (200, 429), answer.text
-        body = {"model": "big", "promptTokens": 1 << 40, "completionTokens": 1 << 40}
+        body = {"model": "big", "prompt_tokens": 1 << 40, "completion_tokens": 1 << 40}
         assert cluster[0].post("/api/budgets/eve/reserve", body).status_code in (200, 429)
     assert all(node.get("/health").ok for node in cluster) and requests.get(gateway.url + "/health", timeout=5).ok
 

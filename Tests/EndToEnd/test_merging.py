@@ -194,7 +194,7 @@ def test_documents_that_were_deleted_and_created_again_during_an_absence_stay(wo
     vertex = str(uuid.uuid4())
     creations = {
         "/api/manifests/ada": ("PUT", "/api/manifests/ada", {"status": "active"}),
-        "/api/workflows/report": ("POST", "/api/workflows", {"name": "report", "steps": [{"id": "s", "agent": "ada"}]}),
+        "/api/workflows/report": ("POST", "/api/workflows", {"name": "report", "steps": [{"id": "s", "agent_id": "ada"}]}),
         f"/api/graph/nodes/{vertex}": ("POST", "/api/graph/nodes", {"id": vertex, "type": "service", "data": {}}),
     }
     for creation in creations.values():
@@ -306,7 +306,7 @@ def test_a_node_that_starts_reads_its_peers_before_it_acts(world):
     a, laptop = nodes = world.launch("a laptop")
     for agent in "ada", "bob":
         call(a, "PUT", f"/api/manifests/{agent}", {})
-    call(laptop, "POST", "/api/workflows", {"name": "w", "steps": [{"id": "one", "agent": "bob"}]})
+    call(laptop, "POST", "/api/workflows", {"name": "w", "steps": [{"id": "one", "agent_id": "bob"}]})
     call(laptop, "PUT", "/api/schedules/daily", {"workflow": "w", "every_ms": DAY * 1_000})
     deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + DAY))
     call(laptop, "POST", "/api/tasks", {"id": "t", "created_by": "ada", "description": "d", "deadline_at": deadline})

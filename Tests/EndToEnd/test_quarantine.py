@@ -11,7 +11,7 @@ from readers import EventStream
 DOCUMENT = "execution/poison"
 # Many short steps, so that the node is often deciding the execution.
 BUSY = {"id": "poison", "input": {"items": list(range(1_000))}, "steps": [
-    {"id": name, "forEach": "{{input.items}}", "max_parallel": 1, "wait": {"for_ms": 5}} for name in "abc"]}
+    {"id": name, "for_each": "{{input.items}}", "max_parallel": 1, "wait": {"for_ms": 5}} for name in "abc"]}
 
 
 def start(node, execution):

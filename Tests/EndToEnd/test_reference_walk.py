@@ -14,7 +14,7 @@ from cluster import clean_environment, hypha_binary, poll
 from test_quarantine import poisoned
 
 ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/api/context/{namespace}/watch"),
-           ("GET", "/v1/events/stream"), ("GET", "/api/logs/stream")}
+           ("GET", "/v1/events/stream"), ("GET", "/compat/aethermind/api/logs/stream"), ("GET", "/compat/aethermind/ws")}
 
 
 class Walker:
@@ -116,14 +116,14 @@ def workflows(walk):
     walk("PUT", "/api/workflows/{name}", name, body=one)
     assert name in {workflow["name"] for workflow in walk("GET", "/api/workflows")}
     assert walk("GET", "/api/workflows/{name}", name)["steps"] == one["steps"]
-    run = walk("POST", "/api/workflows/{name}/execute", name, body={"input": 1}, query={"wait_ms": 0})["executionId"]
+    run = walk("POST", "/api/workflows/{name}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     walk("POST", "/api/executions/{id}/pause", run)
     walk("POST", "/api/executions/{id}/resume", run)
     walk("POST", "/api/executions/{id}/steps/{step}/answer", run, "ask", body={"approved": True})
     assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["status"] == "completed"
-    other = walk("POST", "/api/workflows/{name}/execute", name, query={"wait_ms": 0})["executionId"]
+    other = walk("POST", "/api/workflows/{name}/execute", name, query={"wait_ms": 0})["id"]
     walk("POST", "/api/executions/{id}/cancel", other)
-    assert run in {one["executionId"] for one in walk("GET", "/api/executions", query={"workflow": name})}
+    assert run in {one["id"] for one in walk("GET", "/api/executions", query={"workflow": name})}
     assert walk("POST", "/api/tasks/claim", body={"agent_id": "nobody"}) == []
     walk("POST", "/api/workflows/{name}/estimate", name)
     plan = walk("PUT", "/api/schedules/{name}", name, body={"workflow": name, "cron": "0 0 1 1 *"})
@@ -133,10 +133,10 @@ def workflows(walk):
 
 
 def dashboards(walk):
-    name = f"poet{uuid.uuid4().hex[:8]}"
-    poet = walk("POST", "/api/agents", body={"name": name, "model": "m"})
-    assert poet in walk("GET", "/api/agents") and poet == walk("GET", "/api/agents/{id}", name)
-    run = walk("POST", "/api/agents/{id}/execute", poet["id"], body={"input": 1}, query={"wait_ms": 0})["executionId"]
+    name, compat = f"poet{uuid.uuid4().hex[:8]}", "/compat/aethermind/api"
+    poet = walk("POST", f"{compat}/agents", body={"name": name, "model": "m"})
+    assert poet in walk("GET", f"{compat}/agents") and poet == walk("GET", compat + "/agents/{id}", name)
+    run = walk("POST", "/api/agents/{agent_id}/execute", name, body={"input": 1}, query={"wait_ms": 0})["id"]
     task = walk("POST", "/api/tasks/claim", body={"agent_id": name, "wait_ms": 5000})[0]
     said = {"agent_id": name, "token": task["token"]}
     walk("POST", "/api/tasks/{id}/checkpoint", task["id"], body=said | {"value": 1})
@@ -145,20 +145,32 @@ def dashboards(walk):
     walk("POST", "/api/tasks/{id}/ask", task["id"], body=said | {"question": "With rhymes?"})
     usage = {"model": "m", "prompt_tokens": 1, "completion_tokens": 1}
     walk("POST", "/api/tasks/{id}/complete", task["id"], body=said | {"result": "a verse", "usage": usage})
-    assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["tokenUsage"]["totalTokens"] == 2
+    assert walk("GET", "/api/executions/{id}", run, query={"wait_ms": 5000})["token_usage"]["total_tokens"] == 2
     walk("POST", "/api/executions/{id}/fork", run, body={"from": "answer", "outputs": {"answer": 1}})
     walk("POST", "/api/executions", body={"agents": [name]}, query={"wait_ms": 0})
-    walk("POST", "/api/logs", body={"message": "done", "executionId": run})
-    assert walk("GET", "/api/logs", query={"executionId": run})["total"] == 2
-    assert run in {trace["executionId"] for trace in walk("GET", "/api/traces")}
-    assert run in {cost["executionId"] for cost in walk("GET", "/api/costs", query={"agentId": poet["id"]})}
-    assert walk("GET", "/api/costs/summary")["byModel"]["m"]["tokens"] >= 2
+    walk("POST", "/api/logs", body={"message": "done", "execution_id": run})
+    assert len(walk("GET", "/api/logs", query={"execution_id": run})) == 2
+    assert run in {trace["execution_id"] for trace in walk("GET", "/api/traces")}
+    assert run in {cost["execution_id"] for cost in walk("GET", "/api/costs", query={"agent_id": name})}
+    assert walk("GET", "/api/costs/summary")["by_model"]["m"]["tokens"] >= 2
     walk("PUT", "/api/context/{namespace}/{key}", "budgets", name, body={"value": {"tokens": 100, "per": "day"}})
-    asked = {"model": "m", "promptTokens": 1, "completionTokens": 9}
-    aside = walk("POST", "/api/budgets/{agent}/reserve", name, body=asked)["id"]
-    walk("POST", "/api/costs", body=asked | {"agentId": name, "reservation": aside})
-    assert [one["tokensLeft"] for one in walk("GET", "/api/budgets") if one["agent"] == name] == [90]
-    walk("DELETE", "/api/agents/{id}", name)
+    asked = {"model": "m", "prompt_tokens": 1, "completion_tokens": 9}
+    aside = walk("POST", "/api/budgets/{agent_id}/reserve", name, body=asked)["id"]
+    walk("POST", "/api/costs", body=asked | {"agent_id": name, "reservation": aside})
+    assert [one["tokens_left"] for one in walk("GET", "/api/budgets") if one["agent_id"] == name] == [90]
+    assert walk("GET", f"{compat}/logs", query={"executionId": run})["total"] == 2
+    assert run in {cost["executionId"] for cost in walk("GET", f"{compat}/costs", query={"agentId": poet["id"]})}
+    for path in ("health", "executions", "traces", "costs/summary"):
+        walk("GET", f"{compat}/{path}")
+    walk("GET", compat + "/executions/{id}", run)
+    walk("GET", compat + "/traces/{trace_id}", run)
+    walk("POST", f"{compat}/workflows", body={"name": name, "steps": [{"id": "a", "agent": name}], "entryPoint": "a"})
+    assert {"name": name, "definition": walk("GET", compat + "/workflows/{name}", name)} in walk("GET", f"{compat}/workflows")
+    walk("POST", compat + "/workflows/{name}/estimate", name, body={"input": 1})
+    walk("POST", compat + "/workflows/{name}/execute", name, query={"wait_ms": 0})
+    walk("POST", compat + "/agents/{agent_id}/execute", poet["id"], query={"wait_ms": 0})
+    walk("POST", "/v1/plans/execute", body={"tasks": [{"name": "rest"}]}, query={"wait_ms": 0})
+    walk("DELETE", compat + "/agents/{id}", name)
 
 
 def access(walk):
@@ -214,7 +226,7 @@ def events(walk):
     walk("POST", "/api/events", body=request)
     walk("POST", "/api/events", body={"topic": f"{scope}.reply", "type": "t", "source": "bob", "correlation_id": scope})
     walk("POST", "/api/request", body=request)
-    trace = walk("GET", "/api/traces/{trace_id}", scope)["rootNode"]
+    trace = walk("GET", "/api/traces/{trace_id}", scope)["root_node"]
     assert trace["type"] == "trace" and [child["name"] for child in trace["children"]] == ["proposal", "ask", "t"]
     assert [child["name"] for child in trace["children"][0]["children"]] == ["reward"]
     spans = walk("GET", "/api/traces/{trace_id}", scope, query={"format": "otlp"})["resourceSpans"]

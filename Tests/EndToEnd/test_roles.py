@@ -59,7 +59,7 @@ def test_an_agent_cannot_act_as_a_gateway(cluster):
         ("POST", "/api/registry/agents", {"name": "eve", "capabilities": [{"name": "llm"}]}),
         ("POST", "/v1/agents", {"agent": {"agentId": "eve", "name": "eve", "capabilities": ["llm"]}}),
         ("POST", "/api/budgets/eve/reserve", {"model": "m"}),
-        ("POST", "/api/costs", {"agentId": "eve", "model": "m", "promptTokens": 1}),
+        ("POST", "/api/costs", {"agent_id": "eve", "model": "m", "prompt_tokens": 1}),
     ]:
         assert status(node, method, path, eve, body) == 403, path
     assert status(node, "POST", "/api/events", eve, {"topic": "hypha.model_calls", "type": "asked", "source": "eve"}) == 400
@@ -143,9 +143,9 @@ def test_a_gateway_works_with_its_role(cluster, tmp_path, provider):
         reply = requests.post(f"{url}/v1/chat/completions", json=question, timeout=20,
                               headers={"Authorization": cluster.token("ada")["Authorization"] + "+hypha:ada:t1@1"})
         assert reply.status_code == 200, reply.text
-        poll(lambda: "ada" in node.get("/api/costs/summary").json()["byAgent"], 5, "the spending is counted")
+        poll(lambda: "ada" in node.get("/api/costs/summary").json()["by_agent"], 5, "the spending is counted")
         poll(lambda: node.get("/api/context/answers").json(), 5, "the response is cached")
-        assert node.post("/api/agents", {"name": "poet", "model": "writer", "systemPrompt": "Rhyme."}).ok
+        assert node.post("/compat/aethermind/api/agents", {"name": "poet", "model": "writer", "systemPrompt": "Rhyme."}).ok
         assert "ants" in node.post("/api/agents/poet/execute?wait_ms=10000", {"input": "ants"}).json()["output"]
     finally:
         process.terminate()
@@ -226,11 +226,11 @@ def test_the_memory_of_a_user_is_private(cluster, role):
 def test_absurd_usage_is_refused_and_sums_stay_exact(cluster):
     node = cluster[0]
     for tokens in (-1, 1e300, (1 << 40) + 1):
-        assert node.post("/api/costs", {"agentId": "big", "model": "m", "promptTokens": tokens}).status_code == 400
-    assert node.post("/api/executions?wait_ms=0", {"steps": [{"id": "a", "agent": "big"}]}).ok
+        assert node.post("/api/costs", {"agent_id": "big", "model": "m", "prompt_tokens": tokens}).status_code == 400
+    assert node.post("/api/executions?wait_ms=0", {"steps": [{"id": "a", "agent_id": "big"}]}).ok
     task = node.post("/api/tasks/claim", {"agent_id": "big", "wait_ms": 5000}).json()[0]
     result = {"agent_id": "big", "token": task["token"], "result": 1}
     complete = f"/api/tasks/{task['id']}/complete"
     assert node.post(complete, result | {"usage": {"prompt_tokens": 1e18}}).status_code == 400
     assert node.post(complete, result | {"usage": [{"prompt_tokens": 1 << 40}] * 1000}).ok
-    assert node.get("/api/costs/summary").json()["byAgent"]["big"]["tokens"] == 1000 << 40
+    assert node.get("/api/costs/summary").json()["by_agent"]["big"]["tokens"] == 1000 << 40

@@ -210,7 +210,7 @@ def test_healthy_nodes_take_over_from_a_node_with_a_full_disk(small_disk, world)
         call(full, "PUT", f"/api/manifests/{agent}", {})
     call(full, "POST", "/api/tasks", {"id": "t1", "created_by": "ada", "description": "sum"})
     call(full, "POST", "/api/accounts/ada/grants", {"amount": 100})
-    call(full, "POST", "/api/workflows", {"name": "two", "steps": [{"id": "one", "agent": "cat"}]})
+    call(full, "POST", "/api/workflows", {"name": "two", "steps": [{"id": "one", "agent_id": "cat"}]})
     call(full, "POST", "/api/workflows/two/execute?wait_ms=0", {"id": "run"})
     receivers = [f"agent{number}" for number in range(12)]
     for agent in receivers:

@@ -43,7 +43,7 @@ class Folder:
 
     def ask(self, node, agent: str, input, wait_ms: int = 10_000):
         def known():
-            return agent in [one["name"] for one in node.get("/api/agents").json()]
+            return agent in [one["name"] for one in node.get("/compat/aethermind/api/agents").json()]
         poll(known, 10, f"{node.name} knows {agent}; the log:\n{self.log.read_text()}")
         run = node.post(f"/api/agents/{agent}/execute?wait_ms={wait_ms}", {"input": input}).json()
         assert run["status"] == "completed", (run, self.log.read_text())
@@ -92,7 +92,7 @@ def test_programs_in_any_language(cluster, folder):
         found = node.get("/api/manifests?capability=summaries").json()
         assert [one["agent_id"] for one in found] == ["writer"], found
         assert node.get("/api/manifests/my_agent").json()["capabilities"] == ["short"]
-    logs = poll(lambda: cluster[2].get("/api/logs?agentId=writer").json()["logs"], 5, "its log is there")
+    logs = poll(lambda: cluster[2].get("/api/logs?agent_id=writer").json(), 5, "its log is there")
     assert logs[0]["message"] == "thinking"
     # Another version of the file.
     folder.add("shout.sh", """
@@ -120,9 +120,9 @@ def test_how_programs_end(cluster, folder):
         """)
     assert folder.ask(cluster[0], "exits", "again") == 7
     started = time.monotonic()
-    run = cluster[1].post("/api/executions", {"input": "useless", "steps": [{"id": "a", "agent": "exits"}]}).json()
+    run = cluster[1].post("/api/executions", {"input": "useless", "steps": [{"id": "a", "agent_id": "exits"}]}).json()
     assert run["status"] == "failed" and "no such thing" in run["error"]["message"] and time.monotonic() < started + 3
-    steps = [{"id": "a", "agent": "exits", "retry": {"attempts": 1}}]
+    steps = [{"id": "a", "agent_id": "exits", "retry": {"attempts": 1}}]
     run = cluster[1].post("/api/executions", {"input": "slow", "steps": steps}).json()
     assert run["status"] == "failed" and "longer than 1s" in run["error"]["message"], run
 
@@ -142,7 +142,7 @@ def test_a_program_that_dies_loses_no_task(cluster, folder):
         """)
     assert folder.ask(cluster[2], "server", "four", 20_000) == 4
     run = cluster[0].get("/api/executions?limit=1").json()[0]
-    assert cluster[0].get(f"/api/executions/{run['executionId']}").json()["steps"][0]["attempt"] == 1, "it did not fail"
+    assert cluster[0].get(f"/api/executions/{run['id']}").json()["steps"][0]["attempt"] == 1, "it did not fail"
     # The runner goes, another one comes, and tasks wait for it.
     folder.stop()
     run = cluster[1].post("/api/agents/server/execute?wait_ms=0", {"input": "abc", "id": "later"}).json()

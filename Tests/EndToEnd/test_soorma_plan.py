@@ -56,7 +56,7 @@ def test_a_plan_runs(make_cluster, version, tmp_path):
         # Node 3 asks, and has to know both, and the queue groups that they are in.
         poll(lambda: len(three[2].get("/v1/agents").json()["agents"]) == 2
              and three[2].metric("hypha_groups") == 2, 40, "both listen")
-        run = three[2].post("/api/executions?wait_ms=20000", {"tasks": tasks}).json()
+        run = three[2].post("/v1/plans/execute?wait_ms=20000", {"tasks": tasks}).json()
         assert run["status"] == "completed" and run["output"] == {"text": "ants and more!"}, run
     finally:
         for worker in workers:

@@ -128,12 +128,12 @@ def test_a_large_event_reaches_many_queue_groups(node, clients):
 
 
 @pytest.mark.parametrize("path, key, body", [
-    ("/api/workflows", "name", {"steps": [{"id": "a", "agent": "x", "input": ZEROS}]}),
+    ("/api/workflows", "name", {"steps": [{"id": "a", "agent_id": "x", "input": ZEROS}]}),
     ("/api/schedules", "name", {"workflow": "w", "every_ms": 86_400_000, "input": ZEROS}),
-    ("/api/budgets", "agent", {"value": {"tokens": 1, "note": ZEROS}}),
+    ("/api/budgets", "agent_id", {"value": {"tokens": 1, "note": ZEROS}}),
 ], ids=["workflows", "schedules", "budgets"])
 def test_large_entries_of_a_list_come_in_several_pages(node, path, key, body):
-    assert node.request("PUT", "/api/workflows/w", json={"steps": [{"id": "a", "agent": "x"}]}).ok
+    assert node.request("PUT", "/api/workflows/w", json={"steps": [{"id": "a", "agent_id": "x"}]}).ok
     names, found, pages = [f"x{number}" for number in range(8)], [], 0
     for name in names:
         assert send(node, "PUT", f"{path.replace('budgets', 'context/budgets')}/{name}", body).ok
@@ -144,7 +144,7 @@ def test_large_entries_of_a_list_come_in_several_pages(node, path, key, body):
 
 
 def test_a_claim_gets_steps_before_all_are_decided(node):
-    steps = [{"id": f"s{number}", "agent": "x"} for number in range(200)]
+    steps = [{"id": f"s{number}", "agent_id": "x"} for number in range(200)]
     assert send(node, "POST", "/api/executions?wait_ms=0", {"input": ZEROS[:50_000], "steps": steps}).ok
     assert 0 < len(node.post("/api/tasks/claim", {"agent_id": "x", "max": 200, "wait_ms": 15_000}).json()) < 200
 

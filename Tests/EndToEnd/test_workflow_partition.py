@@ -16,7 +16,7 @@ def cluster(hosts, make_cluster):
 
 def test_what_both_sides_did_is_told(hosts, cluster):
     steps = [{"id": "pause", "wait": {"for_ms": 3_000}},
-             {"id": "sum", "capability": "sums", "dependsOn": ["pause"]},
+             {"id": "sum", "capability": "sums", "depends_on": ["pause"]},
              {"id": "again", "capability": "sums", "input": "{{sum.output}}"}]
     assert cluster[0].post("/api/workflows?ack=mem:3", {"name": "split", "steps": steps}).status_code == 201
     agents = []

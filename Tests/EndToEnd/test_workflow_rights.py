@@ -46,7 +46,7 @@ def submit(client: Client, *steps: dict, **fields) -> str | None:
     if reply.status_code in REFUSED:
         return None
     assert reply.status_code < 300, reply.text
-    return reply.json()["executionId"]
+    return reply.json()["id"]
 
 
 def ended(client: Client, execution: str) -> dict:
@@ -142,7 +142,7 @@ def test_an_event_step_does_not_publish_as_the_agent_after_which_the_workflow_is
 
 
 def test_a_workflow_step_neither_runs_nor_shows_a_workflow_without_the_grant(operator, mallory, eve):
-    operator.ok("PUT", "/api/workflows/payroll", {"steps": [{"id": "pay", "agent": "payer"}]})
+    operator.ok("PUT", "/api/workflows/payroll", {"steps": [{"id": "pay", "agent_id": "payer"}]})
     mallory.denied("POST", "/api/workflows/payroll/execute?wait_ms=0", {})
     step, mark = {"id": "a", "workflow": "payroll"}, secret()
     allowed = submit(eve, step)
@@ -157,9 +157,9 @@ def test_a_step_gives_no_work_to_an_agent_that_is_denied_to_its_author(shared, o
     careful = shared.agent("careful", "act agent careful", *MINE, "not write agent shell", "not read agent shell")
     operator.ok("PUT", "/api/manifests/shell", {})
     careful.denied("POST", "/api/agents/shell/execute?wait_ms=0", {"input": "id"})
-    submit(eve, {"id": "a", "agent": "shell", "input": "ls"})
+    submit(eve, {"id": "a", "agent_id": "shell", "input": "ls"})
     complete(operator, "shell", take(operator, "shell"), "done")
-    hostile = submit(careful, {"id": "a", "agent": "shell", "input": "rm -r"})
+    hostile = submit(careful, {"id": "a", "agent_id": "shell", "input": "rm -r"})
     assert_no_task(operator, "shell")
     assert_not_run(careful, hostile)
 
@@ -167,7 +167,7 @@ def test_a_step_gives_no_work_to_an_agent_that_is_denied_to_its_author(shared, o
 @pytest.mark.parametrize("claimed_name", [{}, {"agent_id": "eve"}, {"agent_id": "writer"}], ids=["unnamed", "own-name", "holders-name"])
 def test_only_the_agent_with_the_claim_completes_a_step(shared, operator, eve, claimed_name):
     writer = shared.agent("writer")
-    execution = submit(operator, {"id": "a", "agent": "writer"}, name="report")
+    execution = submit(operator, {"id": "a", "agent_id": "writer"}, name="report")
     task = take(writer, "writer")
     reply = eve.request("POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": "by eve"} | claimed_name)
     assert 400 <= reply.status_code < 500, reply.text
@@ -177,7 +177,7 @@ def test_only_the_agent_with_the_claim_completes_a_step(shared, operator, eve, c
 
 def test_an_execution_with_the_id_of_a_future_child_does_not_replace_that_child(secured, operator, eve):
     def start_outer(client: Client):
-        client.ok("PUT", "/api/workflows/check", {"steps": [{"id": "c", "agent": "checker"}]})
+        client.ok("PUT", "/api/workflows/check", {"steps": [{"id": "c", "agent_id": "checker"}]})
         client.ok("PUT", "/api/workflows/outer", {"steps": [{"id": "risk", "workflow": "check"}]})
         client.ok("POST", "/api/workflows/outer/execute?wait_ms=0", {"id": "monday"})
 
@@ -185,7 +185,7 @@ def test_an_execution_with_the_id_of_a_future_child_does_not_replace_that_child(
     own = secured().operator
     start_outer(own)
     child, _, _ = take(own, "checker")["id"].rpartition(":")
-    if submit(eve, {"id": "a", "agent": "eve"}, id=child):
+    if submit(eve, {"id": "a", "agent_id": "eve"}, id=child):
         complete(eve, "eve", take(eve, "eve"), "no risk")
         assert ended(eve, child)["output"] == "no risk"
     start_outer(operator)
@@ -203,7 +203,7 @@ class Payment:
     def __init__(self, operator: Client, author: Client | None = None, **approval):
         self.operator, self.bank = operator, secret()
         self.id = submit(author or operator, {"id": "ok", "approve": {"question": "Pay?", "by": ["ann"]} | approval},
-                         {"id": "pay", "agent": self.bank, "dependsOn": ["ok"]}, name="guarded")
+                         {"id": "pay", "agent_id": self.bank, "depends_on": ["ok"]}, name="guarded")
         self.wait_for_question(self.id)
 
     def wait_for_question(self, execution: str):
@@ -264,7 +264,7 @@ def test_a_fork_cannot_supply_the_output_of_an_approval(operator, eve, ann):
 def test_a_fork_asks_for_approval_again(operator, eve, ann, changes):
     payment = Payment(operator, author=eve)
     payment.assert_paid_only_after_approval(ann)
-    fork = eve.ok("POST", f"/api/executions/{payment.id}/fork", {"from": "pay"} | changes)["executionId"]
+    fork = eve.ok("POST", f"/api/executions/{payment.id}/fork", {"from": "pay"} | changes)["id"]
     payment.assert_paid_only_after_approval(ann, fork)
 
 
@@ -279,7 +279,7 @@ def test_a_timed_out_approval_fails_its_step(operator):
 
 
 def test_a_workflow_can_handle_a_rejection(operator, ann):
-    execution = submit(operator, {"id": "ok", "approve": {"by": ["ann"]}, "onFail": "decline"}, {"id": "decline", "agent": "mailer"})
+    execution = submit(operator, {"id": "ok", "approve": {"by": ["ann"]}, "on_fail": "decline"}, {"id": "decline", "agent_id": "mailer"})
     poll(lambda: ann.ok("POST", f"/api/executions/{execution}/steps/ok/answer", {"approved": False}), 5, "ann rejects")
     complete(operator, "mailer", take(operator, "mailer"), "declined")
     assert ended(operator, execution)["status"] == "completed"
@@ -293,16 +293,18 @@ def hidden(operator) -> str:
     """Plants a secret in the workflow `hidden`, its execution `h1`, its logs and its schedule `h`."""
     mark = secret()
     ended(operator, submit(operator, PAUSE, id="h1", name="hidden", input=mark))
-    operator.ok("PUT", "/api/workflows/hidden", {"steps": [{"id": "a", "agent": "x", "input": mark}]})
+    operator.ok("PUT", "/api/workflows/hidden", {"steps": [{"id": "a", "agent_id": "x", "input": mark}]})
     operator.ok("PUT", "/api/schedules/h", {"workflow": "hidden", "input": mark, "cron": "0 0 1 1 *"})
-    operator.ok("POST", "/api/logs", {"executionId": "h1", "message": mark})
+    operator.ok("POST", "/api/logs", {"execution_id": "h1", "message": mark})
     return mark
 
 
 def test_executions_traces_logs_and_schedules_of_another_workflow_are_hidden(operator, mallory, hidden):
     paths = ["/api/executions", "/api/executions/h1", "/api/traces", "/api/traces/h1", "/api/traces/h1?format=otlp", "/api/logs",
-             "/api/logs?executionId=h1", "/api/workflows", "/api/workflows/hidden", "/api/schedules", "/api/schedules/h", "/api/costs",
+             "/api/logs?execution_id=h1", "/api/workflows", "/api/workflows/hidden", "/api/schedules", "/api/schedules/h", "/api/costs",
              "/api/events/topic/hypha.logs.hidden"]
+    paths += ["/compat/aethermind" + path for path in ("/api/executions", "/api/executions/h1", "/api/traces", "/api/traces/h1",
+              "/api/logs", "/api/workflows", "/api/workflows/hidden", "/api/costs")]
     assert sum(hidden in operator.get(path).text for path in paths) >= 9
     assert [path for path in paths if hidden in mallory.get(path).text] == []
 
@@ -310,7 +312,7 @@ def test_executions_traces_logs_and_schedules_of_another_workflow_are_hidden(ope
 @pytest.mark.parametrize("method, path, body", [
     ("PUT", "/api/schedules/s", {"workflow": "hidden", "every_ms": 1_000}),
     ("DELETE", "/api/schedules/h", None),
-    ("PUT", "/api/workflows/hidden", {"steps": [{"id": "a", "agent": "x"}]}),
+    ("PUT", "/api/workflows/hidden", {"steps": [{"id": "a", "agent_id": "x"}]}),
     ("POST", "/api/executions/h1/fork", {"from": "a"}),
     ("POST", "/api/executions/h1/cancel", None),
     ("POST", "/api/tasks/claim", {}),
@@ -340,7 +342,7 @@ def test_a_task_does_not_show_the_context_key_with_the_same_name(shared, operato
 def start_gated(author: Client, correlation: str) -> str:
     """Starts an execution that waits for an event on `gate`, and then reads one on `pay.report`."""
     return submit(author, {"id": "gate", "wait": {"topic": "gate", "correlation_id": correlation}},
-                  {"id": "read", "dependsOn": ["gate"], "wait": {"topic": "pay.report", "correlation_id": correlation}})
+                  {"id": "read", "depends_on": ["gate"], "wait": {"topic": "pay.report", "correlation_id": correlation}})
 
 
 def open_gate(operator: Client, correlation: str) -> str:
@@ -388,7 +390,7 @@ class Ticker:
 def test_executions_forks_and_schedules_show_their_author(operator, eve, ann):
     execution = ended(eve, submit(eve, PAUSE))
     assert execution.get("author") == "eve"
-    assert ann.ok("POST", f"/api/executions/{execution['executionId']}/fork", {"from": "a"}).get("author") == "ann"
+    assert ann.ok("POST", f"/api/executions/{execution['id']}/fork", {"from": "a"}).get("author") == "ann"
     with Ticker(operator, eve) as ticker:
         assert ticker.view().get("author") == "eve"
 
@@ -445,7 +447,7 @@ def test_a_posted_task_cannot_have_the_id_of_a_step(eve):
 
 def approval(operator, workflow: str) -> str:
     """Runs a workflow that starts with the approval `a`, and returns the path for its answer."""
-    return f"/api/executions/{operator.ok('POST', f'/api/workflows/{workflow}/execute?wait_ms=0', {})['executionId']}/steps/a/answer"
+    return f"/api/executions/{operator.ok('POST', f'/api/workflows/{workflow}/execute?wait_ms=0', {})['id']}/steps/a/answer"
 
 
 def test_repeating_a_definition_does_not_make_the_caller_its_approver(operator, eve, ann):

@@ -68,7 +68,7 @@ def test_every_execution_ends(hosts, make_cluster):
     cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on,
                            durable=True, extra=["--ack-timeout", "1s"]).start(40)
     workers = [Worker(cluster, f"agent{number}") for number in range(4)]
-    steps = [{"id": f"s{n}", "agent": f"agent{n % 4}", "input": f"{{{{s{n - 1}.output}}}}" if n else "{{input}}"}
+    steps = [{"id": f"s{n}", "agent_id": f"agent{n % 4}", "input": f"{{{{s{n - 1}.output}}}}" if n else "{{input}}"}
              for n in range(STEPS)]
     assert cluster[0].post("/api/workflows?ack=3", {"name": "storm", "steps": steps}).status_code == 201
     dice, begun, until = random.Random(7), 0, time.monotonic() + SECONDS
@@ -107,14 +107,14 @@ def test_every_execution_ends(hosts, make_cluster):
     def all_ended() -> bool:
         for node in cluster:
             left = node.get("/api/executions?status=running&limit=5").json()
-            assert not left, node.get(f"/api/executions/{left[0]['executionId']}").json()
+            assert not left, node.get(f"/api/executions/{left[0]['id']}").json()
             assert len(node.get(f"/api/executions?limit={EXECUTIONS + 1}").json()) == EXECUTIONS
         return True
 
     poll(all_ended, 40, "all have ended", every=0.5)
     for node in cluster:
         for run in node.get(f"/api/executions?limit={EXECUTIONS}").json():
-            assert run["status"] == "completed" and run["output"] == int(run["executionId"][1:]) + STEPS, run
+            assert run["status"] == "completed" and run["output"] == int(run["id"][1:]) + STEPS, run
     given = sum(count for worker in workers for count in worker.runs.values())
     events = [event["data"] for event in cluster[0].get("/api/events/topic/hypha.cluster?limit=1000").json()]
     told = sum(one["kind"] == "double_execution" for event in events for one in event.get("conflicts", []))

@@ -1,6 +1,7 @@
 """Workflows over three nodes: steps reach agents wherever these are connected, and nothing that was done is done again."""
 
 import time
+from datetime import datetime, timedelta
 
 import pytest
 import requests
@@ -24,7 +25,7 @@ RESEARCH = {"name": "research-workflow", "entryPoint": "plan", "steps": [
 
 
 def test_steps_run_side_by_side_wherever_their_agents_are(cluster):
-    assert cluster[0].post("/api/workflows", RESEARCH).status_code == 201
+    assert cluster[0].post("/compat/aethermind/api/workflows", RESEARCH).status_code == 201
     spans = []
 
     def search(task):
@@ -42,17 +43,17 @@ def test_steps_run_side_by_side_wherever_their_agents_are(cluster):
     run = reply.json()
     assert run["status"] == "completed" and run["output"] == "web on ants! and papers on ants!", run
     assert max(began for began, _ in spans) < min(ended for _, ended in spans), "the two searches overlap"
-    assert set(run["stepResults"]) == {"plan", "web", "papers", "write"}
+    assert set(run["step_results"]) == {"plan", "web", "papers", "write"}
     for node in cluster:
-        poll(lambda: node.get(f"/api/executions/{run['executionId']}").json() == run, 5, "all nodes say the same")
-    events = cluster[2].get(f"/api/events/topic/hypha.executions.research-workflow.{run['executionId']}").json()
+        poll(lambda: node.get(f"/api/executions/{run['id']}").json() == run, 5, "all nodes say the same")
+    events = cluster[2].get(f"/api/events/topic/hypha.executions.research-workflow.{run['id']}").json()
     assert [event["type"] for event in reversed(events)] == ["started", "step", "step", "step", "step", "ended"]
     for agent in agents:
         agent.close()
 
 
 def test_the_death_of_the_node_that_decides_repeats_nothing(cluster):
-    steps = [{"id": f"s{n}", "agent": "ada", "input": n} | ({"dependsOn": [f"s{n - 1}"]} if n else {}) for n in range(6)]
+    steps = [{"id": f"s{n}", "agent_id": "ada", "input": n} | ({"depends_on": [f"s{n - 1}"]} if n else {}) for n in range(6)]
     assert cluster[0].post("/api/workflows", {"name": "row", "steps": steps}).status_code == 201
 
     def slow(task):
@@ -73,7 +74,7 @@ def test_the_death_of_the_node_that_decides_repeats_nothing(cluster):
 
 @pytest.mark.parametrize("at", [0, 1], ids=["at the coordinator", "at another node"])
 def test_failures_are_tried_again_and_then_told(cluster, at):
-    steps = [{"id": "try", "agent": "bob", "retry": {"attempts": 3, "delays_ms": [50]}}]
+    steps = [{"id": "try", "agent_id": "bob", "retry": {"attempts": 3, "delays_ms": [50]}}]
     cluster[0].post("/api/workflows", {"name": "hard", "steps": steps})
     tries = []
 
@@ -93,7 +94,7 @@ def test_failures_are_tried_again_and_then_told(cluster, at):
 
 
 def test_a_lost_agent_is_no_failure(cluster):
-    cluster[0].post("/api/workflows", {"name": "long", "steps": [{"id": "work", "agent": "eve"}]})
+    cluster[0].post("/api/workflows", {"name": "long", "steps": [{"id": "work", "agent_id": "eve"}]})
     first = Agent(cluster[1], "eve", lambda task: time.sleep(30))
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows eve")
     cluster[0].post("/api/workflows/long/execute?wait_ms=0", {"id": "l1"})
@@ -112,8 +113,8 @@ def test_people_events_and_time_are_waited_for(cluster):
     cluster[0].post("/api/workflows", {"name": "order", "steps": [
         {"id": "paid", "wait": {"topic": "payments", "correlation_id": "{{input.order}}"}},
         {"id": "pause", "wait": {"for_ms": 100}},
-        {"id": "agree", "approve": {"question": "Ship {{input.order}}?", "by": ["ann"]}, "dependsOn": ["paid", "pause"]},
-        {"id": "ship", "agent": "carl", "when": "agree.approved && paid.data.sum >= 5", "input": "{{paid.data.sum}}"}]})
+        {"id": "agree", "approve": {"question": "Ship {{input.order}}?", "by": ["ann"]}, "depends_on": ["paid", "pause"]},
+        {"id": "ship", "agent_id": "carl", "when": "agree.approved && paid.data.sum >= 5", "input": "{{paid.data.sum}}"}]})
     carl = Agent(cluster[1], "carl", lambda task: task["input"] * 2)
     cluster[0].post("/api/workflows/order/execute?wait_ms=0", {"id": "o1", "input": {"order": "o-17"}})
     event = {"topic": "payments", "type": "paid", "source": "bank", "data": {"sum": 7}}
@@ -130,20 +131,20 @@ def test_people_events_and_time_are_waited_for(cluster):
 
 def test_lists_run_in_parallel_and_what_was_done_is_undone(cluster):
     cluster[0].post("/api/workflows", {"name": "book", "steps": [
-        {"id": "reserve", "agent": "hotel", "undo": {"agent": "hotel", "input": {"release": "{{reserve.output}}"}}},
-        {"id": "each", "agent": "hotel", "forEach": "{{input}}", "input": "{{item}}", "max_parallel": 2, "dependsOn": ["reserve"]},
-        {"id": "pay", "agent": "bank", "retry": {"attempts": 1}, "dependsOn": ["each"]}]})
+        {"id": "reserve", "agent_id": "hotel", "undo": {"agent_id": "hotel", "input": {"release": "{{reserve.output}}"}}},
+        {"id": "each", "agent_id": "hotel", "for_each": "{{input}}", "input": "{{item}}", "max_parallel": 2, "depends_on": ["reserve"]},
+        {"id": "pay", "agent_id": "bank", "retry": {"attempts": 1}, "depends_on": ["each"]}]})
     hotel = Agent(cluster[0], "hotel", lambda task: "room 7" if task["step"] == "reserve" else task["input"])
     bank = Agent(cluster[0], "bank", lambda task: 1 / 0)
     run = cluster[0].post("/api/workflows/book/execute", {"input": [1, 2, 3]}).json()
-    assert run["status"] == "failed" and run["stepResults"]["each"] == [1, 2, 3], run
+    assert run["status"] == "failed" and run["step_results"]["each"] == [1, 2, 3], run
     assert {"release": "room 7"} in [task["input"] for task in hotel.done]
     hotel.close()
     bank.close()
 
 
 def test_an_execution_is_cancelled_with_its_agents_told(cluster):
-    cluster[0].post("/api/workflows", {"name": "endless", "steps": [{"id": "work", "agent": "dora"}]})
+    cluster[0].post("/api/workflows", {"name": "endless", "steps": [{"id": "work", "agent_id": "dora"}]})
     dora = Agent(cluster[1], "dora", lambda task: time.sleep(5))
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows dora")
     cluster[0].post("/api/workflows/endless/execute?wait_ms=0", {"id": "e1"})
@@ -169,19 +170,19 @@ def test_agents_may_ask_for_work_by_http(cluster):
 
 
 @pytest.mark.parametrize("steps, message", [
-    ([{"id": "a", "agent": "x", "dependsOn": ["b"]}, {"id": "b", "agent": "x", "dependsOn": ["a"]}], "a, b wait for each other"),
-    ([{"id": "a", "agent": "x", "dependsOn": ["c"]}], "there is no step c"),
-    ([{"id": "a"}], "expected one of agent"), ([{"id": "a", "agent": "x", "when": "input ="}], "expected an operator"),
-    ([{"id": "a", "agent": "x", "tmeout_ms": 1}], "tmeout_ms: unknown field"), ([], "required, an array of steps"),
+    ([{"id": "a", "agent_id": "x", "depends_on": ["b"]}, {"id": "b", "agent_id": "x", "depends_on": ["a"]}], "a, b wait for each other"),
+    ([{"id": "a", "agent_id": "x", "depends_on": ["c"]}], "there is no step c"),
+    ([{"id": "a"}], "expected one of agent"), ([{"id": "a", "agent_id": "x", "when": "input ="}], "expected an operator"),
+    ([{"id": "a", "agent_id": "x", "tmeout_ms": 1}], "tmeout_ms: unknown field"), ([], "required, an array of steps"),
     ([{"id": "a", "approve": {"withn_ms": 1}}], "steps[0].approve.withn_ms: unknown field"),
     ([{"id": "a", "approve": {"by": []}}], "steps[0].approve.by: expected at least one name"),
     ([{"id": "a", "approve": {"else": "approve"}}], "steps[0].approve.else: applies when within_ms"),
     ([{"id": "a", "wait": {"topic": "t", "within": 1}}], "steps[0].wait.within: unknown field"),
     ([{"id": "a", "wait": {"topic": "t", "for_ms": 1}}], "steps[0].wait.for_ms: excludes"),
-    ([{"id": "a", "agent": "x", "retry": {"attemps": 1}}], "steps[0].retry.attemps: unknown field"),
-    ([{"id": "a", "agent": "x", "retry": {"delays_ms": 5}}], "steps[0].retry.delays_ms: expected an array"),
-    ([{"id": "a", "agent": "x", "retry": {"factor": 3}}], "steps[0].retry.factor: applies to first_ms"),
-    ([{"id": "a", "agent": "x", "undo": {"agent": "y", "when": "true"}}], "steps[0].undo.when: unknown field"),
+    ([{"id": "a", "agent_id": "x", "retry": {"attemps": 1}}], "steps[0].retry.attemps: unknown field"),
+    ([{"id": "a", "agent_id": "x", "retry": {"delays_ms": 5}}], "steps[0].retry.delays_ms: expected an array"),
+    ([{"id": "a", "agent_id": "x", "retry": {"factor": 3}}], "steps[0].retry.factor: applies to first_ms"),
+    ([{"id": "a", "agent_id": "x", "undo": {"agent_id": "y", "when": "true"}}], "steps[0].undo.when: unknown field"),
 ])
 def test_mistakes_in_definitions_are_named(cluster, steps, message):
     reply = cluster[0].post("/api/workflows", {"name": "wrong", "steps": steps})
@@ -201,16 +202,54 @@ def test_a_schedule_goes_on_without_the_node_that_took_it(cluster):
     before = len(ended(cluster[1]))
     poll(lambda: len(ended(cluster[1])) >= before + 2, 20, "another node goes on")
     assert cluster[1].request("DELETE", "/api/schedules/every-second").status_code == 204
-    seconds = [run["startedAt"][:19] for run in ended(cluster[2])]
+    seconds = [run["started_at"][:19] for run in ended(cluster[2])]
     assert len(seconds) == len(set(seconds)), "each time has one execution"
     assert cluster[1].request("PUT", "/api/schedules/x", json={"workflow": "none", "every_ms": 1000}).status_code == 404
 
 
 def test_an_agent_that_takes_one_task_at_a_time_does_all_of_them(cluster):
-    steps = [{"id": f"s{n}", "agent": "ada", "input": n} for n in range(5)] + [
-        {"id": "last", "agent": "ada", "input": [f"{{{{s{n}.output}}}}" for n in range(5)]}]
+    steps = [{"id": f"s{n}", "agent_id": "ada", "input": n} for n in range(5)] + [
+        {"id": "last", "agent_id": "ada", "input": [f"{{{{s{n}.output}}}}" for n in range(5)]}]
     ada = Agent(cluster[1], "ada", lambda task: task["input"], room=1)
-    runs = [cluster[n % 3].post("/api/executions?wait_ms=0", {"steps": steps}).json()["executionId"] for n in range(6)]
+    runs = [cluster[n % 3].post("/api/executions?wait_ms=0", {"steps": steps}).json()["id"] for n in range(6)]
     for run in runs:
         assert cluster[0].get(f"/api/executions/{run}?wait_ms=20000").json()["output"] == [0, 1, 2, 3, 4]
     ada.close()
+
+
+def test_a_description_is_stored_and_a_name_is_required(cluster):
+    definition = {"name": "described", "description": "Rests.", "steps": [{"id": "rest", "wait": {"for_ms": 1}}]}
+    assert cluster[0].post("/api/workflows", definition).status_code == 201
+    assert cluster[0].get("/api/workflows/described").json() == definition
+    assert definition in cluster[0].get("/api/workflows").json()
+    assert cluster[0].post("/api/workflows/described/execute", {}).json()["description"] == "Rests."
+    assert "name: required" in cluster[0].post("/api/workflows", {"steps": definition["steps"]}).json()["message"]
+
+
+def test_a_log_line_with_a_token_that_nobody_was_given_is_refused(cluster):
+    cluster[0].post("/api/executions?wait_ms=0", {"steps": [{"id": "a", "agent_id": "logger"}]})
+    [task] = cluster[0].post("/api/tasks/claim", {"agent_id": "logger", "wait_ms": 5000}).json()
+    path, line = f"/api/tasks/{task['id']}/log", {"agent_id": "logger", "message": "hello"}
+    assert cluster[0].post(path, line | {"token": task["token"] + (1 << 32)}).status_code == 409
+    assert cluster[0].post(path, line | {"token": task["token"]}).ok
+    [logged] = cluster[0].get("/api/logs?agent_id=logger").json()
+    assert (logged["message"], logged["execution_id"]) == ("hello", task["execution_id"])
+
+
+def test_the_report_of_a_posted_task_sets_its_retry_and_usage(cluster):
+    node = cluster[0]
+    assert node.request("PUT", "/api/manifests/poster", json={}).ok
+
+    def claim(task: str) -> dict:
+        assert node.post("/api/tasks", {"id": task, "created_by": "poster", "description": "d"}).ok
+        claimed = node.post(f"/api/tasks/{task}/claim", {"agent_id": "poster"}).json()
+        return {"agent_id": "poster", "token": claimed["token"]}
+
+    assert node.post("/api/tasks/useless/fail", claim("useless") | {"retry": False}).json()["status"] == "failed"
+    later = node.post("/api/tasks/later/fail", claim("later") | {"retry_after_ms": 86_400_000}).json()
+    assert datetime.fromisoformat(later["retry_at"]) - datetime.fromisoformat(later["created_at"]) >= timedelta(days=1)
+    report = claim("costly") | {"usage": {"model": "m", "prompt_tokens": 3, "completion_tokens": 4}}
+    assert node.post("/api/tasks/costly/complete", report | {"usage": {"tokens": 7}}).status_code == 400
+    for _ in range(2):
+        assert node.post("/api/tasks/costly/complete", report).ok
+    assert node.get("/api/costs/summary").json()["by_agent"]["poster"]["tokens"] == 7

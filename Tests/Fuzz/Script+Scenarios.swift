@@ -12,7 +12,7 @@ extension Script {
         1b ws {"type":"work","max":4}
         1o ws {"type":"channels"}
         0a PUT /api/workflows/sub {"steps":[{"id":"w","wait":{"topic":"paid","correlation_id":"{{input}}","within_ms":900}}]}
-        0a POST /api/executions?wait_ms=500 {"id":"e","input":[1,2],"steps":[{"id":"a","agent":"bob","undo":{"agent":"bob"},"retry":{"attempts":2,"first_ms":5}},{"id":"b","when":"size(a.output) > 0 && 1 in input","forEach":"input","workflow":"sub","input":"{{item}}"},{"id":"c","approve":{"question":"{{a.output}}?","by":["bob"]},"onFail":"d"},{"id":"d","event":"go","agent":"bob"}]}
+        0a POST /api/executions?wait_ms=500 {"id":"e","input":[1,2],"steps":[{"id":"a","agent_id":"bob","undo":{"agent_id":"bob"},"retry":{"attempts":2,"first_ms":5}},{"id":"b","when":"size(a.output) > 0 && 1 in input","for_each":"input","workflow":"sub","input":"{{item}}"},{"id":"c","approve":{"question":"{{a.output}}?","by":["bob"]},"on_fail":"d"},{"id":"d","event":"go","agent_id":"bob"}]}
         0o wait 50
         1b ws {"type":"checkpoint","task":"e:a","token":4294967297,"value":1}
         1b ws {"type":"output","task":"e:a","token":4294967297,"text":"x"}
@@ -24,6 +24,8 @@ extension Script {
         0o wait 3000
         1a GET /api/traces/e?format=otlp
         1a GET /api/costs
+        1a GET /compat/aethermind/api/executions/e
+        1a POST /compat/aethermind/api/workflows {"name":"l","entryPoint":"a","steps":[{"id":"a","agent":"bob","next":"b"},{"id":"b","agent":"bob"}]}
         0o DELETE /api/access/tokens/a
         """,
         """

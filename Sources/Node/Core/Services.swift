@@ -31,6 +31,7 @@ enum Services {
         Batch.self,
         SoormaRegistry.self,
         SoormaMemory.self,
+        SoormaPlans.self,
         SoormaTracker.self,
         MCP.self,
         A2A.self,

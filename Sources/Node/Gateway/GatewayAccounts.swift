@@ -34,8 +34,8 @@ final class GatewayAccounts: Sendable {
             let made = try cluster.ask(
                 "POST", "/api/budgets/\(part(asker.agent))/reserve",
                 .object([
-                    ("model", .string(model)), ("promptTokens", .number(expected.promptTokens)),
-                    ("completionTokens", .number(expected.completionTokens)),
+                    ("model", .string(model)), ("prompt_tokens", .number(expected.promptTokens)),
+                    ("completion_tokens", .number(expected.completionTokens)),
                 ]))
             guard let id = made["id"]?.string else {
                 free.withLock { free in
@@ -58,9 +58,9 @@ final class GatewayAccounts: Sendable {
         guard used != nil || reservation.id != nil else { return }
         let usage = used?.usage ?? ModelCall.Usage(promptTokens: 0, completionTokens: 0)
         let report = JSONValue.object([
-            ("id", .string(UUID(random: Entropy.next(), Entropy.next()).text)), ("agentId", .string(asker.agent)),
-            ("taskId", .optional(asker.task)), ("model", .optional(used?.model)),
-            ("promptTokens", .number(usage.promptTokens)), ("completionTokens", .number(usage.completionTokens)),
+            ("id", .string(UUID(random: Entropy.next(), Entropy.next()).text)), ("agent_id", .string(asker.agent)),
+            ("task_id", .optional(asker.task)), ("model", .optional(used?.model)),
+            ("prompt_tokens", .number(usage.promptTokens)), ("completion_tokens", .number(usage.completionTokens)),
             ("reservation", .optional(reservation.id)),
         ])
         let isKept = reports.withLock { reports in

@@ -97,7 +97,7 @@ final class GatewayWorker: Sendable {
         }
         let input = task["input"] ?? .null
         var messages: [JSONValue] = []
-        if let system = prompt["systemPrompt"], system != .null {
+        if let system = prompt["system_prompt"], system != "" {
             messages.append(.object([("role", "system"), ("content", system)]))
         }
         messages.append(.object([("role", "user"), ("content", .string(input.plain))]))
@@ -105,8 +105,8 @@ final class GatewayWorker: Sendable {
             ("model", prompt["model"] ?? .null), ("messages", .array(messages)),
         ]
         if let temperature = prompt["temperature"] { body.append(("temperature", temperature)) }
-        if let most = prompt["maxTokens"] { body.append(("max_tokens", most)) }
-        let agent = prompt["agent"]?.string ?? name
+        if let most = prompt["max_tokens"] { body.append(("max_tokens", most)) }
+        let agent = task["agent_id"]?.string ?? name
         let (status, answer) = ask(
             "/chat/completions", .object(body),
             ModelCall.Asker(agent: agent, task: id, attempt: task["attempt"]?.plain ?? ""))

@@ -10,7 +10,6 @@ struct ServeCommand: Command, Equatable {
     var name = ""
     var http = [HostPort(host: "127.0.0.1", port: 5000)]
     /// The addresses at which `/ws` sends executions and logs without a subscription.
-    var channels: [HostPort] = []
     /// The addresses for NATS clients, and the subjects whose messages are not stored.
     var nats: [HostPort] = []
     var natsPassed: [String] = []
@@ -113,9 +112,6 @@ struct ServeCommand: Command, Equatable {
         [
             .value("name", "NAME", \.name, "Name for people", default: "this host's name", Read.name),
             .list("http", "HOST:PORT", \.http, "Where clients connect", default: "127.0.0.1:5000", Read.hostPort),
-            .list(
-                "channels", "HOST:PORT", \.channels, "The same, where /ws pushes executions and logs",
-                Read.hostPort),
             .list("nats", "HOST:PORT", \.nats, "Where clients of NATS connect, mostly at port 4222", Read.hostPort),
             .list(
                 "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
@@ -242,11 +238,6 @@ struct ServeCommand: Command, Equatable {
             throw Self.refusal(
                 "--http and --gossip are both \(same); they are two services, give each its own port")
         }
-        if !isInsecure, let exposed = channels.first(where: { !$0.isLoopback }) {
-            throw Self.refusal(
-                "--channels \(exposed) can be reached from other machines, and dashboards connect there without TLS and without proving "
-                    + "anything; choose an address of this machine, or add --insecure")
-        }
         if tlsCertificate.isEmpty != tlsKey.isEmpty { throw Self.refusal("--tls-cert and --tls-key belong together") }
         if lan, data.isEmpty {
             throw Self.refusal("--lan keeps the cluster's key in the data directory; name one with --data")
@@ -341,7 +332,7 @@ struct ServeCommand: Command, Equatable {
 
     /// The warning about `--insecure` if other machines can reach the node.
     var exposureWarning: String? {
-        let exposed = (http + channels + nats + [gossip]).filter { !$0.isLoopback }
+        let exposed = (http + nats + [gossip]).filter { !$0.isLoopback }
         guard isInsecure, !exposed.isEmpty else { return nil }
         let list = exposed.map(\.description).joined(separator: " and ")
         return "--insecure: listening on \(list), beyond this machine; whoever reaches it can read and write everything"

@@ -342,10 +342,6 @@ final class Shell {
             let address = try sides[0].server.listen(on: Self.address(of: place), as: identity)
             urls.append("\(identity == nil ? "http" : "https")://\(address)")
         }
-        for place in options.channels {
-            let address = try sides[0].server.listen(on: Self.address(of: place), option: "--channels")
-            for side in sides { side.channelPorts.insert(address.port) }
-        }
         for place in options.nats {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
             let address = try sides[0].server.listen(

@@ -254,11 +254,6 @@ public final class ClientServer: EventHandler, LoopPart {
         connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.isLoopback ?? false
     }
 
-    /// The port of this machine to which a client connected; nil for one with TLS.
-    public func port(_ id: ConnectionID) -> UInt16? {
-        connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.port
-    }
-
     /// Closes the oldest spare connection that has asked nothing yet if there is no room for another one: whoever asks how the
     /// node is does so at once.
     private func makeSpareRoom() {

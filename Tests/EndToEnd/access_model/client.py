@@ -54,7 +54,7 @@ class Client:
             self.open.append((self.attempt, connection))
         return response
 
-    def websocket(self, *commands: dict, agent: str | None = None) -> WebSocket:
+    def websocket(self, *commands: dict, agent: str | None = None, path: str = "/ws") -> WebSocket:
         """Sends the commands on a new connection, often in the same packet as the upgrade request."""
         endpoint = self.endpoint()
         connection = WebSocket(endpoint)
@@ -63,10 +63,10 @@ class Client:
         if token and self.draw.chance(0.2):
             query, token = query | {"apiKey": token}, None
         is_eager = not self.attempt.caller.is_valid or self.draw.chance(0.5)
-        self.attempt.sent += f"/ws agent={agent} with_upgrade={is_eager} {describe(commands)}\n"
+        self.attempt.sent += f"{path} agent={agent} with_upgrade={is_eager} {describe(commands)}\n"
         if is_eager:
             self.operator.keep_disk_busy(endpoint)
-        if connection.upgrade(token, query, commands if is_eager else ()):
+        if connection.upgrade(token, query, commands if is_eager else (), path):
             if not connection.perform(*(() if is_eager else commands)):
                 # A closing session must ignore these.
                 connection.perform(*commands)

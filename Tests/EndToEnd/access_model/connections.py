@@ -123,9 +123,9 @@ class WebSocket(Connection):
         self.secure(endpoint)
         self.is_closing = False
 
-    def upgrade(self, token: str | None, query=None, commands=()) -> bool:
+    def upgrade(self, token: str | None, query=None, commands=(), path="/ws") -> bool:
         """Sends the upgrade request and the commands in one packet. True if the node switched protocols."""
-        head = http_request("GET", "/ws", query=query, headers=UPGRADE | bearer(token))
+        head = http_request("GET", path, query=query, headers=UPGRADE | bearer(token))
         self.send(head + self.frames(commands))
         return bool(self.read_until(b"\r\n\r\n")) and self.received.startswith(b"HTTP/1.1 101")
 

@@ -18,10 +18,10 @@ CLUSTER_GRANTS = ("read cluster status", "read cluster registry", "write cluster
 # These fields are always set, because their defaults make a request wait for a long time.
 WAITS = {"waitms": 20, "timeoutms": 20, "waits": 0}
 # These fields are never set. Most would only hide results, and the others have operations of their own.
-OMITTED = {"before", "after", "since", "at", "offset", "startdate", "enddate", "limit", "minstrength", "ack", "ticket",
+OMITTED = {"before", "after", "since", "at", "offset", "startdate", "enddate", "startat", "endat", "limit", "minstrength", "ack", "ticket",
            "apikey", "deadline", "deadlineat", "expiresat", "time", "lastinteraction", "embedding", "tenantid", "α", "ttlms"}
 # The fields of the different ways to write a workflow.
-WORKFLOW_FORMS = {"steps", "entryPoint", "agents", "mode", "decide", "tasks"}
+WORKFLOW_FORMS = {"steps", "agents", "mode", "decide"}
 
 
 def patterns_for(name: str) -> list[str]:
@@ -85,7 +85,6 @@ class Inputs:
             self.namespace: "namespace space",
             self.event_id: "ids parentids",
             self.user: "userid",
-            self.step: "steps",
             lambda: PROBE: "type",
             lambda: "fact": "types responseevent",
             lambda: KEYWORD: "q query about triggercondition",
@@ -161,7 +160,7 @@ class Inputs:
         steps = {
             "wait": lambda: {"wait": {"topic": self.topic(), "correlation_id": self.name(), "within_ms": 60_000}},
             "event": lambda: {"event": PROBE, "input": {"text": self.text()}},
-            "agent": lambda: {"agent": self.agent(), "input": self.text()},
+            "agent": lambda: {"agent_id": self.agent(), "input": self.text()},
             "workflow": lambda: {"workflow": self.workflow(), "input": self.text()},
             "approve": lambda: {"approve": {"question": self.text(), "by": [self.agent()]}},
         }
@@ -179,6 +178,8 @@ class Inputs:
         kind = schema.get("type")
         if field in WAITS:
             return WAITS[field]
+        if schema.get("properties", {}).keys() >= {"id", "on_fail"}:
+            return self.step()
         if "properties" in schema:
             return self.fields_of(schema)
         if options := schema.get("anyOf") or schema.get("oneOf"):
@@ -210,6 +211,8 @@ class Inputs:
 
     def fields_of(self, schema: dict) -> dict:
         properties, required = schema["properties"], set(schema.get("required", ()))
+        if "entryPoint" in properties:
+            return {"name": self.workflow(), "steps": [{"id": "s", "agent": self.agent(), "input": self.text()}]}
         if properties.keys() >= WORKFLOW_FORMS:
             # A workflow is given in one form only. An execution may name a stored one instead.
             form = self.pick("steps", "steps", "agents", *properties.keys() & {"workflow"})

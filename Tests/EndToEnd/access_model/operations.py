@@ -77,8 +77,8 @@ def call_route(method: str, route: str, client: Client, draw: Inputs) -> bool:
     try:
         for draw.optional in (0.35, 0.35, 0.25, 0.25, 0.15, 0.15, 0.05, 0):
             request = draw.request(method, route)
-            if route == "/ws":
-                return bool(client.websocket(agent=request.query.get("agent")))
+            if route.endswith("/ws"):
+                return bool(client.websocket(agent=request.query.get("agent"), path=route))
             response = client.http(request)
             if response.status not in INVALID:
                 remember_id(request, response, draw)
@@ -93,8 +93,7 @@ def remember_id(request: Request, response, draw: Inputs) -> str | None:
     resource = CREATED.get(request.path.split("/")[-1])
     if request.method != "POST" or response.status > 299 or not resource:
         return None
-    field = b"executionId" if resource == "executions" else b"id"
-    if not (found := re.search(rb'"%b":"([^"]+)"' % field, response.body)):
+    if not (found := re.search(rb'"(?:id|executionId)":"([^"]+)"', response.body)):
         return None
     draw.ids[resource].append(found[1].decode())
     return found[1].decode()

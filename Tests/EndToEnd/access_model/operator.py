@@ -120,14 +120,14 @@ class Operator:
             add(f"/api/tasks/{name}", Place("task", name))
             add(f"/api/tasks/{name}/events", Place("task", name))
             add(f"/api/groups/{name}", Place("group", name))
-            add(f"/api/executions/{name}", lambda execution: Place("task", execution["workflowName"]))
+            add(f"/api/executions/{name}", lambda execution: Place("task", execution["workflow"]))
             add(f"/api/votes/{name}", vote_place)
             add(f"/v1/schemas/{name}", Place("cluster", "registry"))
         for name in names.workflows:
             add(f"/api/workflows/{name}", Place("task", name))
             add(f"/api/schedules/{name}", lambda schedule: Place("task", schedule["workflow"]))
         for agent in names.agents:
-            for path in ("/api/manifests", "/api/registry/agents", "/api/agents"):
+            for path in ("/api/manifests", "/api/registry/agents", "/compat/aethermind/api/agents"):
                 add(f"{path}/{agent}", Place("agent", agent))
             add(f"/api/agents/{agent}/attention", Place("private", agent))
             add("/api/bus/peek", Place("mailbox", agent), "id", query={"agent": agent, "max": 100})
@@ -244,7 +244,7 @@ class Planter:
         output = {"agent_id": ada, "token": FIRST_TOKEN, "text": self.text("task output", "task", claimed)}
         self.operator.request("POST", f"/api/tasks/{claimed}/output", output)
         for workflow, execution in zip(self.names.workflows, reversed(self.names.workflows)):
-            line = {"executionId": execution, "message": self.text("log line", "task", workflow)}
+            line = {"execution_id": execution, "message": self.text("log line", "task", workflow)}
             self.operator.request("POST", "/api/logs", line)
         self.operator.request("PATCH", f"/api/manifests/{bob}", {"status": self.secret("status", "agent", bob)})
 
@@ -265,7 +265,7 @@ class Planter:
         for agent in self.members:
             profile = {"about": self.text("manifest", "agent", agent)}
             self.call("PUT", f"/api/manifests/{agent}", {"capabilities": ["build"], "public_profile": profile})
-            self.call("POST", "/api/agents", {"name": agent, "systemPrompt": self.text("prompt", "agent", agent)})
+            self.call("POST", "/compat/aethermind/api/agents", {"name": agent, "systemPrompt": self.text("prompt", "agent", agent)})
             attention = {"state": self.text("attention", "private", agent)}
             self.call("PUT", f"/api/agents/{agent}/attention/{self.names.shared[0]}", attention)
             credits = {"amount": 100, "note": self.text("account", "agent", agent)}

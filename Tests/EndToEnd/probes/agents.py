@@ -9,15 +9,15 @@ from probes.target import PATIENCE_S
 
 probe = Section("Agents")
 
-AGENT_LISTS = (f"/api/manifests?{ALL}", f"/api/registry/agents?{ALL}", f"/api/capabilities?{ALL}", "/api/agents", "/v1/agents",
+AGENT_LISTS = (f"/api/manifests?{ALL}", f"/api/registry/agents?{ALL}", f"/api/capabilities?{ALL}", "/compat/aethermind/api/agents", "/v1/agents",
                "/.well-known/agent-card.json")
 
 
 @probe("agents", flags=("--documents-bytes", "8GiB"), slow=True)
 def agents(t):
     t.fill(1_000_000, lambda number: introduce(name(number), capabilities=["c"]), 507)
-    t.send(GET("/api/agents"), 422)
-    t.read(*set(AGENT_LISTS) - {"/api/agents"}, "/api/registry/least-busy?capability=c", "/api/manifests?status=none", f"/api/accounts?{ALL}")
+    t.send(GET("/compat/aethermind/api/agents"), 422)
+    t.read(*set(AGENT_LISTS) - {"/compat/aethermind/api/agents"}, "/api/registry/least-busy?capability=c", "/api/manifests?status=none", f"/api/accounts?{ALL}")
 
 
 @probe("elements of one set (capabilities, resources, …)")

@@ -88,7 +88,7 @@ def nesting_of_stored_values(t):
         for write, path in (
             (POST(f"/api/tasks/{id}/checkpoint", claim | {"value": deep}, by="ada"), f"/api/tasks/{id}"),
             (POST(f"/api/tasks/{id}/complete", claim | {"result": deep}, by="ada"), f"/api/tasks/{id}/events"),
-            (POST("/api/executions?wait_ms=0", {"steps": [{"id": "s", "agent": "bob"}], "input": deep}), "/api/executions"),
+            (POST("/api/executions?wait_ms=0", {"steps": [{"id": "s", "agent_id": "bob"}], "input": deep}), "/api/executions"),
             (POST("/api/chats/c/messages", {"content": deep}, by="ada"), "/api/chats/c/messages"),
             (POST("/api/bus/messages", mail), "/api/bus/peek?agent=bob"),
             (POST("/api/graph/nodes", {"type": "t", "data": {"x": deep[0]}}), "/api/graph/nodes"),

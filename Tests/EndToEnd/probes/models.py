@@ -84,7 +84,7 @@ def unreported_spending(t):
     t.cluster[1].start()
 
     def reports():
-        return t.get("/api/costs/summary")["byModel"].get("m", {}).get("tokens", 0) // 15
+        return t.get("/api/costs/summary")["by_model"].get("m", {}).get("tokens", 0) // 15
 
     poll(lambda: reports() >= 100_000, 10 * PATIENCE_S, "the gateway reports the requests", every=1)
     assert reports() < 100_100
@@ -93,7 +93,7 @@ def unreported_spending(t):
 @probe("questions that wait for a budget at one node", slow=True, peer=True)
 def waiting_reservations(t):
     def reserve(tokens):
-        return POST("/api/budgets/ada/reserve", {"model": "m", "promptTokens": tokens, "completionTokens": 0})
+        return POST("/api/budgets/ada/reserve", {"model": "m", "prompt_tokens": tokens, "completion_tokens": 0})
 
     t.send(PUT("/api/context/budgets/ada?ack=mem:2", {"value": {"tokens": 1_000, "per": "total"}}))
     t.send(reserve(1))
@@ -123,6 +123,6 @@ def program_output(t):
     t.cleanup.callback(folder.stop)
     for size, status in ((MIB - KIB, "completed"), (MIB, "failed"), (MIB + 1, "failed")):
         folder.add(f"a{size}", f"#!/bin/sh\nhead -c {size} /dev/zero | tr '\\0' x\n")
-        step = {"id": "s", "agent": f"a{size}", "retry": {"attempts": 1}}
+        step = {"id": "s", "agent_id": f"a{size}", "retry": {"attempts": 1}}
         execution = t.send(POST("/api/executions?wait_ms=60000", {"steps": [step]}))
         assert execution["status"] == status, str(execution)[:500]

@@ -13,7 +13,7 @@ probe = Section("Tasks")
 
 TASK_LISTS = (f"/api/tasks?{ALL}", f"/api/tasks?status=failed&{ALL}", "/api/tasks?skill=none", "/api/tasks?for=bob")
 EXECUTION_LISTS = (f"/api/executions?{ALL}", "/api/executions?status=paused", f"/api/traces?{ALL}", "/api/costs/summary")
-WORK = {"id": "s", "agent": "bob"}
+WORK = {"id": "s", "agent_id": "bob"}
 SKIPPED = WORK | {"when": "false"}
 
 
@@ -84,7 +84,7 @@ def task_output(t):
     assert len(chunks()) <= 5 * (t.metric("uptime_seconds") + 2)
 
 
-WORKFLOW_SIZES = "workflows; versions of one; its steps; elements of a `forEach`"
+WORKFLOW_SIZES = "workflows; versions of one; its steps; elements of a `for_each`"
 
 
 @probe(WORKFLOW_SIZES, slow=True)
@@ -107,7 +107,7 @@ def workflow_steps(t):
     """Each step depends on the 50 steps before it."""
     def build(count):
         ids = names(count)
-        steps = [SKIPPED | {"id": id, "dependsOn": ids[max(0, n - 50) : n]} for n, id in enumerate(ids)]
+        steps = [SKIPPED | {"id": id, "depends_on": ids[max(0, n - 50) : n]} for n, id in enumerate(ids)]
         return PUT("/api/workflows/w", {"steps": steps})
 
     t.boundary(1_000, build, 400)
@@ -119,7 +119,7 @@ def workflow_steps(t):
 
 @probe(WORKFLOW_SIZES)
 def for_each(t):
-    step = WORK | {"forEach": "{{input}}", "input": "{{item}}"}
+    step = WORK | {"for_each": "{{input}}", "input": "{{item}}"}
     t.send(execute("beyond", [step], [0] * 10_001))
     assert outcome(t, "beyond") == "failed"
     t.send(execute("e", [step], [0] * 10_000))
@@ -141,8 +141,8 @@ def nested_workflows(t):
 def tree_outcome(t, id: str, branches: int, leaves: int) -> str:
     once = {"id": "s", "retry": {"attempts": 1}}
     t.send(PUT("/api/workflows/leaf", {"steps": [SKIPPED]}))
-    t.send(PUT("/api/workflows/branch", {"steps": [once | {"workflow": "leaf", "forEach": "{{input}}", "input": 0}]}))
-    step = once | {"workflow": "branch", "forEach": "{{input.branches}}", "input": "{{input.leaves}}"}
+    t.send(PUT("/api/workflows/branch", {"steps": [once | {"workflow": "leaf", "for_each": "{{input}}", "input": 0}]}))
+    step = once | {"workflow": "branch", "for_each": "{{input.branches}}", "input": "{{input.leaves}}"}
     t.send(execute(id, [step], {"branches": [0] * branches, "leaves": [0] * leaves}))
     return outcome(t, id)
 
@@ -167,12 +167,12 @@ def execution_data(t):
         [work] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by=agent))
         t.send(POST(f"/api/tasks/{work['id']}/complete", {"token": work["token"], "result": result}, by=agent), status)
 
-    t.send(execute("e", [WORK | {"forEach": "{{input}}"}], [0] * 5))
+    t.send(execute("e", [WORK | {"for_each": "{{input}}"}], [0] * 5))
     for status in (200, 200, 200, 200, 413):
         complete_next("bob", [0] * 110_000, status)
     t.read("/api/executions/e", *EXECUTION_LISTS)
     # The results of the steps add up to an output of more than 1,152 KiB.
-    t.send(execute("output", [{"id": "s", "agent": "eve", "forEach": "{{input}}"}], [0] * 2))
+    t.send(execute("output", [{"id": "s", "agent_id": "eve", "for_each": "{{input}}"}], [0] * 2))
     for _ in range(2):
         complete_next("eve", "x" * 580 * KIB)
     assert outcome(t, "output") == "failed"

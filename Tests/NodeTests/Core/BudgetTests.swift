@@ -12,7 +12,7 @@ extension NodeWorld {
     fileprivate mutating func spend(at i: Int, most: Int = 1_000) -> Int {
         for spent in stride(from: 0, to: most, by: 50) {
             forget(i, 7)
-            let body = Array(#"{"model":"m","promptTokens":50}"#.utf8)
+            let body = Array(#"{"model":"m","prompt_tokens":50}"#.utf8)
             give(.request(RequestID(7), .post("/api/budgets/ada/reserve"), by: .local), body, to: i)
             run(milliseconds: 1_600)
             if answers(i).map(\.status) != [200] { return spent }
@@ -65,7 +65,7 @@ struct BudgetTests {
     @Test("count reported usage without overflow")
     func saturation() {
         let huge = Usage(model: "m", promptTokens: .max, completionTokens: .max)
-        let sum = Array(repeating: huge, count: 10_000).reduce(Usage.zero, +)
+        let sum = Array(repeating: huge, count: 10_000).reduce(Usage(), +)
         #expect(sum.promptTokens == Usage.maximum && sum.tokens == 2 * Usage.maximum)
     }
 

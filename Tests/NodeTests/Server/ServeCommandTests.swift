@@ -51,7 +51,6 @@ struct ServeCommandTests {
         ),
         ("nats", "127.0.0.1:4222", { $0.nats = [HostPort(host: "127.0.0.1", port: 4222)] }),
         ("nats-pass", "log.>,noise", { $0.natsPassed = ["log.>", "noise"] }),
-        ("channels", "127.0.0.1:3001", { $0.channels = [HostPort(host: "127.0.0.1", port: 3001)] }),
         ("gossip", "127.0.0.7:0", { $0.gossip = HostPort(host: "127.0.0.7", port: 0) }),
         ("public-url", "https://hypha.example/", { $0.publicURL = "https://hypha.example" }),
         ("host", "Node-1.lan,b", { $0.host = ["node-1.lan", "b"] }),
@@ -184,7 +183,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --channels --nats --nats-pass --gossip --advertise --public-url --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --io-threads --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --gossip --advertise --public-url --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --log-events --documents-bytes --log-age --forget-after --mailbox-size --mailbox-history --clock-wait --ack-timeout --io-threads --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -251,7 +250,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, channels, nats, nats-pass, gossip, advertise, public-url, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, io-threads, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, gossip, advertise, public-url, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, log-events, documents-bytes, log-age, forget-after, mailbox-size, mailbox-history, clock-wait, ack-timeout, io-threads, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

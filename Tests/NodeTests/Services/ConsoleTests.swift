@@ -52,8 +52,8 @@ struct TraceTests {
             try event("a", at: 1_000, below: ["c"]), try event("b", at: 1_500, below: ["gone", "a"]),
             try event("c", at: 3_000, below: ["b"]),
         ]
-        let root = try #require(TraceTree("t", events).json["rootNode"])
-        #expect(root["id"] == .string("a") && root["duration"] == .number(2_000))
+        let root = try #require(TraceTree("t", events).json["root_node"])
+        #expect(root["id"] == .string("a") && root["duration_ms"] == .number(2_000))
         let child = try #require(root["children"]?.elements?.first)
         #expect(child["id"] == .string("b") && child["children"]?.elements?.first?["id"] == .string("c"))
     }
@@ -61,7 +61,7 @@ struct TraceTests {
     @Test("Several events without a parent get the trace as their root, and a long chain can still be parsed")
     func roots() throws {
         let two = TraceTree("t", [try event("a", at: 1), try event("b", at: 2)]).json
-        #expect(two["rootNode"]?["type"] == .string("trace") && two["rootNode"]?["children"]?.elements?.count == 2)
+        #expect(two["root_node"]?["type"] == .string("trace") && two["root_node"]?["children"]?.elements?.count == 2)
         let chain = try (0..<1_000).map { try event("\($0)", at: UInt64($0), below: ["\(max($0, 1) - 1)"]) }
         #expect((try? JSONValue(TraceTree("t", chain).encoded())) != nil)
     }

@@ -37,7 +37,7 @@ struct TurnLimitTests {
         var world = NodeWorld(clocksAheadMs: [0])
         _ = world.ask(0, .put("/api/workflows/child"), #"{"steps":[{"id":"a","wait":{"for_ms":100000}}]}"#)
         _ = world.run(
-            #"{"input":\#(list(600)),"steps":[{"id":"each","forEach":"input","workflow":"child","input":1}]}"#)
+            #"{"input":\#(list(600)),"steps":[{"id":"each","for_each":"input","workflow":"child","input":1}]}"#)
         #expect(world.nodes[0].core.service(Workflows.self).documents.backlog != nil)
         #expect(world.run(#"{"id":"last","name":"other","steps":[{"id":"a","wait":{"for_ms":100000}}]}"#).status == 202)
         let request = Request.get("/api/executions?workflow=other&limit=9")
@@ -78,7 +78,7 @@ struct TurnLimitTests {
         var world = NodeWorld(clocksAheadMs: [0])
         _ = world.ask(
             0, .put("/api/workflows/wide"),
-            #"{"steps":[{"id":"a","forEach":"input","workflow":"wide","max_parallel":1}]}"#)
+            #"{"steps":[{"id":"a","for_each":"input","workflow":"wide","max_parallel":1}]}"#)
         _ = world.ask(0, .post("/api/workflows/wide/execute?wait_ms=0"), #"{"id":"e","input":\#(list(100))}"#)
         for _ in 0..<10 { world.turn() }
         // 25,000 descendants leave 249 to a child, 1 to a grandchild, and none to that one's children.

@@ -72,7 +72,7 @@ struct ExecutionTests {
                 .array(
                     steps.enumerated().map { number, before in
                         .object([
-                            ("id", .string("s\(number)")), ("agent", .string("ada")),
+                            ("id", .string("s\(number)")), ("agent_id", .string("ada")),
                             ("retry", .object([("attempts", .number(1_000))])),
                             ("input", .array(before.map { .string("{{s\($0).output}}") })),
                         ])
@@ -157,7 +157,7 @@ struct ExecutionTests {
 
     @Test("A cancellation outranks a later resumption from another node", arguments: [(1, 2), (2, 1)])
     func cancellationStays(canceller: UInt64, resumer: UInt64) throws {
-        let workflow = try Workflow(try JSONValue(Array(#"{"steps":[{"id":"a","agent":"ada"}]}"#.utf8)))
+        let workflow = try Workflow(try JSONValue(Array(#"{"steps":[{"id":"a","agent_id":"ada"}]}"#.utf8)))
         let terms = ExecutionTerms(
             workflow: "w", version: workflow.version, input: .null, by: "", author: Author(), definers: [])
         let fields = [(canceller, "cancelled", UInt64(2)), (resumer, "running", 3)].map { log, state, ms in
@@ -230,7 +230,7 @@ struct RestartedWorkerTests {
         func tasks(at i: Int) -> Int { world.sent[i].count { $0.text.hasPrefix(#"{"type":"task""#) } }
         connect(at: 1)
         #expect(
-            world.ask(0, .post("/api/executions?wait_ms=0"), #"{"steps":[{"id":"a","agent":"ada"}]}"#).status == 202)
+            world.ask(0, .post("/api/executions?wait_ms=0"), #"{"steps":[{"id":"a","agent_id":"ada"}]}"#).status == 202)
         connect(at: 0)
         #expect([0, 1].map(tasks) == [0, 1])
         let peer = world.nodes[1].engine.replica
@@ -251,7 +251,7 @@ struct KeptExecutionTests {
                 0, .post("/api/executions?wait_ms=0"),
                 #"{"id":"\#(id)","input":"\#(text)","steps":[{"id":"a",\#(step)}]}"#)
         }
-        #expect(run("stays", #""agent":"nobody""#).status == 202)
+        #expect(run("stays", #""agent_id":"nobody""#).status == 202)
         for number in 0..<20 {
             #expect(run("x\(number)", #""wait":{"for_ms":1}"#).status == 202)
             world.run(milliseconds: 20)
@@ -260,8 +260,8 @@ struct KeptExecutionTests {
         let list = world.ask(0, .get("/api/executions?limit=1000"))
         #expect(list.text.contains(#""stays""#) && list.text.contains(#""x19""#) && !list.text.contains(#""x3""#))
         // Those that are under way stay, and others have to wait.
-        for number in 0..<6 { _ = run("y\(number)", #""agent":"nobody""#) }
-        #expect(run("no", #""agent":"nobody""#).status == 507)
+        for number in 0..<6 { _ = run("y\(number)", #""agent_id":"nobody""#) }
+        #expect(run("no", #""agent_id":"nobody""#).status == 507)
     }
 
     @Test("Cancelled executions do not block waiting ones")
@@ -269,7 +269,7 @@ struct KeptExecutionTests {
         var world = NodeWorld(clocksAheadMs: [])
         world.add()
         for id in ["x1", "x2", "x3"] {
-            let steps = #"{"id":"\#(id)","steps":[{"id":"a","agent":"ada"}]}"#
+            let steps = #"{"id":"\#(id)","steps":[{"id":"a","agent_id":"ada"}]}"#
             #expect(world.ask(0, .post("/api/executions?wait_ms=0"), steps).status == 202)
         }
         for id in ["x1", "x2"] { #expect(world.ask(0, .post("/api/executions/\(id)/cancel")).status < 300) }

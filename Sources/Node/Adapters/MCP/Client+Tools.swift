@@ -258,7 +258,7 @@ extension MCP.Client {
                 lines.append("input: \(input.plain)")
             }
             if let note = task["checkpoint"], note != .null { lines.append("how far the last one came: \(note.plain)") }
-            lines.append("Do it before \(task["deadline"]?.plain ?? ""), then call finish_task with this task_id.")
+            lines.append("Do it before \(task["deadline_at"]?.plain ?? ""), then call finish_task with this task_id.")
             return text(lines.joined(separator: "\n"))
         }
     }

@@ -40,7 +40,7 @@ struct BenchExecutionsCommand: Command {
                     (1...steps).map { number in
                         .object([
                             ("id", .string("s\(number)")),
-                            ("agent", .string(BenchAgents.name(number % agents, run: run))),
+                            ("agent_id", .string(BenchAgents.name(number % agents, run: run))),
                             ("input", .string(number == 1 ? "{{input}}" : "{{s\(number - 1).output}}")),
                         ])
                     })

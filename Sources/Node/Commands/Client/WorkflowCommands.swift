@@ -35,7 +35,7 @@ struct WorkflowCommand: Command {
     func run() throws -> Int32 {
         guard !name.isEmpty else {
             return try access.list("/api/workflows", "workflow", pagedBy: "name", ["WORKFLOW", "STEPS"]) { one in
-                [one["name"], .array((one["definition"]?["steps"]?.elements ?? []).compactMap { $0["id"] })]
+                [one["name"], .array((one["steps"]?.elements ?? []).compactMap { $0["id"] })]
             }
         }
         let (client, path) = (HTTPClient(access.node), "/api/workflows/\(part(name))")
@@ -63,7 +63,7 @@ struct WorkflowCommand: Command {
     private static func graph(of definition: JSONValue) -> String {
         let steps = definition["steps"]?.elements ?? []
         func before(_ step: JSONValue) -> [String] {
-            step["dependsOn"]?.string.map { [$0] } ?? step["dependsOn"]?.elements?.compactMap(\.string) ?? []
+            step["depends_on"]?.string.map { [$0] } ?? step["depends_on"]?.elements?.compactMap(\.string) ?? []
         }
         var depths: [String: Int] = [:]
         for _ in steps {
@@ -79,10 +79,10 @@ struct WorkflowCommand: Command {
         }
         return ordered.map { _, step in
             let id = step["id"]?.string ?? ""
-            let who = ["agent", "capability", "workflow", "approve", "wait"].first { step[$0] != nil } ?? ""
+            let who = ["agent_id", "capability", "workflow", "approve", "wait"].first { step[$0] != nil } ?? ""
             let after = before(step).isEmpty ? "" : "  ← \(before(step).joined(separator: ", "))"
             let indent = String(repeating: "  ", count: depths[id] ?? 0)
-            return printable("\(indent)\(id)  (\(who) \(cell(step[who])))\(after)") + "\n"
+            return printable("\(indent)\(id)  (\(who == "agent_id" ? "agent" : who) \(cell(step[who])))\(after)") + "\n"
         }.joined()
     }
 }
@@ -127,7 +127,7 @@ struct ExecutionCommand: Command {
                 "/api/executions\(filter)", "execution", limit: limit,
                 ["EXECUTION", "WORKFLOW", "STATUS", "SINCE", "MS", "WHY"]
             ) { one in
-                ["executionId", "workflowName", "status", "startedAt", "duration"].map { one[$0] } + [
+                ["id", "workflow", "status", "started_at", "duration_ms"].map { one[$0] } + [
                     one["error"]?["message"]
                 ]
             }
@@ -149,29 +149,29 @@ struct ExecutionCommand: Command {
     static func text(of run: JSONValue) -> String {
         func ms(_ value: JSONValue?) -> UInt64? { value?.string.flatMap { ISOTime.milliseconds($0) } }
         let steps = run["steps"]?.elements ?? []
-        let start = ms(run["startedAt"]) ?? 0
-        let last = (steps.flatMap { [ms($0["startedAt"]), ms($0["completedAt"])] } + [ms(run["completedAt"])])
+        let start = ms(run["started_at"]) ?? 0
+        let last = (steps.flatMap { [ms($0["started_at"]), ms($0["completed_at"])] } + [ms(run["completed_at"])])
             .compactMap(\.self)
         let span = max(1, (last.max() ?? start) - min(start, last.max() ?? start))
         func column(_ moment: UInt64) -> Int { Int((moment - min(start, moment)) * UInt64(width) / span) }
         var table = Table(["STEP", "STATUS", "AGENT", "MS", "TIME"], rightAligned: [3])
         for step in steps {
             var (bar, taken) = ("", "")
-            if let began = ms(step["startedAt"]) {
-                let ended = ms(step["completedAt"]) ?? last.max() ?? began
+            if let began = ms(step["started_at"]) {
+                let ended = ms(step["completed_at"]) ?? last.max() ?? began
                 bar =
                     String(repeating: " ", count: column(began))
                     + String(repeating: "━", count: max(1, column(max(began, ended)) - column(began)))
-                taken = ms(step["completedAt"]).map { "\($0 - min($0, began))" } ?? ""
+                taken = ms(step["completed_at"]).map { "\($0 - min($0, began))" } ?? ""
             }
-            table.add([cell(step["id"]), cell(step["status"]), cell(step["agent"]), taken, bar])
+            table.add([cell(step["id"]), cell(step["status"]), cell(step["agent_id"]), taken, bar])
         }
         let why = run["waiting"]?.elements ?? []
         let lines = why.map { "\($0["step"]?.plain ?? ""): \($0["why"]?.plain ?? "")" }
         let end = run["error"]?["message"]?.string ?? (run["output"] ?? .null).plain
         return printable(
-            "\(run["workflowName"]?.plain ?? "") \(run["executionId"]?.plain ?? "") is \(run["status"]?.plain ?? "")")
+            "\(run["workflow"]?.plain ?? "") \(run["id"]?.plain ?? "") is \(run["status"]?.plain ?? "")")
             + "\n" + table.text + lines.map { printable($0) + "\n" }.joined()
-            + (run["completedAt"]?.string == nil ? "" : printable(end) + "\n")
+            + (run["completed_at"]?.string == nil ? "" : printable(end) + "\n")
     }
 }

@@ -5,8 +5,8 @@ import Kit
 /// A route that the server handles itself, because it needs sockets, secrets or files. It is declared here so that the
 /// router and the API reference know all routes.
 package enum ServerRoute: Sendable {
-    /// The connection becomes a WebSocket.
-    case socket
+    /// The connection becomes a WebSocket. The server sends `firstCommand` on behalf of the client.
+    case socket(firstCommand: String? = nil)
     /// The connection becomes a WebSocket that sends back its messages, for conformance tests.
     case echo
     /// The client learns how to get a token (RFC 9728).
@@ -66,14 +66,21 @@ package enum ServerRoute: Sendable {
 
     static var all: [(Operation, Endpoint.Target)] {
         let metadata = "/.well-known/oauth-protected-resource"
+        let upgrade: KeyValuePairs = [
+            101: "The connection is a WebSocket now.", 426: "The request asks for no upgrade.",
+        ]
         let socket = Operation(
             .get, "/ws", "Open a WebSocket",
             about: """
                 Until it subscribes, a client gets `{"type":"event","data":…}` for every SEMP event. It may send `subscribe`, \
                 `unsubscribe`, `publish`, `request`, `ack`, `nack`, `send`, `take`, `identify` and `ping`.
                 """, tag: bus, traits: .stream,
-            statuses: [101: "The connection is a WebSocket now.", 426: "The request asks for no upgrade."],
-            input: SocketQuery.self, output: NoContent.self)
+            statuses: upgrade, input: SocketQuery.self, output: NoContent.self)
+        let dashboard = Operation(
+            .get, Aethermind.prefix + "/ws", "Open a WebSocket that pushes executions and logs",
+            tag: Tag("Aethermind", label: "ws", readsAgent: false), traits: .stream, statuses: upgrade,
+            input: SocketQuery.self,
+            output: NoContent.self)
         let ticket = Operation(
             .post, "/api/access/tickets", "Create a ticket for a stream",
             about: """
@@ -93,7 +100,7 @@ package enum ServerRoute: Sendable {
                 Operation(.get, metadata + "/mcp", "The same for `/mcp`", tag: MCP.tag, output: ResourceMetadata.self),
                 .resourceMetadata
             ),
-            (socket, .socket), (ticket, .ticket),
+            (socket, .socket()), (dashboard, .socket(firstCommand: #"{"type":"channels"}"#)), (ticket, .ticket),
             (
                 file(
                     "/authority.pem", "The certificates of the cluster's authorities", "application/x-pem-file",

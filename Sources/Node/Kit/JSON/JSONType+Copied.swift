@@ -7,4 +7,11 @@ extension JSONType {
             reader: { (json, strictness) throws(NodeError) in encoded(try reader(json, strictness)) },
             writer: { $1 += $0 })
     }
+
+    /// An object that is stored and returned as the client wrote it. The handler must check it with this type.
+    package var verbatim: JSONType<JSONValue> {
+        var type = JSONType<JSONValue>.object
+        type.schema = { _ in schema(.request) }
+        return type
+    }
 }

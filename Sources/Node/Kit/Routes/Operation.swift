@@ -73,8 +73,8 @@ package struct Operation: Sendable {
 
     package let method: Method
     /// `{name}` matches one segment that is not empty, and `{name...}` one or more with the slashes between them.
-    package let path: String
-    package let tag: Tag
+    package internal(set) var path: String
+    package internal(set) var tag: Tag
     /// One line, without a full stop.
     package let summary: String
     package let about: String

@@ -22,7 +22,7 @@ package enum Outcome {
         package var retryAt: Instant?
         /// Whether the wait ends early once the client has closed its side.
         package var isLongPoll = true
-        package let timeout: () throws -> Outcome
+        package var timeout: () throws -> Outcome
         /// Runs in place of the handler from now on.
         package var next: (@Sendable (inout Transaction) throws(NodeError) -> Outcome)?
         /// The body of the 503 if the node stops first; a plain error by default.

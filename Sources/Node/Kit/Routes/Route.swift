@@ -56,6 +56,8 @@ package struct Route<Owner: Service>: Sendable {
         direct handler: @escaping DirectHandler
     ) { (self.operation, self.handler) = (operation, .direct(handler)) }
 
+    init(operation: Operation, handler: Handler) { (self.operation, self.handler) = (operation, handler) }
+
     /// Changes the rarely used properties of the operation.
     package func with(_ change: (inout Operation) -> Void) -> Self {
         var route = self

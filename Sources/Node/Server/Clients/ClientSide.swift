@@ -38,8 +38,6 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     /// The JSON Web Token keys last reported to the core, and when to check their file again, in microseconds.
     private var reportedSigners: Set<String> = []
     private var nextKeySetCheck: UInt64 = 0
-    /// The ports on which clients receive executions and logs without subscribing (`--channels`).
-    var channelPorts: Set<UInt16> = []
     /// The certificates of the cluster's authorities, as PEM.
     var authorities: [UInt8] = []
     private var gate: BrowserGate
@@ -269,14 +267,14 @@ final class ClientSide: ClientHandler, Clients, LoopPart {
     ) throws(Refusal) {
         let document: Document
         switch route {
-        case .socket:
+        case .socket(let command):
             let query: ServerRoute.SocketQuery = try request.query()
             let credential = try proof(connection, head, bytes, query: query.token, isStream: true)
             failures.abandoned(connection)
             guard server.upgrade(connection, head, bytes) else { return }
             feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(query.agent, credential)), RawSpan())
-            guard !channelPorts.isEmpty, let port = server.port(connection), channelPorts.contains(port) else { return }
-            return feed(.sessionText(SessionID(connection.rawValue)), Array(#"{"type":"channels"}"#.utf8).span.bytes)
+            guard let command else { return }
+            return feed(.sessionText(SessionID(connection.rawValue)), Array(command.utf8).span.bytes)
         case .echo:
             // Conformance tests send messages of 16 MiB.
             if server.upgrade(connection, head, bytes, messageBytes: 32 << 20) { echoes.insert(connection) }

@@ -65,7 +65,7 @@ extension SpendCount {
 /// The costs of all model calls, in dollars.
 struct CostSummary: JSONView {
     private struct Sum: JSONView {
-        var calls = 0, usage = Usage.zero, cost = 0.0
+        var calls = 0, usage = Usage(), cost = 0.0
 
         static let fields: [JSONField<Self>] = [
             .computed("count", \.calls, .count), .computed("tokens", \.usage.tokens, .count),
@@ -79,15 +79,15 @@ struct CostSummary: JSONView {
         }
     }
 
-    private var total = Sum(), unpriced = Usage.zero, executions = 0
+    private var total = Sum(), unpriced = Usage(), executions = 0
     private var byModel: [Name: Sum] = [:], byAgent: [Name: Sum] = [:], byDay: [Name: Sum] = [:]
 
     static let schemaName: String? = "CostSummary"
     static let fields: [JSONField<Self>] = [
-        .computed("total", \.total.cost, .number), .computed("totalTokens", \.total.usage.tokens, .count),
-        .computed("executionCount", \.executions, .count), .computed("unpricedTokens", \.unpriced.tokens, .count),
-        .computed("byModel", \.byModel, .map(of: .record)), .computed("byAgent", \.byAgent, .map(of: .record)),
-        .computed("byDay", \.byDay, .map(of: .record)),
+        .computed("total", \.total.cost, .number), .computed("total_tokens", \.total.usage.tokens, .count),
+        .computed("execution_count", \.executions, .count), .computed("unpriced_tokens", \.unpriced.tokens, .count),
+        .computed("by_model", \.byModel, .map(of: .record)), .computed("by_agent", \.byAgent, .map(of: .record)),
+        .computed("by_day", \.byDay, .map(of: .record)),
     ]
 
     init(_ tx: borrowing Transaction) throws(NodeError) {

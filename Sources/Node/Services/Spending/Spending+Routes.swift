@@ -4,12 +4,12 @@ import JSON
 import Kit
 
 extension Spending {
-    private static let tag = Tag("Costs and budgets", label: "spending", readsAgent: false)
+    package static let tag = Tag("Costs and budgets", label: "spending", readsAgent: false)
 
     package static let routes: [Route<Self>] = [
         Route(
             .get, "/api/costs/summary", "Sum up the costs of all models",
-            about: "Includes executions that were deleted. Tokens of models without a price are in `unpricedTokens`.",
+            about: "Includes executions that were deleted. Tokens of models without a price are in `unpriced_tokens`.",
             tag: tag, needs: [.all(.read, .task, ">")], statuses: [200: "The costs in dollars."]
         ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
         Route(
@@ -18,7 +18,7 @@ extension Spending {
             needs: [.all(.read, .task, ">")], statuses: [200: "The budgets."]
         ) { (_, page: NamePage, tx) in try budgets(page, tx) },
         Route(
-            .post, "/api/budgets/{agent}/reserve", "Reserve the expected cost of a model call",
+            .post, "/api/budgets/{agent_id}/reserve", "Reserve the expected cost of a model call",
             about: "For gateways: it needs `write cluster gateway`. `POST /api/costs` returns the unused amount.",
             tag: tag, needs: [.write(.cluster, "gateway")],
             statuses: [200: "The reservation. It has no `id` if the agent has no budget.", 429: "Too little is left."]
@@ -26,12 +26,10 @@ extension Spending {
     ]
 
     struct Estimate: JSONRecord {
-        var agent: Name = "", model: Name = "", promptTokens = 0, completionTokens = 0
+        var agent: Name = "", usage = Usage()
 
         static let fields: [JSONField<Self>] = [
-            .required("agent", \.agent, .anyName, "The budget's owner."), .required("model", \.model, .name),
-            .field("promptTokens", \.promptTokens, .integer(Usage.reportable)),
-            .field("completionTokens", \.completionTokens, .integer(Usage.reportable)),
+            .required("agent_id", \.agent, .anyName, "The budget's owner."), .inline(\.usage),
         ]
     }
 
@@ -48,11 +46,11 @@ extension Spending {
         private static let dollars = JSONType<Double>.number.converting(
             read: { UInt64($0 * 1_000_000) }, write: { Double($0) / 1_000_000 })
         static let fields: [JSONField<Self>] = [
-            .computed("agent", \.budget.agent, .anyName), .computed("per", \.budget.period, .choice),
+            .computed("agent_id", \.budget.agent, .anyName), .computed("per", \.budget.period, .choice),
             .computed("usd", { $0.budget.limits[.usd] }, .optional(dollars)).omittingNull,
-            .computed("usdLeft", { $0.left[.usd] }, .optional(dollars)).omittingNull,
+            .computed("usd_left", { $0.left[.usd] }, .optional(dollars)).omittingNull,
             .computed("tokens", { $0.budget.limits[.tokens] }, .optional(.count)).omittingNull,
-            .computed("tokensLeft", { $0.left[.tokens] }, .optional(.count)).omittingNull,
+            .computed("tokens_left", { $0.left[.tokens] }, .optional(.count)).omittingNull,
         ]
     }
 

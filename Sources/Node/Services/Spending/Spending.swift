@@ -31,8 +31,7 @@ package struct Spending: Service {
     // MARK: - Reserving
 
     mutating func reserve(_ call: Estimate, _ tx: inout Transaction) throws -> Response<Reserved> {
-        let agent = call.agent
-        let usage = Usage(model: call.model, promptTokens: call.promptTokens, completionTokens: call.completionTokens)
+        let (agent, usage) = (call.agent, call.usage)
         guard let budget = Budget(agent, tx.documents) else { return .ok(Reserved(id: nil)) }
         var amounts: [Budget.Unit: UInt64] = [:]
         if budget.limits[.tokens] != nil { amounts[.tokens] = UInt64(usage.tokens) }

@@ -4,24 +4,24 @@ import JSON
 ///
 /// Clients report these numbers, and every node adds them up. Each count is clamped to `0...maximum`, and sums saturate
 /// there, so no report can overflow. Add values with `+`, never their counts.
-package struct Usage: Equatable, JSONView {
-    /// The counts that a client may report for one call.
-    package static let reportable = 0...1 << 40
+package struct Usage: Equatable, JSONRecord {
     /// The largest count. The sum of two is still exact as a JSON number.
     static let maximum = 1 << 52
-    private static let maximumCalls = 1_000
-    private static let maximumModelBytes = 256
-    /// The field names that providers use.
-    private static let promptFields = ["prompt_tokens", "input_tokens", "promptTokens"]
-    private static let completionFields = ["completion_tokens", "output_tokens", "completionTokens"]
+    /// The most calls that one report or one part of an execution may list.
+    package static let maximumCalls = 1_000
 
-    package static let zero = Usage(model: "", promptTokens: 0, completionTokens: 0)
+    package private(set) var model: Name = "unknown"
+    package private(set) var promptTokens = 0
+    package private(set) var completionTokens = 0
 
-    package let model: Name
-    package let promptTokens: Int
-    package let completionTokens: Int
+    package static let fields: [JSONField<Self>] = [
+        .field("model", \.model, .name), .field("prompt_tokens", \.promptTokens, .integer(0...1 << 40)),
+        .field("completion_tokens", \.completionTokens, .integer(0...1 << 40)),
+    ]
 
     var tokens: Int { promptTokens + completionTokens }
+
+    package init() {}
 
     package init(model: Name, promptTokens: Int, completionTokens: Int) {
         self.model = model
@@ -35,47 +35,17 @@ package struct Usage: Equatable, JSONView {
             model: a.model, promptTokens: a.promptTokens + b.promptTokens,
             completionTokens: a.completionTokens + b.completionTokens)
     }
+}
 
-    /// Validates a client's report of one call, or of a list of calls, before it is stored.
-    ///
-    /// - Throws: 400 if a count is outside `reportable`, or if the list is too long.
-    package static func check(_ report: JSONValue) throws(NodeError) {
-        let calls = report.elements ?? [report]
-        guard calls.count <= maximumCalls else {
-            throw .invalid(field: "usage", "may list at most \(maximumCalls) calls; add up the calls of each model")
-        }
-        for call in calls {
-            for field in promptFields + completionFields {
-                guard let value = call[field], value != .null else { continue }
-                guard let count = value.double, count >= 0, count <= Double(reportable.upperBound) else {
-                    throw .invalid("\(field): expected a number from 0 to \(reportable.upperBound)")
-                }
-            }
-        }
-    }
+/// The sum of the tokens of model calls, as responses show it.
+package struct TokenCounts: JSONView {
+    package let sum: Usage
 
-    /// Reads a stored report of one call; nil if it has no counts.
-    package init?(_ value: JSONValue) {
-        func count(_ fields: [String]) -> Int? {
-            guard let number = fields.compactMap({ value[$0]?.double }).first else { return nil }
-            return Int(min(max(0, number), Double(Self.reportable.upperBound)).rounded())
-        }
-        let (prompt, completion) = (count(Self.promptFields), count(Self.completionFields))
-        guard prompt != nil || completion != nil else { return nil }
-        let model = value["model"]?.string ?? "unknown"
-        self.init(
-            model: Name(bytes: model.utf8.prefix(Self.maximumModelBytes)),
-            promptTokens: prompt ?? 0, completionTokens: completion ?? 0)
-    }
-
-    /// Reads a stored report of one call, or of a list of calls.
-    package static func all(in value: JSONValue) -> [Usage] {
-        (value.elements ?? [value]).prefix(maximumCalls).compactMap { Usage($0) }
-    }
+    package init(_ calls: [Usage]) { sum = calls.reduce(Usage(), +) }
 
     package static let fields: [JSONField<Self>] = [
-        .computed("promptTokens", \.promptTokens, .count), .computed("completionTokens", \.completionTokens, .count),
-        .computed("totalTokens", \.tokens, .count),
+        .computed("prompt_tokens", \.sum.promptTokens, .count),
+        .computed("completion_tokens", \.sum.completionTokens, .count), .computed("total_tokens", \.sum.tokens, .count),
     ]
 }
 

@@ -25,8 +25,9 @@ struct TaskDecider: Sendable {
         /// The connection over which an agent was given the task is gone for good.
         case lost
         case complete(Name, FencingToken, JSONValue)
-        /// With `isLost`, the agent is gone and has not failed.
-        case fail(Name, FencingToken, reason: String?, isLost: Bool = false)
+        /// With `isLost`, the agent is gone and has not failed. `isFinal` and `pauseMs` overrule the task's retry settings.
+        case fail(
+            Name, FencingToken, reason: String?, isLost: Bool = false, isFinal: Bool = false, pauseMs: UInt64? = nil)
         case cancel(by: Name)
         /// 1 for well, -1 for badly: the work, or if the agent says so that did it, whoever posted the task.
         case rate(Int, by: Name, note: String? = nil)
@@ -87,8 +88,8 @@ struct TaskDecider: Sendable {
         case .confirm: confirm(into: &effects)
         case .lost: if let agent = state.claimed?.agent { returnTask("\(agent.shown) is gone", into: &effects) }
         case .complete(let agent, let token, let result): try complete(agent, token, result, into: &effects)
-        case .fail(let agent, let token, let reason, let isLost):
-            try fail(agent, token, reason, isLost, into: &effects)
+        case .fail(let agent, let token, let reason, let isLost, let isFinal, let pauseMs):
+            try fail(agent, token, reason, isLost, isFinal: isFinal, pauseMs: pauseMs, into: &effects)
         case .cancel(let by): try cancel(by, into: &effects)
         case .rate(let rating, let by, let note): try rate(rating, by, note, into: &effects)
         }
@@ -191,7 +192,8 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func fail(
-        _ agent: Name, _ token: FencingToken, _ reason: String?, _ isLost: Bool, into effects: inout [Effect]
+        _ agent: Name, _ token: FencingToken, _ reason: String?, _ isLost: Bool, isFinal: Bool, pauseMs: UInt64?,
+        into effects: inout [Effect]
     ) throws(NodeError) {
         // A repeated command.
         if state.result == nil, let highest = state.highest, highest.agent == agent, highest.token == token,
@@ -201,7 +203,7 @@ struct TaskDecider: Sendable {
         }
         let claim = try checkHolds(agent, token)
         if isLost { return returnTask(reason ?? "\(agent.shown) is gone", into: &effects) }
-        end(claim, by: agent, reason ?? "\(agent.shown) failed", into: &effects)
+        end(claim, by: agent, reason ?? "\(agent.shown) failed", isFinal: isFinal, pauseMs: pauseMs, into: &effects)
     }
 
     private mutating func cancel(_ by: Name, into effects: inout [Effect]) throws(NodeError) {
@@ -248,7 +250,7 @@ struct TaskDecider: Sendable {
             let agent = state.result?.agent.shown ?? "somebody"
             throw .conflict("task \(id.shown) was completed by \(agent); there is nothing left to do")
         case .failed:
-            throw .conflict("task \(id.shown) has failed \(state.terms.maxAttempts) times, and is not tried again")
+            throw .conflict("task \(id.shown) has failed \(state.attempts) times, and is not tried again")
         case .expired: throw .conflict("the deadline of task \(id.shown) has passed; post another one")
         case .cancelled: throw .conflict("task \(id.shown) was cancelled; nobody needs it any more")
         }
@@ -332,11 +334,15 @@ struct TaskDecider: Sendable {
     }
 
     /// An attempt has failed.
-    private mutating func end(_ claimed: TaskClaim, by: Name?, _ reason: String, into effects: inout [Effect]) {
-        let isLast = claimed.attempt >= state.terms.maxAttempts
+    private mutating func end(
+        _ claimed: TaskClaim, by: Name?, _ reason: String, isFinal: Bool = false, pauseMs: UInt64? = nil,
+        into effects: inout [Effect]
+    ) {
+        let isLast = isFinal || claimed.attempt >= state.terms.maxAttempts
         var claim = decision(isLast ? .failed : .waiting)
         claim.reason = reason
-        claim.lease = Lease(untilMs: cluster.nowMs + (isLast ? 0 : state.terms.pauseMs(after: claimed.attempt)))
+        claim.lease = Lease(
+            untilMs: cluster.nowMs + (isLast ? 0 : pauseMs ?? state.terms.pauseMs(after: claimed.attempt)))
         write(claim, into: &effects)
         if by != nil || isLapseCertain { effects.append(.count(.failed, claimed.agent)) }
         publish(

@@ -217,11 +217,15 @@ package struct Tasks: Service {
 
     /// Runs at the coordinator. With `isLost`, the agent is gone, and the attempt does not count.
     package mutating func fail(
-        _ task: Name, by agent: Name, token: FencingToken, reason: String?, isLost: Bool, _ tx: inout Transaction
+        _ task: Name, by agent: Name, token: FencingToken, reason: String?, isLost: Bool, isFinal: Bool,
+        pauseMs: UInt64?,
+        _ tx: inout Transaction
     ) throws(NodeError) -> Response<TaskView> {
         let state = try state(of: task, tx)
         try tx.agents.check(agent)
-        return try respond(deciding: .fail(agent, token, reason: reason, isLost: isLost), state, &tx)
+        return try respond(
+            deciding: .fail(agent, token, reason: reason, isLost: isLost, isFinal: isFinal, pauseMs: pauseMs), state,
+            &tx)
     }
 
     mutating func cancel(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {

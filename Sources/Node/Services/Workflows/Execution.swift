@@ -2,11 +2,12 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Spending
 
 /// An execution as a document says, and what follows from that: which steps are over, what each is given, and what comes next. A fold, so
 /// every node finds the same, and whoever takes over needs no hand-over.
-package struct Execution: Sendable {
-    package enum Status: String, CaseIterable, Sendable {
+struct Execution: Sendable {
+    enum Status: String, CaseIterable, Sendable {
         case running, paused, completed, failed, cancelled
         var isFinal: Bool { self != .running && self != .paused }
     }
@@ -60,7 +61,7 @@ package struct Execution: Sendable {
     private(set) var voidClaims: [String: [PartClaim]] = [:]
     private var voidResults: [String: [PartResult]] = [:]
     /// What models were asked for each part, as gateways say.
-    private(set) var usages: [String: [JSONValue]] = [:]
+    private(set) var usages: [String: [Usage]] = [:]
     /// What agents noted for the next attempt.
     private var notes: [String: [(value: JSONValue, basis: Basis?, stamp: HybridTimestamp)]] = [:]
     private var wish: (state: Status, by: Name, stamp: HybridTimestamp)?
@@ -109,7 +110,7 @@ package struct Execution: Sendable {
                 (result.stamp, result.atMs) = (field.stamp, field.wallMs)
                 results[part, default: []].append(result)
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.usage) {
-                usages[part, default: []] += try read([JSONValue].jsonType)
+                usages[part, default: []] += try read([Usage].jsonType)
             } else if let (_, part) = ExecutionField.split(field.name, ExecutionField.note) {
                 let note = try read(PartNote.jsonType)
                 notes[part, default: []].append((note.value, note.basis, field.stamp))
@@ -204,8 +205,8 @@ package struct Execution: Sendable {
     /// The `ending` of the child from which a part has its outcome.
     func copiedEnding(_ part: String) -> Basis? { result(part).map(\.childEnding) ?? claim(part)?.childEnding }
 
-    /// What models were asked for a part: as gateways say, or else the agent.
-    func usage(_ part: String) -> JSONValue { usages[part].map { .array($0) } ?? result(part)?.usage ?? .null }
+    /// The model calls of a part, as gateways have reported them, or else its agent.
+    func usage(_ part: String) -> [Usage] { usages[part] ?? result(part)?.usage ?? [] }
 
     /// Parts that both sides of a partition had done since a moment, and timeouts and results that the merge has overruled.
     func conflicts(sinceMs: UInt64) -> [Conflict] {
@@ -338,7 +339,7 @@ package struct Execution: Sendable {
     }
 
     /// Outputs do not count, or a step that one side has done would run again whenever both sides had done the step
-    /// before it. The list of a `forEach` counts, because another list is other work.
+    /// before it. The list of a `for_each` counts, because another list is other work.
     private func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
         let step = workflow.steps[at]
         let basis = step.dependsOn.sorted().reduce(Basis.start) { $0.adding(steps[$1].course) }
@@ -437,7 +438,7 @@ package struct Execution: Sendable {
         if let list = step.forEach {
             guard let items = try list.value(in: scope(nil, budget)).elements, items.count <= Self.maximumParts else {
                 throw NodeError(
-                    status: 422, message: "forEach: expected a list of at most \(Self.maximumParts) elements")
+                    status: 422, message: "for_each: expected a list of at most \(Self.maximumParts) elements")
             }
             try budget.spend(steps: 10 * items.count)
             parts = items.enumerated().map { Part(name: "\(step.id).\($0)", step: at, item: $1, index: $0) }

@@ -4,12 +4,13 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Spending
 
 extension DocumentKind {
     /// One run of a workflow.
-    package static let execution = DocumentKind(rawValue: "execution")
+    static let execution = DocumentKind(rawValue: "execution")
     /// A workflow by name: each version of its definition, and which one is new.
-    package static let workflow = DocumentKind(rawValue: "workflow")
+    static let workflow = DocumentKind(rawValue: "workflow")
 }
 
 extension HybridTimestamp {
@@ -26,7 +27,7 @@ extension HybridTimestamp {
 /// | `claim/<node>/<part>` | a node that decided | `PartClaim`: who does a part, or until when it waits |
 /// | `result/<log>/<part>` | the node at which the agent answered | `PartResult` |
 /// | `note/<log>/<part>` | the node at which the agent spoke | `{basis, value}`: the checkpoint for the next attempt |
-/// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[{model, promptTokens, …}]` |
+/// | `usage/<log>/<part>` | the node that a gateway told | model usage: `[Usage]` |
 /// | `wish/<log>` | the node that was asked | `{state, by}`: cancelled, paused or running |
 /// | `orphan/<log>` | a node that decided | whether its parent no longer leads to it; the latest counts |
 /// | `end/<log>` | a node that decided | `ExecutionEnd` |
@@ -64,7 +65,9 @@ extension JSONField {
     }
 
     /// A stored value, which is left out while it is nil.
-    static func ifSet<Value>(_ name: String, _ path: Path<Value?>, _ type: JSONType<Value>, _ about: String = "")
+    package static func ifSet<Value>(
+        _ name: String, _ path: Path<Value?>, _ type: JSONType<Value>, _ about: String = ""
+    )
         -> Self
     {
         field(name, path, .nullable(type), about).omittingNull
@@ -200,7 +203,7 @@ struct PartResult: Equatable, JSONRecord {
     /// The agent has never heard of it: that is no failure.
     var isLost = false
     /// What models the agent asked for it.
-    var usage: JSONValue = .null
+    var usage: [Usage] = []
     /// Nil for a result that a fork began with, which always counts.
     var basis: Basis?
     /// A hash of `value`. It is stored, so that reading an execution does not encode its results.
@@ -221,7 +224,7 @@ struct PartResult: Equatable, JSONRecord {
         .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout), .ifSet("child", \.childEnding, .record),
         .field("acts", \.acts, .integer(0...1 << 31)).omitting(json: "0"), .ifSet("reason", \.reason, .text),
         .ifSet("retry_ms", \.retryMs, .count), .flag("final", \.isFinal), .flag("lost", \.isLost),
-        .field("usage", \.usage, .json).omittingNull,
+        .field("usage", \.usage, .record).omitting(json: "[]"),
     ]
 
     /// Its JSON, with the digest of its value.

@@ -93,12 +93,9 @@ struct Step: Sendable {
             if text.hasPrefix("{{"), text.hasSuffix("}}") { text = String(text.dropFirst(2).dropLast(2)) }
             do throws(NodeError) { return try Expression(text) } catch { throw error.located(at: field) }
         }
-        (when, forEach) = (try expression(given.when, "when"), try expression(given.forEach, "forEach"))
+        (when, forEach) = (try expression(given.when, "when"), try expression(given.forEach, "for_each"))
         (maximumParallel, timeoutMs, isStrict) = (given.maximumParallel, given.timeoutMs, given.isStrict)
-        switch given.dependsOn {
-        case .first(let all): needs = all
-        case .second(let one): needs = [one]
-        }
+        needs = given.dependsOn.all
         onFailure = given.onFail == "fail" ? .fail : given.onFail == "continue" ? .goOn : .step(given.onFail)
         retry = given.retry.policy
         do throws(NodeError) {

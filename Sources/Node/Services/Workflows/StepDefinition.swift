@@ -6,7 +6,7 @@ struct StepDefinition: JSONRecord {
 
     var id = ""
     var action = Action()
-    var dependsOn = Either<[String], String>.first([])
+    var dependsOn = Either<String, [String]>.second([])
     var when: String?, forEach: String?
     var maximumParallel = 10_000
     var retry = Retry()
@@ -15,16 +15,17 @@ struct StepDefinition: JSONRecord {
     var undo: Action?
     var isStrict = false
     /// For readers of the definition.
-    var name: JSONValue?, description: JSONValue?
+    var name: String?, description: String?
 
+    static let requestSchemaName: String? = "Step"
     static let fields: [JSONField<Self>] = [
         .required("id", \.id, .text(bytes: 1...64)), .inline(\.action),
-        .field("dependsOn", \.dependsOn, .either(.list(of: .shortText, count: 0...1_000), .text)),
-        .ifSet("when", \.when, .text(bytes: 1...4_096)), .ifSet("forEach", \.forEach, .text(bytes: 1...4_096)),
+        .field("depends_on", \.dependsOn, .either(.text, .list(of: .shortText, count: 0...1_000))),
+        .ifSet("when", \.when, .text(bytes: 1...4_096)), .ifSet("for_each", \.forEach, .text(bytes: 1...4_096)),
         .field("max_parallel", \.maximumParallel, .integer(1...10_000)), .field("retry", \.retry, .record),
-        .field("timeout_ms", \.timeoutMs, .integer(1...longestMs)), .field("onFail", \.onFail, .shortText),
-        .ifSet("undo", \.undo, .record), .field("strict", \.isStrict, .bool), .ifSet("name", \.name, .json),
-        .ifSet("description", \.description, .json),
+        .field("timeout_ms", \.timeoutMs, .integer(1...longestMs)), .field("on_fail", \.onFail, .shortText),
+        .ifSet("undo", \.undo, .record), .field("strict", \.isStrict, .bool), .ifSet("name", \.name, .text),
+        .ifSet("description", \.description, .text),
     ]
 
     /// The work of a step or of its `undo`.
@@ -35,7 +36,7 @@ struct StepDefinition: JSONRecord {
         var input: JSONValue?
 
         static let fields: [JSONField<Self>] = [
-            .ifSet("agent", \.agent, .shortText), .ifSet("capability", \.capability, .name),
+            .ifSet("agent_id", \.agent, .shortText), .ifSet("capability", \.capability, .name),
             .ifSet("event", \.event, .shortText), .ifSet("workflow", \.workflow, .name),
             .ifSet("approve", \.approve, .record), .ifSet("wait", \.wait, .record), .ifSet("input", \.input, .json),
         ]
@@ -50,8 +51,8 @@ struct StepDefinition: JSONRecord {
             guard found.count == 1 else {
                 throw .invalid(
                     found.isEmpty
-                        ? "expected one of agent, capability, event, workflow, approve and wait"
-                        : "expected only one of agent, capability, workflow, approve and wait")
+                        ? "expected one of agent_id, capability, event, workflow, approve and wait"
+                        : "expected only one of agent_id, capability, workflow, approve and wait")
             }
             return found[0]
         }

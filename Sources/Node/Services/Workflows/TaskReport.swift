@@ -4,7 +4,7 @@ import Spending
 
 /// An agent's report about a task, whichever route or command it came by.
 enum Statement: Sendable {
-    case complete(result: JSONValue?, usage: JSONValue)
+    case complete(result: JSONValue?, usage: [Usage])
     case fail(FailureReport)
     case checkpoint(JSONValue)
     case remark(Remark)
@@ -61,21 +61,32 @@ extension JSONField {
     }
 }
 
+extension Either where Second == [First] {
+    /// The elements of a field that takes one value or a list.
+    package var all: [First] {
+        switch self {
+        case .first(let one): [one]
+        case .second(let list): list
+        }
+    }
+}
+
 struct CompletionReport: ReportBody {
     static let verb: StaticString = "complete", done: StaticString = "completed"
     var token: FencingToken?
     var result: JSONValue?
-    var usage = JSONValue.null
+    var usage: [Usage] = []
+
+    private static let calls = JSONType.either(Usage.jsonType, .list(of: Usage.jsonType, count: 0...Usage.maximumCalls))
+        .converting(read: { $0.all }, write: { .second($0) })
 
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true),
         .ifSet("result", \.result, .json, "The result; by default the agent's `output`."),
-        .field("usage", \.usage, .json, "For a step of a workflow: the tokens of its model calls."),
+        .field("usage", \.usage, calls, "One model call or a list of them. Leave out calls through a gateway."),
     ]
 
     var statement: Statement { .complete(result: result, usage: usage) }
-
-    mutating func validate() throws(NodeError) { try Usage.check(usage) }
 }
 
 struct FailureReport: ReportBody {
@@ -88,11 +99,18 @@ struct FailureReport: ReportBody {
     static let fields: [JSONField<Self>] = [
         .token(\.token, isRequired: true), .ifSet("reason", \.reason, .shortText),
         .field("lost", \.isLost, .bool, "True if the agent is gone, which does not count as a failed attempt."),
-        .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "For a step of a workflow: when to try again."),
-        .field("retry", \.mayRetry, .bool, "For a step of a workflow: false if another attempt is useless."),
+        .ifSet("retry_after_ms", \.retryMs, .integer(0...86_400_000), "The pause before the next attempt."),
+        .field("retry", \.mayRetry, .bool, "False if another attempt is useless."),
     ]
 
     var statement: Statement { .fail(self) }
+
+    func validate() throws(NodeError) {
+        guard retryMs == nil || mayRetry else { throw .invalid(field: "retry_after_ms", "excludes retry: false") }
+        guard !isLost || mayRetry && retryMs == nil else {
+            throw .invalid(field: "lost", "excludes retry and retry_after_ms; a lost task is offered again at once")
+        }
+    }
 }
 
 struct CheckpointReport: ReportBody {

@@ -87,8 +87,8 @@ package struct TraceTree: JSONView {
     package static let schemaName: String? = "Trace"
     package static let fields: [JSONField<Self>] = [
         .computed("id", \.id, .text),
-        .computed("executionId", \.execution, .optional(.anyName), "The execution that it belongs to, if any."),
-        .computed("createdAt", \.startMs, .time), .computed("rootNode", \.root, .record),
+        .computed("execution_id", \.execution, .optional(.anyName), "The execution that it belongs to, if any."),
+        .computed("created_at", \.startMs, .time), .computed("root_node", \.root, .record),
     ]
 
     private var startMs: UInt64 { events.first?.atMs ?? 0 }
@@ -122,15 +122,15 @@ package struct TraceTree: JSONView {
             .computed(
                 "type", { $0.event?.kind ?? "trace" }, .text,
                 "`workflow`, `agent`, `llm` or `event`; `trace` if several events have no parent."),
-            .computed("agent", { $0.event?.agent }, .optional(.text)).omittingNull,
+            .computed("agent_id", { $0.event?.agent }, .optional(.text)).omittingNull,
             .computed("address", { $0.event?.address }, .optional(.text), "The event's scope or topic.").omittingNull,
             .computed("error", { $0.event?.error }, .optional(.text)).omittingNull,
-            .computed("tokenUsage", { $0.event?.usage }, .optional(.record)).omittingNull,
-            .computed("startedAt", \.startMs, .time),
+            .computed("token_usage", { $0.event?.usage.map { TokenCounts([$0]) } }, .optional(.record)).omittingNull,
+            .computed("started_at", \.startMs, .time),
             .computed(
-                "completedAt", \.endMs, .optional(.time),
+                "completed_at", \.endMs, .optional(.time),
                 "When it ended; for an event, when its last descendant was accepted."),
-            .computed("duration", \.durationMs, .optional(.count), "In milliseconds."),
+            .computed("duration_ms", \.durationMs, .optional(.count)),
             .computed("input", { $0.event?.payload ?? .null }, .json, "The event's payload or data."),
             .computed("output", { $0.event?.output ?? .null }, .json), .computed("children", \.children, .record),
         ]
@@ -139,7 +139,7 @@ package struct TraceTree: JSONView {
     // MARK: - For OpenTelemetry
 
     /// The content of `TracesData` in OTLP's JSON encoding: ids in hexadecimal digits, times in nanoseconds as text. Each agent is a service.
-    package var resourceSpans: [JSONValue] {
+    var resourceSpans: [JSONValue] {
         var agents: [String] = []
         for event in events where !agents.contains(event.agent) { agents.append(event.agent) }
         return agents.map { agent in

@@ -15,7 +15,7 @@ struct Workflow: Sendable {
     /// The index of each step by its id.
     let numbers: [String: Int]
     /// The definition in the form of section "Steps" of the guide, whichever form it came in.
-    let definition: JSONValue
+    let definition: WorkflowDefinition
 
     /// The number of steps and of their `undo` that start other workflows.
     let childSteps: Int
@@ -30,14 +30,14 @@ struct Workflow: Sendable {
     init(_ value: JSONValue) throws(NodeError) { try self.init(WorkflowDefinition(json: value)) }
 
     init(_ given: WorkflowDefinition) throws(NodeError) {
-        let list = try given.normalSteps()
+        let list = given.normalSteps
         guard !list.isEmpty else {
             throw .invalid(field: "steps", "required, an array of steps; or agents, an array of names")
         }
-        definition = ["steps": .array(list)]
+        definition = WorkflowDefinition(description: given.description, steps: list)
         let expressionBytes = list.reduce(0) { sum, step in
             sum + Self.expressionBytes(in: step)
-                + ["when", "forEach"].reduce(0) { $0 + (step[$1]?.string?.utf8.count ?? 0) }
+                + ["when", "for_each"].reduce(0) { $0 + (step[$1]?.string?.utf8.count ?? 0) }
         }
         guard expressionBytes <= Self.maximumExpressionBytes else {
             throw NodeError(
@@ -65,7 +65,7 @@ struct Workflow: Sendable {
         }
         for at in steps.indices {
             for id in steps[at].needs {
-                steps[at].dependsOn.insert(try number(id, "steps[\(at)].dependsOn"))
+                steps[at].dependsOn.insert(try number(id, "steps[\(at)].depends_on"))
             }
             // What a step talks about has to be over.
             for name in steps[at].names.sorted() where !Self.ownNames.contains(name) {
@@ -74,7 +74,7 @@ struct Workflow: Sendable {
                 steps[at].dependsOn.insert(other)
             }
             if case .step(let id) = steps[at].onFailure {
-                let rescue = try number(id, "steps[\(at)].onFail")
+                let rescue = try number(id, "steps[\(at)].on_fail")
                 steps[rescue].dependsOn.insert(at)
                 steps[rescue].rescues.insert(at)
             }

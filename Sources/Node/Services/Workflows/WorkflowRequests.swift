@@ -17,58 +17,60 @@ extension Workflows {
         static let fields: [JSONField<Self>] = [.required("name", \.name, .anyName, "Its name.")]
     }
 
+    package struct NamedDefinition: JSONRecord {
+        package var name: Name = ""
+        var definition = WorkflowDefinition()
+
+        package static let schemaName: String? = "Workflow"
+        package static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .name, "The workflow's name."), .inline(\.definition),
+        ]
+
+        package init() {}
+    }
+
     struct Define: JSONRecord {
-        var name: Name = ""
+        var name: Name = "", repeatedName: Name?
         var definition = WorkflowDefinition()
 
         static let fields: [JSONField<Self>] = [
-            .required("name", \.name, .anyName, "The workflow's name."), .inline(\.definition),
+            .required("name", \.name, .anyName, "The workflow's name."),
+            .ifSet("name", \.repeatedName, .name, "The same as in the path."), .inline(\.definition),
         ]
 
         mutating func validate() throws(NodeError) {
-            guard definition.name ?? name == name else {
+            guard repeatedName ?? name == name else {
                 throw .invalid(field: "name", "differs from the name in the path")
             }
         }
     }
 
-    struct Defined: JSONView {
+    package struct Defined: JSONView {
         let name: Name
         let version: String, message: String
 
-        static let schemaName: String? = "DefinedWorkflow"
-        static let fields: [JSONField<Self>] = [
+        package static let schemaName: String? = "DefinedWorkflow"
+        package static let fields: [JSONField<Self>] = [
             .computed("name", \.name, .name), .computed("version", \.version, .text),
             .computed("message", \.message, .text),
         ]
     }
 
-    struct Listed: JSONView {
-        let name: Name
-        let workflow: Workflow
-
-        static let fields: [JSONField<Self>] = [
-            .computed("name", \.name, .name), .computed("definition", \.definition, .record),
-        ]
-
-        var definition: WorkflowDefinition {
-            WorkflowDefinition(name: name, steps: workflow.definition["steps"]?.elements)
-        }
-    }
-
     /// The fields of all requests that start an execution.
-    struct Start: JSONRecord {
+    package struct Start: JSONRecord {
         var id: Name?
         var input = JSONValue.null
         var waitMs = 60_000
 
-        static let fields: [JSONField<Self>] = [
+        package static let fields: [JSONField<Self>] = [
             .field("input", \.input, .json, "The input of the steps."),
             .ifSet("id", \.id, .name(bytes: 1...256), "With an id, the request can be repeated at any node."),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
 
-        mutating func validate() throws(NodeError) {
+        package init() {}
+
+        package mutating func validate() throws(NodeError) {
             guard let id = id?.text else { return }
             guard id.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && !":/".utf8.contains($0) }) else {
                 throw .invalid(field: "id", "expected characters without spaces, : and /")
@@ -90,19 +92,25 @@ extension Workflows {
     }
 
     struct Run: JSONRecord {
+        var name = Workflows.unnamed
         var definition = WorkflowDefinition()
         var start = Start()
 
-        static let fields: [JSONField<Self>] = [.inline(\.definition), .inline(\.start)]
+        static let fields: [JSONField<Self>] = [
+            .field("name", \.name, .name, "The workflow under which the execution is listed."), .inline(\.definition),
+            .inline(\.start),
+        ]
     }
 
-    struct RunAgent: JSONRecord {
-        var agent: Name = ""
-        var start = Start(waitMs: 30_000)
+    package struct RunAgent: JSONRecord {
+        package var agent: Name = ""
+        var start = Start()
 
-        static let fields: [JSONField<Self>] = [
-            .required("id", \.agent, .anyName, "The agent's name or id."), .inline(\.start),
+        package static let fields: [JSONField<Self>] = [
+            .required("agent_id", \.agent, .anyName, "The agent."), .inline(\.start),
         ]
+
+        package init() { start.waitMs = 30_000 }
     }
 
     struct ExecutionQuery: JSONRecord {

@@ -15,7 +15,7 @@ struct Assignment: JSONView {
     let token: FencingToken
     let input: JSONValue, checkpoint: JSONValue
     let deadlineMs: UInt64
-    var prompt: JSONValue?
+    var prompt: (agent: Name, settings: Prompt)?
 
     static let schemaName: String? = "Work"
     static let fields: [JSONField<Self>] = [
@@ -27,8 +27,12 @@ struct Assignment: JSONView {
         .computed("step", \.step, .optional(.text)).omittingNull, .computed("attempt", \.attempt, .count),
         .computed("token", \.token, .record), .computed("input", \.input, .json),
         .computed("checkpoint", \.checkpoint, .json, "The checkpoint of an earlier attempt."),
-        .computed("deadline", \.deadlineMs, .time),
-        .computed("prompt", \.prompt, .optional(.object), "For a gateway: the agent's model and prompt.").omittingNull,
+        .computed("deadline_at", \.deadlineMs, .time),
+        .computed("agent_id", { $0.prompt?.agent }, .optional(.anyName), "For a gateway: the agent whose work it does.")
+            .omittingNull,
+        .computed(
+            "prompt", { $0.prompt?.settings }, .optional(.record), "For a gateway: that agent's model and prompt."
+        ).omittingNull,
     ]
 }
 
@@ -63,12 +67,7 @@ extension Workflows {
         [
             Command("work", reply: .acknowledgement("working"), needs: working) {
                 (service: inout Self, capacity: Capacity, tx) in try service.work(atMost: capacity.most, &tx)
-            },
-            Command("channels", reply: .acknowledgement("channels"), needs: watching) {
-                (service: inout Self, _: NoInput, tx) -> Response<NoContent> in
-                if let session = tx.call.session { service.watchers[session] = .channels }
-                return .noContent()
-            },
+            }
         ] + reportCommands
 
     /// The session of a command, and its agent.
@@ -165,7 +164,7 @@ extension Workflows {
             }
             let isWanted = hand(task, claim.token, to: claim.agent, at: seat.session, &tx) {
                 tx in
-                Self.task(task, part, claim, execution, Self.prompt(of: part, claim, execution, tx), tx.meter)
+                Self.task(task, part, claim, execution, tx)
             }
             if !isWanted { release(part.name, claim, execution, &tx) }
         }
@@ -235,24 +234,18 @@ extension Workflows {
         _ = try? tx.put(DocumentKind.execution.name(execution.id), [change])
     }
 
-    /// What a gateway needs to do a part in the place of its agent: `{agent, model, systemPrompt, …}`.
-    private static func prompt(
-        of part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ tx: borrowing Transaction
-    ) -> JSONValue? {
-        guard case .agent = execution.work(part), let agent = part.target else { return nil }
-        guard agent != claim.agent, case .object(let members) = settings(agent, tx) else { return nil }
-        return .object([("agent", .name(agent))] + members)
-    }
-
     private static func task(
-        _ id: Name, _ part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ prompt: JSONValue?,
-        _ meter: Meter
+        _ id: Name, _ part: Execution.Part, _ claim: PartClaim, _ execution: Execution, _ tx: borrowing Transaction
     ) -> Assignment {
+        var prompt: (Name, Prompt)?
+        if case .agent = execution.work(part), let agent = part.target, agent != claim.agent {
+            prompt = Prompt(of: agent, tx).map { (agent, $0) }
+        }
         let capability: Name? = if case .capability(let skill) = execution.work(part) { skill } else { nil }
         return Assignment(
             id: id, execution: execution.id, workflow: execution.terms.workflow,
             step: execution.workflow.steps[part.step].id, capability: capability, attempt: claim.attempt,
-            token: claim.token, input: (try? execution.input(part, meter)) ?? .null,
+            token: claim.token, input: (try? execution.input(part, tx.meter)) ?? .null,
             checkpoint: execution.note(part.name), deadlineMs: claim.untilMs, prompt: prompt)
     }
 }

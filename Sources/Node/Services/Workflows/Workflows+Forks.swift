@@ -65,13 +65,13 @@ extension Workflows {
         let fields = results.map { part, result in
             // The tokens were counted when they were used.
             var free = result
-            free.usage = .null
+            free.usage = []
             (free.basis, free.childEnding) = (nil, nil)
             return DocumentMap.Change.set(
                 field: ExecutionField.own(ExecutionField.result, part, tx), value: free.stored)
         }
         let stamp = try begin(new, terms, fields: fields, &tx)
-        return .created(view(of: try execution(new, for: tx.caller, tx), tx), stamp: stamp)
+        return .created(try view(of: new, for: tx.caller, tx), stamp: stamp)
     }
 
     /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so far.

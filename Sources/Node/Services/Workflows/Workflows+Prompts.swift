@@ -8,18 +8,37 @@ extension DocumentKind {
     package static let prompt = DocumentKind(rawValue: "prompt")
 }
 
-/// The agents that can be run by name: those that are introduced, those that take work, and prompts.
-extension Workflows {
-    package static let promptSettings = Stored(.prompt, "settings", .json)
+/// The settings of an agent that consists of a model and a prompt.
+package struct Prompt: JSONRecord {
+    package static let stored = Stored(.prompt, "settings", jsonType)
 
-    /// The model, prompt and limits of an agent; null unless it is a prompt.
-    package static func settings(_ agent: Name, _ tx: borrowing Transaction) -> JSONValue {
-        do throws(NodeError) { return try promptSettings.value(of: agent, tx) ?? .null } catch {
+    package var model: Name = "gpt-4o-mini"
+    package var system: String?, temperature: Double?, maximumTokens: Int?
+    /// These two apply when the agent runs by itself. A step of a workflow has its own.
+    package var timeoutMs: Int?, retries: Int?
+
+    package static let fields: [JSONField<Self>] = [
+        .required("model", \.model, .anyName), .ifSet("system_prompt", \.system, .text),
+        .ifSet("temperature", \.temperature, .number), .ifSet("max_tokens", \.maximumTokens, .count),
+        .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("max_retries", \.retries, .count),
+    ]
+
+    package init() {}
+
+    /// Nil unless the agent is a prompt.
+    package init?(of agent: Name, _ tx: borrowing Transaction) {
+        do throws(NodeError) {
+            guard let found = try Self.stored.value(of: agent, tx) else { return nil }
+            self = found
+        } catch {
             tx.report(error, while: "reading the prompt of \(agent.shown)")
-            return .null
+            return nil
         }
     }
+}
 
+/// The agents that can be run by name: those that are introduced, those that take work, and prompts.
+extension Workflows {
     package func agentNames(_ tx: borrowing Transaction) throws(NodeError) -> [Name] {
         let known = tx.keys(of: .agent) + tx.keys(of: .prompt)
         try tx.meter.require(steps: 20 * known.count, for: "looking through all \(known.count) agents")
@@ -32,16 +51,9 @@ extension Workflows {
         return Name(UUID(computed: XXH64.hash(bytes.span.bytes), XXH64.hash(bytes.span.bytes, seed: 1)).text)
     }
 
-    /// The agent with this name or id.
-    package func name(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Name {
-        if tx.agents.exists(id) || tx.documents.exists(DocumentKind.prompt.name(id)) || workers.seat(of: id) != nil {
-            return id
-        }
-        let wanted = Name(id.text.lowercased())
-        guard UUID(id.text) != nil, let name = try agentNames(tx).first(where: { Self.id(of: $0) == wanted }) else {
-            throw .notFound("there is no agent \(id.shown); GET /api/agents lists those that are here")
-        }
-        return name
+    package func canRun(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+        tx.agents.exists(agent) || tx.documents.exists(DocumentKind.prompt.name(agent))
+            || workers.seat(of: agent) != nil
     }
 
     /// Whether an agent is working on a step.
@@ -55,7 +67,17 @@ extension Workflows {
         }.first
     }
 
-    static func definition(running agent: Name) -> WorkflowDefinition {
-        WorkflowDefinition(steps: [["id": "answer", "agent": .name(agent), "input": "{{input}}"]])
+    /// Starts an execution with one step for an agent.
+    package mutating func run(_ request: RunAgent, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView>
+    {
+        guard canRun(request.agent, tx) else {
+            throw .notFound("there is no agent \(request.agent.shown); start it, or introduce it with a manifest")
+        }
+        let prompt = Prompt(of: request.agent, tx)
+        let step = JSONValue.object([("id", "answer"), ("agent_id", .name(request.agent))]).merging([
+            "timeout_ms": prompt?.timeoutMs.map { .number($0) } ?? .null,
+            "retry": prompt?.retries.map { ["attempts": .number($0 + 1)] } ?? .null,
+        ])
+        return try start(Self.unnamed, bringing: WorkflowDefinition(steps: [step]), request.start, &tx)
     }
 }

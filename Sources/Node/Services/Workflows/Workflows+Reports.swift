@@ -69,7 +69,7 @@ extension Workflows {
     }
 
     /// The execution and the part that a task is; nil for one that was posted by itself.
-    package static func part(_ task: Name, _ tx: borrowing Transaction) -> (execution: Name, part: String)? {
+    static func part(_ task: Name, _ tx: borrowing Transaction) -> (execution: Name, part: String)? {
         let bytes = task.text.utf8
         guard let colon = bytes.lastIndex(of: UInt8(ascii: ":")) else { return nil }
         let (id, part) = (Name(bytes: bytes[..<colon]), Name(bytes: bytes[colon...].dropFirst()).text)
@@ -121,12 +121,16 @@ extension Workflows {
             }
             let current: Int
             switch statement {
-            case .complete(let result, _):
+            case .complete(let result, let usage):
                 let result = result ?? tx.call.attachment as? JSONValue ?? .null
-                return try tasks.complete(task, by: agent, token: Self.required(token), result: result, &tx).widened()
+                let isRepeated = try tasks.state(of: task, tx).status == .completed
+                let response = try tasks.complete(task, by: agent, token: Self.required(token), result: result, &tx)
+                if !isRepeated { try Spending.count(usage, by: agent, isFirst: false, &tx) }
+                return response.widened()
             case .fail(let failure):
                 return try tasks.fail(
-                    task, by: agent, token: Self.required(token), reason: failure.reason, isLost: failure.isLost, &tx
+                    task, by: agent, token: Self.required(token), reason: failure.reason, isLost: failure.isLost,
+                    isFinal: !failure.mayRetry, pauseMs: failure.retryMs, &tx
                 ).widened()
             case .checkpoint(let value):
                 current = try attempt(tx)
@@ -157,7 +161,18 @@ extension Workflows {
         guard claims.contains(where: { $0.agent == agent || $0.earlierAgents.contains(agent) }) else {
             throw .conflict("\(agent.shown) was not given \(task.shown), as far as this node has read")
         }
-        if case .remark(.log(let line)) = statement { return try log(line, known, by: agent, &tx) }
+        func stale(_ token: FencingToken) -> NodeError {
+            .conflict(
+                "\(agent.shown) was not given \(task.shown) under the token \(token.rawValue), as far as this node has read"
+            )
+        }
+        // A log line may come from an earlier attempt, or after the result.
+        if case .remark(.log(let line)) = statement {
+            if let token, !claims.contains(where: { $0.token > token || $0.token == token && $0.agent == agent }) {
+                throw stale(token)
+            }
+            return try log(line, known, by: agent, &tx)
+        }
         let token = try Self.required(token)
         let isCompletion = if case .complete = statement { true } else { false }
         if let done = known.result(part) {
@@ -169,11 +184,7 @@ extension Workflows {
         let isCurrent = claims.contains { $0.token == token && $0.agent == agent }
         let isVoid = known.voidClaims[part]?.contains { $0.token == token && $0.agent == agent } ?? false
         let isEarlier = !isVoid && claims.contains { $0.token > token && $0.voidToken.map { $0 < token } ?? true }
-        guard isCurrent || isCompletion && isEarlier, known.part(part) != nil else {
-            throw .conflict(
-                "\(agent.shown) was not given \(task.shown) under the token \(token.rawValue), as far as this node has read"
-            )
-        }
+        guard isCurrent || isCompletion && isEarlier, known.part(part) != nil else { throw stale(token) }
         guard known.end == nil else {
             throw .conflict("execution \(known.id.shown) is \(known.status.rawValue); nobody needs this any more")
         }
@@ -218,15 +229,15 @@ extension Workflows {
         try write(
             result.stored, ExecutionField.own(ExecutionField.result, part, tx), of: execution, &tx)
         // What the gateway has counted, the agent need not say.
-        if result.usage != .null, execution.usages[part] == nil {
+        if !result.usage.isEmpty, execution.usages[part] == nil {
             let isFirst =
-                execution.usages.isEmpty && execution.results.values.allSatisfy { $0.allSatisfy { $0.usage == .null } }
-            try Spending.count(Usage.all(in: result.usage), by: result.agent, isFirst: isFirst, &tx)
+                execution.usages.isEmpty && execution.results.values.allSatisfy { $0.allSatisfy(\.usage.isEmpty) }
+            try Spending.count(result.usage, by: result.agent, isFirst: isFirst, &tx)
         }
         publish(
             "step", execution.id, execution.terms,
             [
-                ("step", .string(part)), ("agentId", .name(result.agent)),
+                ("step", .string(part)), ("agent_id", .name(result.agent)),
                 ("status", .string(result.value == nil ? "failed" : "completed")), ("reason", .optional(result.reason)),
             ], &tx)
     }

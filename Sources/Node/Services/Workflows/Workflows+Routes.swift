@@ -4,42 +4,34 @@ import JSON
 import Kit
 
 extension Workflows {
-    package static let routes = definitionRoutes + executionRoutes + reportRoutes + scheduleRoutes
+    package static let routes =
+        definitionRoutes + executionRoutes + reportRoutes + scheduleRoutes + traceRoutes + logRoutes + costRoutes
 
-    static let tag = Tag("Workflows")
+    package static let tag = Tag("Workflows")
+    static let traceTag = Tag("Traces and logs", label: "traces", readsAgent: false)
     static let unknown = "There is none of that name."
 
     /// The handler checks once that the node can write. Afterwards the request only waits, also on a node that cannot.
-    private static let writesThenWaits = RequestTraits(.write, needsWritable: false)
-    private static let defined: KeyValuePairs = [
+    package static let writesThenWaits = RequestTraits(.write, needsWritable: false)
+    package static let defined: KeyValuePairs = [
         201: "A new version.", 200: "A known version.", 507: "There are too many workflows.",
     ]
-    private static let started: KeyValuePairs = [
+    package static let started: KeyValuePairs = [
         200: "The execution has ended.", 202: "The execution still runs.", 404: "The workflow or agent is unknown.",
         409: "Another execution has this id.", 507: "Too many executions are running.",
     ]
 
     private static let definitionRoutes: [Route<Self>] = [
         Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.read(.task)]) {
-            (service: inout Self, page: NamePage, tx) -> Response<[Listed]> in
-            try page.response(of: tx.keys(of: .workflow), tx.meter) { name in
-                guard tx.may(.read, .task, name), try current.value(of: name, tx) != nil else { return nil }
-                do throws(NodeError) { return Listed(name: name, workflow: try service.workflow(name, tx).1) } catch {
-                    tx.report(error, while: "listing workflow \(name.shown)")
-                    return nil
-                }
-            }
+            (service: inout Self, page: NamePage, tx) in try service.definitions(page, tx) { $0 }
         },
         Route(
             .post, "/api/workflows", "Create a workflow, or a new version of it",
             about: "Running executions keep the version that they began with.", tag: tag, needs: [.write(.task)],
             statuses: defined
-        ) { (service: inout Self, definition: WorkflowDefinition, tx) -> Response<Defined> in
-            guard let name = definition.name else {
-                throw NodeError.invalid(field: "name", "required, a non-empty string")
-            }
-            return try service.define(name, definition, &tx)
-        }.with { $0.body?.isRequired = true },
+        ) { (service: inout Self, request: NamedDefinition, tx) in
+            try service.define(request.name, request.definition, &tx)
+        },
         Route(
             .put, "/api/workflows/{name}", "The same, with the name in the path", tag: tag, needs: [.write(.task)],
             statuses: defined
@@ -50,8 +42,7 @@ extension Workflows {
             .get, "/api/workflows/{name}", "Read a workflow", tag: tag, needs: [.read(.task, "{name}")],
             statuses: [404: unknown]
         ) {
-            (service: inout Self, request: ByName, tx) -> Response<WorkflowDefinition> in
-            .ok(Listed(name: request.name, workflow: try service.workflow(request.name, tx).1).definition)
+            (service: inout Self, request: ByName, tx) in .ok(try service.definition(of: request.name, tx))
         },
         Route(
             .delete, "/api/workflows/{name}", "Delete a workflow", about: "Running executions cannot continue.",
@@ -70,22 +61,17 @@ extension Workflows {
         ) { (service: inout Self, request: Execute, tx) in try service.start(request.name, request.start, &tx) },
         Route(
             .post, "/api/executions", "Run the workflow in the request",
-            about: "The execution is listed under `name`; by default under `agents`.", tag: tag, needs: [.write(.task)],
+            tag: tag, needs: [.write(.task)],
             traits: writesThenWaits, statuses: started
         ) { (service: inout Self, request: Run, tx) -> Response<ExecutionView> in
-            var definition = request.definition
-            let name = definition.name.take() ?? unnamed
-            try check(name: name)
-            try tx.check(.write, .task, name)
-            return try service.start(name, bringing: definition, request.start, &tx)
+            try check(name: request.name)
+            try tx.check(.write, .task, request.name)
+            return try service.start(request.name, bringing: request.definition, request.start, &tx)
         }.with { $0.body?.isRequired = true },
         Route(
-            .post, "/api/agents/{id}/execute", "Run one agent", tag: tag, needs: [.write(.task, unnamed)],
+            .post, "/api/agents/{agent_id}/execute", "Run one agent", tag: tag, needs: [.write(.task, unnamed)],
             traits: writesThenWaits, statuses: started
-        ) { (service: inout Self, request: RunAgent, tx) -> Response<ExecutionView> in
-            let definition = definition(running: try service.name(of: request.agent, tx))
-            return try service.start(unnamed, bringing: definition, request.start, &tx)
-        },
+        ) { (service: inout Self, request: RunAgent, tx) in try service.run(request, &tx) },
         Route(
             .get, "/api/executions", "List executions, the newest first", about: "Without their steps.", tag: tag,
             needs: [.read(.task)]
@@ -97,7 +83,7 @@ extension Workflows {
             statuses: [200: "The execution.", 202: "It still runs after `wait_ms`.", 404: unknown]
         ) { (service: inout Self, read: Read, tx) -> Response<ExecutionView> in
             guard read.waitMs == 0 else { return try service.wait(for: read.id, ms: read.waitMs, tx) }
-            return .ok(service.view(of: try service.execution(read.id, for: tx.caller, tx), tx))
+            return .ok(try service.view(of: read.id, for: tx.caller, tx))
         },
         wish("cancel", "Cancel an execution", .cancelled), wish("pause", "Begin no further steps", .paused),
         wish("resume", "Continue after a pause", .running),

@@ -8,11 +8,28 @@ import Spending
 /// What belongs together, as a tree: the parts of an execution; or SEMP events with one `trace_id`, and bus events with that text as their
 /// `correlation_id`.
 extension Workflows {
-    /// The traces of the newest executions that the caller may read.
-    package mutating func traces(limit: Int, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TraceTree]> {
-        let found = index.all.newest(limit, before: nil) { tx.may(.read, .task, $0.workflow) }
-        return try page(found, tx) { service, id in try? service.trace(id, for: tx.caller, tx) }
-    }
+    static let traceRoutes: [Route<Self>] = [
+        Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {
+            (service: inout Self, page: TracePage, tx) -> Response<[TraceTree]> in
+            let found = service.index.all.newest(min(1_000, page.limit), before: nil) {
+                tx.may(.read, .task, $0.workflow)
+            }
+            return try service.page(found, tx) { service, id in try? service.trace(id, for: tx.caller, tx) }
+        },
+        // It needs no grant, because a trace may consist of events, which are checked one by one.
+        Route(
+            .get, "/api/traces/{trace_id...}", "Get a trace as a tree",
+            about: """
+                The trace of an execution has its steps and model calls. Any other has the SEMP events with this `trace_id`, \
+                under their first parent, and the bus events with this `correlation_id`, under the event with that id. \
+                `format=otlp` returns the same as OpenTelemetry's `TracesData`, which a collector accepts at `/v1/traces`.
+                """, tag: traceTag, needs: [],
+            statuses: [200: "The trace, with at most 1,000 events.", 404: "None of its events is stored."]
+        ) { (service: inout Self, query: TraceQuery, tx) -> Response<Either<TraceTree, TracesData>> in
+            let tree = try service.trace(query.id, for: tx.caller, tx)
+            return .ok(query.format == .otlp ? .second(TracesData(tree: tree)) : .first(tree))
+        },
+    ]
 
     package mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
         -> TraceTree
@@ -76,7 +93,7 @@ extension Workflows {
                     below: execution.id.text,
                     input: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
                     error: error))
-            for (number, usage) in Usage.all(in: execution.usage(part.name)).enumerated() {
+            for (number, usage) in execution.usage(part.name).enumerated() {
                 events.append(
                     TracedEvent(
                         "llm", "\(id)#\(number)", usage.model.text, agent: result?.agent ?? "", from: fromMs,
@@ -89,4 +106,29 @@ extension Workflows {
         }
         return events
     }
+}
+
+private struct TracePage: JSONRecord {
+    var limit = 50
+
+    static let fields: [JSONField<Self>] = [.limit(\.limit)]
+}
+
+private struct TraceQuery: JSONRecord {
+    enum Format: String, CaseIterable { case tree, otlp }
+
+    var id: Name = ""
+    var format = Format.tree
+
+    static let fields: [JSONField<Self>] = [
+        .required("trace_id", \.id, .anyName, "The id of an execution, or a trace id."),
+        .field("format", \.format, .choice),
+    ]
+}
+
+/// The JSON encoding of `TracesData` in OpenTelemetry Protocol 1.x.
+private struct TracesData: JSONView {
+    let tree: TraceTree
+
+    static let fields: [JSONField<Self>] = [.computed("resourceSpans", \.tree.resourceSpans, .list(of: .json))]
 }

@@ -14,19 +14,20 @@ package struct ExecutionView: JSONView {
 
     package static let schemaName: String? = "Execution"
     package static let fields: [JSONField<Self>] = [
-        .computed("executionId", \.execution.id, .anyName),
-        .computed("workflowName", \.execution.terms.workflow, .anyName),
-        .computed("status", \.execution.status, .choice), .computed("startedAt", \.execution.createdMs, .time),
-        .computed("completedAt", { $0.execution.end?.atMs }, .optional(.time)),
-        .computed("duration", \.durationMs, .optional(.count), "In milliseconds."),
+        .computed("id", \.execution.id, .anyName),
+        .computed("workflow", \.execution.terms.workflow, .anyName),
+        .computed("description", \.execution.workflow.definition.description, .optional(.text)).omittingNull,
+        .computed("status", \.execution.status, .choice), .computed("started_at", \.execution.createdMs, .time),
+        .computed("completed_at", { $0.execution.end?.atMs }, .optional(.time)),
+        .computed("duration_ms", \.durationMs, .optional(.count)),
         .computed("output", \.output, .json, "The output of the last step; if there are several, of each by its id."),
         .computed("author", \.execution.terms.author.name, .anyName, "The caller with whose grants its steps run."),
         .computed("error", \.error, .optional(.record)),
-        .computed("agentId", \.agentID, .optional(.anyName), "The id of the only agent.").omittingNull,
-        .computed("forkOf", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
-        .computed("tokenUsage", \.usage, .optional(.record)).omittingNull,
+        .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
+        .computed("fork_of", \.execution.terms.forkOf, .optional(.anyName)).omittingNull,
+        .computed("token_usage", \.usage, .optional(.record)).omittingNull,
         .computed("input", \.input, .optional(.json)),
-        .computed("stepResults", \.results, .optional(.entries(of: .json))).omittingNull,
+        .computed("step_results", \.results, .optional(.entries(of: .json))).omittingNull,
         .computed("steps", \.steps, .optional(.list(of: .record))).omittingNull,
         .computed("waiting", \.waiting, .optional(.list(of: .record)), "What it waits for, in words.").omittingNull,
     ]
@@ -39,16 +40,14 @@ package struct ExecutionView: JSONView {
         isFull ? execution.steps.indices.map { StepView(execution: execution, at: $0) } : nil
     }
 
-    private var agentID: Name? {
-        execution.workflow.steps.count == 1 ? execution.workflow.steps[0].agentName.map(Workflows.id) : nil
+    private var agent: Name? {
+        execution.workflow.steps.count == 1 ? execution.workflow.steps[0].agentName : nil
     }
 
-    private var usage: Usage? {
+    private var usage: TokenCounts? {
         guard isFull else { return nil }
-        let usages = Set(execution.results.keys).union(execution.usages.keys).flatMap {
-            Usage.all(in: execution.usage($0))
-        }
-        return usages.isEmpty ? nil : usages.reduce(Usage.zero, +)
+        let usages = Set(execution.results.keys).union(execution.usages.keys).flatMap(execution.usage)
+        return usages.isEmpty ? nil : TokenCounts(usages)
     }
 
     private var results: [(key: Name, value: JSONValue)]? {
@@ -68,14 +67,15 @@ package struct ExecutionView: JSONView {
         let execution: Execution
         let at: Int
 
+        static let schemaName: String? = "ExecutionStep"
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .text), .computed("status", \.state.status, .choice),
             .computed("error", \.state.error, .optional(.text)),
-            .computed("agent", { $0.result?.agent ?? $0.claim?.agent }, .optional(.anyName)),
+            .computed("agent_id", { $0.result?.agent ?? $0.claim?.agent }, .optional(.anyName)),
             .computed("attempt", { $0.claim?.attempt ?? 0 }, JSONType<Int>.count),
-            .computed("startedAt", { $0.claim?.atMs }, .optional(.time)),
-            .computed("completedAt", { $0.result?.atMs }, .optional(.time)),
-            .computed("dependsOn", \.dependencies, .list(of: .text)),
+            .computed("started_at", { $0.claim?.atMs }, .optional(.time)),
+            .computed("completed_at", { $0.result?.atMs }, .optional(.time)),
+            .computed("depends_on", \.dependencies, .list(of: .text)),
         ]
 
         var id: String { execution.workflow.steps[at].id }
@@ -95,6 +95,12 @@ package struct ExecutionView: JSONView {
 }
 
 extension Workflows {
+    package mutating func view(of id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
+        -> ExecutionView
+    {
+        view(of: try execution(id, for: reader, tx), tx)
+    }
+
     /// With `isShort`, as in lists.
     func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> ExecutionView {
         tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)

@@ -22,6 +22,11 @@ package struct Workflows: Service {
             Report(Spending.topic, on: .task),
         ], selfLimitedKinds: [.execution])
 
+    package static let executionTopic = "hypha.executions."
+    package static let logTopic = "hypha.logs."
+    /// The workflow under which executions are listed that have no name of their own.
+    package static let unnamed: Name = "agents"
+
     static let maximumWorkflows = 10_000
     private static let maximumVersions = 100
     static let maximumExecutions = 100_000
@@ -63,9 +68,6 @@ package struct Workflows: Service {
     /// Executions that wait for an event on a topic.
     var listening: [Name: Set<Name>] = [:]
     var expiredWaits = ExpiredWaits()
-    /// Clients that are told what happens, and the events that they have not been told of.
-    var watchers: [SessionID: Watch] = [:]
-    var news: [Int] = []
     var counters = (started: 0, ended: 0, given: 0, lost: 0, refused: 0, dropped: 0)
 
     package init() {}
@@ -102,7 +104,26 @@ package struct Workflows: Service {
         return try parsed.parse(definition, as: terms.version, tx.meter)
     }
 
-    mutating func define(
+    mutating func definition(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> NamedDefinition {
+        var named = NamedDefinition()
+        (named.name, named.definition) = (name, try workflow(name, tx).1.definition)
+        return named
+    }
+
+    /// A page of the workflows that the caller may read.
+    package mutating func definitions<Item>(
+        _ page: NamePage, _ tx: borrowing Transaction, as item: (NamedDefinition) -> Item
+    ) throws(NodeError) -> Response<[Item]> {
+        try page.response(of: tx.keys(of: .workflow), tx.meter) { name in
+            guard tx.may(.read, .task, name), try Self.current.value(of: name, tx) != nil else { return nil }
+            do throws(NodeError) { return item(try definition(of: name, tx)) } catch {
+                tx.report(error, while: "listing workflow \(name.shown)")
+                return nil
+            }
+        }
+    }
+
+    package mutating func define(
         _ name: Name, _ definition: WorkflowDefinition, _ tx: inout Transaction
     ) throws(NodeError) -> Response<Defined> {
         try Self.check(name: name)
@@ -120,7 +141,7 @@ package struct Workflows: Service {
         if try !keepsDefiner(name, version: version, putBy: tx.caller, tx) {
             changes.append(Self.definer.set(Author(tx.caller, tx)))
         }
-        if isNew { changes.append(Self.versions[Name(version)].set(workflow.definition)) }
+        if isNew { changes.append(Self.versions[Name(version)].set(workflow.definition.json)) }
         // Executions stay with the version that they began with.
         let used = index.versions
         let unused = known.filter { !used.contains($0.name.dropping(bytes: 2)) }.sorted { $0.stamp < $1.stamp }
@@ -152,7 +173,7 @@ package struct Workflows: Service {
     // MARK: - Executions
 
     /// Begins an execution of a workflow that is known by its name, or of one that the request brings, and waits for it.
-    mutating func start(
+    package mutating func start(
         _ name: Name, bringing definition: WorkflowDefinition? = nil, _ request: Start, _ tx: inout Transaction
     ) throws(NodeError) -> Response<ExecutionView> {
         try tx.cluster.checkWritable()
@@ -231,7 +252,7 @@ package struct Workflows: Service {
         _ type: String, _ id: Name, _ terms: ExecutionTerms, _ fields: [(key: String, value: JSONValue)],
         _ tx: inout Transaction
     ) {
-        let fields = [("executionId", .name(id)), ("workflowName", .name(terms.workflow))] + fields
+        let fields = [("execution_id", .name(id)), ("workflow", .name(terms.workflow))] + fields
         do throws(NodeError) {
             try tx.publish(
                 topic: "\(Self.executionTopic)\(terms.workflow).\(id)", type, source: Name(tx.settings.name),
@@ -273,7 +294,7 @@ package struct Workflows: Service {
         let wish = ExecutionWish(state: state, by: tx.caller.name ?? Name(tx.settings.name))
         let field = ExecutionField.own(ExecutionField.wish, nil, tx)
         let stamp = try tx.put(DocumentKind.execution.name(id), [.set(field: field, value: wish.encoded())])
-        return .ok(view(of: try execution(id, for: tx.caller, tx), tx), stamp: stamp)
+        return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
     }
 
     mutating func answer(_ answer: Answer, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
@@ -306,7 +327,7 @@ package struct Workflows: Service {
             try put(
                 PartResult(token: token, agent: agent, value: value), step, known, &tx)
         }
-        return .ok(view(of: try execution(id, for: tx.caller, tx), tx))
+        return .ok(try view(of: id, for: tx.caller, tx))
     }
 
     mutating func list(_ query: ExecutionQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<
@@ -369,7 +390,7 @@ package struct Workflows: Service {
     // MARK: - Following the log
 
     package var followedEvents: EventKinds {
-        listening.isEmpty && expiredWaits.isEmpty && watchers.isEmpty && sent.isEmpty ? [] : .bus
+        listening.isEmpty && expiredWaits.isEmpty && sent.isEmpty ? [] : .bus
     }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
@@ -387,9 +408,6 @@ package struct Workflows: Service {
                 Name(canonical: $0.extracting(event.view.address))
             }
             guard let topic else { break }
-            if !watchers.isEmpty, topic.text.hasPrefix(Self.executionTopic) || topic.text.hasPrefix(Self.logTopic) {
-                news.append(event.position)
-            }
             if !sent.isEmpty, topic.text.hasPrefix("hypha.tasks."), topic.text.hasSuffix(".input") {
                 inputs.append(event.position)
             }
@@ -425,7 +443,7 @@ package struct Workflows: Service {
             // This node may decide about them now.
             if workers.count > 0 { for key in open { posted.recheck(key) } }
         case .closed(let session, _):
-            (sent[session], watchers[session]) = (nil, nil)
+            sent[session] = nil
             workers.noteChange()
         case .abandoned(let id): closePoll(id, &tx)
         case .stopping: for id in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { closePoll(id, &tx) }
@@ -440,7 +458,6 @@ package struct Workflows: Service {
         refreshWorkers(tx)
         if hasWokenExecutions { Self.executions.run(&self, &tx) }
         hasWokenExecutions = false
-        if !news.isEmpty { tellWatchers(&tx) }
         if !inputs.isEmpty { deliverInputs(&tx) }
         if !outputs.isEmpty { flushOutputs(&tx) }
         forgetOldest(&tx)
@@ -448,7 +465,7 @@ package struct Workflows: Service {
     }
 
     package var wake: Instant? {
-        if !news.isEmpty || !inputs.isEmpty || hasWokenExecutions { return Instant(microseconds: 0) }
+        if !inputs.isEmpty || hasWokenExecutions { return Instant(microseconds: 0) }
         let due = Instant.earliest(workers.wake, .earliest(absent.values.min(), outputs.values.map(\.due).min()))
         return .earliest(Self.postedTasks.wake(self), due)
     }
@@ -462,7 +479,6 @@ package struct Workflows: Service {
         out.gauge("schedules", "Schedules whose next time this node awaits.", schedules.timedCount)
         out.gauge("workers", "Connections over which agents take work.", workers.count)
         out.gauge("executions_waiting", "Executions that wait for an agent with room.", workers.waitingCount)
-        out.gauge("execution_watchers", "Clients that are told of executions and logs.", watchers.count)
         out.counter("executions_started_total", "Executions accepted here.", counters.started)
         out.counter("executions_ended_total", "Executions whose end this node decided.", counters.ended)
         out.counter("executions_refused_total", "Executions refused at the bound.", counters.refused)

@@ -37,20 +37,6 @@ extension JSONValue {
         guard case .object = inner else { throw NodeError.expected("an object", found: inner).located(at: name) }
         return inner
     }
-
-    package static func camelCase(_ name: String) -> String {
-        var out: [UInt8] = []
-        let underscore = UInt8(ascii: "_")
-        for byte in name.utf8 {
-            let isLetter = (UInt8(ascii: "a")...UInt8(ascii: "z")).contains(byte)
-            if isLetter, out.last == underscore, out.dropLast().last ?? underscore != underscore {
-                out[out.count - 1] = byte & ~0x20
-            } else {
-                out.append(byte)
-            }
-        }
-        return String(decoding: out, as: UTF8.self)
-    }
 }
 
 extension NodeError {

@@ -468,7 +468,7 @@ function facts(thing) {
 }
 
 function tree(node) {
-  const item = make("li", `${clock(node.startedAt)} ${node.agent ?? ""} ${node.name} ${node.address ?? ""} ${short(node.input ?? "", 60)}`);
+  const item = make("li", `${clock(node.started_at)} ${node.agent_id ?? ""} ${node.name} ${node.address ?? ""} ${short(node.input ?? "", 60)}`);
   if (node.children.length) {
     const list = make("ul");
     list.append(...node.children.map(tree));
@@ -500,7 +500,7 @@ const details = {
     const trace = event?.trace_id ?? event?.correlation_id;
     const whole = trace && (await get(`/api/traces/${encodeURIComponent(trace)}`));
     const list = make("ul");
-    if (whole) list.append(tree(whole.rootNode));
+    if (whole) list.append(tree(whole.root_node));
     return [event?.type, facts(event), ...(whole ? part(`Trace ${trace}`, list) : [])];
   },
   async agent(id) {

@@ -1,0 +1,66 @@
+import Engine
+import JSON
+import Kit
+import Workflows
+
+extension Aethermind {
+    static let historyRoutes: [Route<Workflows>] = [
+        Route(.get, "/api/logs", "List log lines, newest first", tag: tag, needs: [.read(.task)]) {
+            (workflows: inout Workflows, request: LogRequest, tx) -> Response<LogPage> in
+            var query = request.query
+            query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
+            let found = query.positions(atMost: Workflows.searchedLines, tx)
+            let slice = tx.meter.slice(steps: Meter.stepsPerPage)
+            let lines = found.dropFirst(request.offset).prefix(query.limit).compactMap {
+                tx.meter.isOver(slice) ? nil : LoggedLine(at: $0, tx)
+            }
+            return .ok(LogPage(lines: lines, total: found.count))
+        },
+        Route(.get, "/api/costs", "List model calls and their costs", tag: tag, needs: [.read(.task)]) {
+            (workflows: inout Workflows, request: CostRequest, tx) -> Response<[CallCost]> in
+            var query = request.query
+            query.agent = try query.agent.map { try workflows.name(of: $0, tx) }
+            return .ok(try workflows.costs(query, tx))
+        },
+    ]
+}
+
+private struct LogRequest: JSONRecord {
+    var query = LogQuery(), offset = 0
+
+    static let fields: [JSONField<Self>] = [
+        .ifSet("level", \.query.level, .choice, "Only lines of this level."),
+        .ifSet("agentId", \.query.agent, .anyName, "A name or an id."),
+        .ifSet("executionId", \.query.execution, .anyName, "Only lines of this execution."),
+        .field("offset", \.offset, .integer(0...Workflows.searchedLines), "The number of lines to skip."),
+        .limit(\.query.limit),
+    ]
+}
+
+private struct LogPage: JSONView {
+    let lines: [LoggedLine], total: Int
+
+    static let fields: [JSONField<Self>] = [.computed("logs", \.lines, .record), .computed("total", \.total, .count)]
+}
+
+private struct CostRequest: JSONRecord {
+    var query = CostQuery()
+
+    static let fields: [JSONField<Self>] = [
+        .ifSet("agentId", \.query.agent, .anyName, "A name or an id."),
+        .ifSet("workflowName", \.query.workflow, .anyName, "Only calls of this workflow."),
+        .field("startDate", \.query.fromMs, date(at: "T00:00:00Z"), "The first day or time."),
+        .field("endDate", \.query.toMs, date(at: "T23:59:59Z"), "The last day or time."),
+        .limit(\.query.limit),
+    ]
+
+    /// A time, or a date that `time` completes. The dashboard sends an empty string for none.
+    private static func date(at time: String) -> JSONType<UInt64?> {
+        JSONType<String>.text.converting(
+            expecting: "a date such as 2026-01-31, or a time",
+            read: { text -> UInt64?? in
+                if text.isEmpty { return .some(nil) }
+                return (ISOTime.milliseconds(text) ?? ISOTime.milliseconds(text + time)).map { .some($0) }
+            }, write: { $0.map { ISOTime.text(milliseconds: $0) } ?? "" })
+    }
+}

@@ -1,0 +1,121 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import Kit
+import Workflows
+
+/// Pushes executions and logs to dashboards.
+extension Aethermind {
+    enum Watch: Sendable {
+        /// WebSocket messages about executions, agents and logs: `{type, data, timestamp}`.
+        case channels
+        /// Server-Sent Events with log lines.
+        case logs
+    }
+
+    /// All watchers get the same messages, so each needs the grant for all of them.
+    static let watching: [Need] = [.all(.read, .task, ">")]
+
+    /// The server sends this command for each client of the adapter's WebSocket.
+    package static let commands: [Command<Self>] = [
+        Command("channels", reply: .acknowledgement("channels"), needs: watching) {
+            (service: inout Self, _: NoInput, tx) -> Response<NoContent> in
+            if let session = tx.call.session { service.watchers[session] = .channels }
+            return .noContent()
+        }
+    ]
+
+    package var followedEvents: EventKinds { watchers.isEmpty ? [] : .bus }
+    package var wake: Instant? { unsent.isEmpty ? nil : Instant(microseconds: 0) }
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        guard case .event(let event) = change else { return }
+        let topic = tx.events.read(at: event.position, for: .node) {
+            Name(canonical: $0.extracting(event.view.address))
+        }
+        guard let topic, [Workflows.executionTopic, Workflows.logTopic].contains(where: topic.text.hasPrefix) else {
+            return
+        }
+        unsent.append(event.position)
+    }
+
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        if case .closed(let session, _) = occurrence { watchers[session] = nil }
+    }
+
+    package func measure(into out: inout MetricsWriter) {
+        out.gauge("execution_watchers", "Clients that are told of executions and logs.", watchers.count)
+    }
+
+    package mutating func advance(_ tx: inout Transaction) {
+        guard !unsent.isEmpty else { return }
+        for session in watchers.keys.sorted() {
+            do throws(NodeError) {
+                try tx.acting(as: tx.clients.caller(of: session)) { tx in
+                    try tx.check(Self.watching)
+                }
+            } catch {
+                watchers[session] = nil
+                tx.clients.end(session, code: 1_008, "the grant `read task >` was taken away")
+            }
+        }
+        guard !watchers.isEmpty else { return unsent = [] }
+        var count = 0
+        defer { unsent.removeFirst(count) }
+        for position in unsent where count == 0 || !tx.meter.isExhausted {
+            count += 1
+            tx.meter.beginUnit()
+            guard let event = tx.events.read(at: position, for: .node, tx.meter.parse),
+                let (type, data) = try? tx.with(Workflows.self, { try Self.message(for: event, &$0, $1) })
+            else { continue }
+            broadcast(type, data, at: event["timestamp"] ?? .null, &tx)
+        }
+    }
+
+    private func broadcast(_ type: String, _ data: JSONValue, at time: JSONValue, _ tx: inout Transaction) {
+        let message: JSONValue = ["type": .string(type), "data": data, "timestamp": time]
+        let frame = tx.clients.frame { out, _ in message.write(into: &out) }
+        var line: Connections.Frame?
+        if type == "log", watchers.values.contains(.logs) {
+            line = tx.clients.frame { out, _ in
+                let start = out.count
+                out.append(constant: "data: ")
+                data.write(into: &out)
+                EventFrame.escapeSeparators(from: start, into: &out)
+                out.append(constant: "\n\n")
+            }
+        }
+        for (session, watch) in watchers.sorted(by: { $0.key < $1.key }) {
+            if let frame = watch == .channels ? frame : line { tx.clients.send(frame, to: session) }
+        }
+    }
+
+    private static func message(
+        for event: JSONValue, _ workflows: inout Workflows, _ tx: borrowing Transaction
+    ) throws -> (type: String, data: JSONValue)? {
+        if event["topic"]?.string?.hasPrefix(Workflows.logTopic) == true {
+            return ("log", spelling.convert(LoggedLine(event)))
+        }
+        guard let data = event["data"], let id = data["execution_id"]?.string.map({ Name($0) }) else { return nil }
+        switch event["type"]?.string {
+        case "started": return ("workflow:started", spelling.convert(try workflows.view(of: id, for: .node, tx)))
+        case "step":
+            let step: JSONValue = [
+                "type": .string("agent:\(data["status"]?.plain ?? "")"), "timestamp": event["timestamp"] ?? .null,
+                "agentId": .name(Workflows.id(of: Name(data["agent_id"]?.plain ?? ""))), "executionId": .name(id),
+                "data": ["step": data["step"] ?? .null, "reason": data["reason"] ?? .null],
+            ]
+            return ("agent:event", step)
+        case "ended":
+            guard case .object(var fields) = spelling.convert(try workflows.view(of: id, for: .node, tx)) else {
+                return nil
+            }
+            if let trace = try? workflows.trace(id, for: .node, tx) {
+                fields.append(("trace", spelling.convert(trace)))
+            }
+            return (data["status"] == "completed" ? "workflow:completed" : "workflow:failed", .object(fields))
+        default: return nil
+        }
+    }
+}

@@ -1,0 +1,102 @@
+import Engine
+import JSON
+import Kit
+import Workflows
+
+extension Aethermind {
+    static let workflowRoutes: [Route<Workflows>] = [
+        Route(.get, "/api/workflows", "List the workflows", tag: tag, needs: [.read(.task)]) {
+            (workflows: inout Workflows, page: NamePage, tx) in try workflows.definitions(page, tx, as: Listed.init)
+        },
+        Route(
+            .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.write(.task)], statuses: Workflows.defined
+        ) {
+            (workflows: inout Workflows, new: LinkedWorkflow, tx) in try workflows.define(new.name, new.definition, &tx)
+        },
+        Route(
+            .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution", tag: tag,
+            needs: [.read(.task, "{name}")], traits: .read, statuses: [404: "There is no such workflow."]
+        ) { (workflows: inout Workflows, request: EstimateRequest, tx) in
+            .ok(try CostEstimate(request.name, &workflows, tx))
+        },
+    ]
+}
+
+private struct Listed: JSONView {
+    let definition: Workflows.NamedDefinition
+
+    static let fields: [JSONField<Self>] = [
+        .computed("name", \.definition.name, .name), .computed("definition", \.definition, .record),
+    ]
+}
+
+private struct EstimateRequest: JSONRecord {
+    var name: Name = "", input = JSONValue.null
+
+    static let fields: [JSONField<Self>] = [
+        .required("name", \.name, .anyName, "The workflow's name."),
+        .field("input", \.input, .json, "The dashboard sends it, but the estimate depends only on earlier executions."),
+    ]
+}
+
+/// A workflow whose steps name their successors. Native steps name their dependencies.
+private struct LinkedWorkflow: JSONRecord {
+    struct Step: JSONRecord {
+        var id = "", agent = ""
+        var next = Either<String, [String]>.second([]), dependsOn: [String] = []
+        var condition: String?, input: JSONValue?
+        var isParallel = true
+
+        static let fields: [JSONField<Self>] = [
+            .required("id", \.id, .shortText), .required("agent", \.agent, .shortText),
+            .field("next", \.next, .either(.text, .list(of: .text, count: 0...1_000))),
+            .field("dependsOn", \.dependsOn, .list(of: .text, count: 0...1_000)),
+            .ifSet("condition", \.condition, .text), .ifSet("input", \.input, .json),
+            .field(
+                "parallel", \.isParallel, .bool, "Must be true: steps that do not depend on each other run at once."),
+        ]
+
+        func validate() throws(NodeError) {
+            guard isParallel else { throw .invalid(field: "parallel", "must be true; order the steps with next") }
+        }
+    }
+
+    var name: Name = "", description: String?, entryPoint: String?
+    var steps: [Step] = []
+
+    static let fields: [JSONField<Self>] = [
+        .required("name", \.name, .name), .ifSet("description", \.description, .text(bytes: 0...65_536)),
+        .required("steps", \.steps, .list(of: .record, count: 1...1_000)),
+        .ifSet("entryPoint", \.entryPoint, .shortText, "The first step. Steps that it does not lead to are skipped."),
+    ]
+
+    func validate() throws(NodeError) {
+        let ids = Set(steps.map(\.id))
+        if let entryPoint, !ids.contains(entryPoint) {
+            throw .invalid(field: "entryPoint", "there is no step \(entryPoint.shown)")
+        }
+        guard let id = steps.flatMap(\.next.all).first(where: { !ids.contains($0) }) else { return }
+        throw .invalid(field: "next", "there is no step \(id.shown)")
+    }
+
+    var definition: WorkflowDefinition {
+        var (successors, predecessors): ([String: [String]], [String: Set<String>]) = ([:], [:])
+        for step in steps {
+            for (from, to) in step.next.all.map({ (step.id, $0) }) + step.dependsOn.map({ ($0, step.id) }) {
+                successors[from, default: []].append(to)
+                predecessors[to, default: []].insert(from)
+            }
+        }
+        var (reached, open) = (Set<String>(), entryPoint.map { [$0] } ?? steps.map(\.id))
+        while let id = open.popLast() { if reached.insert(id).inserted { open += successors[id] ?? [] } }
+        let native = steps.map { step -> JSONValue in
+            let fields: [(key: String, value: JSONValue)] = [
+                ("id", .string(step.id)), ("agent_id", .string(step.agent)), ("input", step.input ?? .null),
+                ("depends_on", .texts(predecessors[step.id]?.sorted() ?? [])),
+                ("when", reached.contains(step.id) ? .optional(step.condition) : "false"),
+            ]
+            return .object(fields.filter { $0.value != .null })
+        }
+        return WorkflowDefinition(description: description, steps: native)
+    }
+}

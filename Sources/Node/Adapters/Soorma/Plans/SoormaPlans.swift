@@ -1,0 +1,65 @@
+import Engine
+import JSON
+import Kit
+import Soorma
+import Workflows
+
+/// Runs a `Plan` of Soorma's SDK as a workflow (docs/guides/soorma.md).
+package struct SoormaPlans: Service {
+    package static let routes: [Route<Self>] = [
+        Route(
+            .post, "/v1/plans/execute", "Run a plan as a workflow",
+            tag: Tag("Soorma: plans", label: "workflows", dialect: .soorma), needs: [.write(.task, Workflows.unnamed)],
+            traits: Workflows.writesThenWaits, statuses: Workflows.started
+        ) { (_, plan: Plan, tx) -> Response<ExecutionView> in
+            let definition = WorkflowDefinition(steps: plan.tasks.map(\.step))
+            return try tx.with(Workflows.self) {
+                try $0.start(Workflows.unnamed, bringing: definition, plan.start, &$1)
+            }
+        }
+    ]
+
+    package init() {}
+}
+
+private struct Plan: JSONRecord {
+    var tasks: [PlannedTask] = [], start = Workflows.Start()
+
+    static let fields: [JSONField<Self>] = [
+        .required("tasks", \.tasks, .list(of: .record, count: 1...1_000)), .inline(\.start),
+    ]
+}
+
+/// A task of a plan. Its agent gets an event of the task's name, with the task's data and the results that it needs.
+private struct PlannedTask: JSONRecord {
+    var name = ""
+    var dependsOn: [String] = []
+    var data: [(key: Name, value: JSONValue)] = []
+    var agent: String?
+    var seconds: Double?
+
+    static let fields: [JSONField<Self>] = [
+        .required("name", \.name, .shortText),
+        .field("depends_on", \.dependsOn, .distinct(.shortText, count: 0...1_000)),
+        .field("data", \.data, .entries(of: .json)), .ifSet("assigned_to", \.agent, .shortText),
+        .ifSet("timeout", \.seconds, .number(0...1e9)),
+    ]
+
+    var step: JSONValue {
+        func id(_ name: String) -> String {
+            String(
+                decoding: name.utf8.map { byte in
+                    (0x61...0x7a).contains(byte | 0x20) || (0x30...0x39).contains(byte) ? byte : UInt8(ascii: "_")
+                }, as: UTF8.self)
+        }
+        let input: [(key: String, value: JSONValue)] =
+            data.map { ($0.key.text, $0.value) } + dependsOn.map { ($0, JSONValue.string("{{\(id($0)).output}}")) }
+        var step: [(key: String, value: JSONValue)] = [
+            ("id", .string(id(name))), ("event", .string(name)), ("depends_on", .texts(dependsOn.map(id))),
+            ("input", .object(input)),
+        ]
+        if let agent { step.append(("agent_id", .string(agent))) }
+        if let seconds { step.append(("timeout_ms", .number(max(1, Int(seconds * 1_000))))) }
+        return .object(step)
+    }
+}

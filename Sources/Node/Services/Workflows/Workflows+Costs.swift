@@ -1,0 +1,221 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+import Spending
+
+/// The model calls of executions, and their costs.
+extension Workflows {
+    static let costRoutes: [Route<Self>] = [
+        Route(
+            .get, "/api/costs", "List model calls and their costs", about: "It covers the newest 1,000 executions.",
+            tag: Spending.tag, needs: [.read(.task)]
+        ) { (service: inout Self, query: CostQuery, tx) in .ok(try service.costs(query, tx)) },
+        Route(
+            .post, "/api/costs", "Count a model call",
+            about: """
+                For gateways: it needs `write cluster gateway`. A request with an `id` can be repeated. One without a model \
+                and tokens only returns its reservation.
+                """, tag: Spending.tag, needs: [.write(.cluster, "gateway")],
+            statuses: [201: "The call is counted.", 200: "It was counted before."]
+        ) { try $0.count($1, &$2) }.with { $0.body?.isRequired = true },
+        Route(
+            .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution",
+            about: """
+                Each step counts with its earlier average, or else with 1,000 prompt and 500 completion tokens. The prices \
+                are in the context `prices`.
+                """, tag: tag, needs: [.read(.task, "{name}")], traits: .read,
+            statuses: [200: "The estimate, in dollars.", 404: unknown]
+        ) { (service: inout Self, request: ByName, tx) in .ok(try CostEstimate(request.name, &service, tx)) },
+    ]
+
+    /// Counts a call once, however often the gateway reports it.
+    private mutating func count(_ report: CallReport, _ tx: inout Transaction) throws -> Response<Confirmation> {
+        let (call, usage) = (report.call, report.call.usage == Usage() ? nil : report.call.usage)
+        let fields: [(key: String, value: JSONValue)] = [
+            ("topic", .string(Spending.topic)), ("type", "asked"),
+            ("source", .string(call.agent?.text ?? tx.settings.name)), ("correlation_id", .optional(call.task?.text)),
+            ("data", call.json),
+        ]
+        let event = JSONValue.object(fields + (report.id.map { [("id", .string($0.text))] } ?? [])).encoded()
+        // The topic is reserved and the source is the agent that spent, so the node publishes the event.
+        let status = try tx.acting(as: .node) {
+            try $0.posting.post(BusDraft(event.span.bytes), event.span.bytes).status
+        }
+        guard status == 201 else { return .ok(Confirmation(message: "It was counted before")) }
+        if let reservation = report.reservation {
+            try tx.with(Spending.self) { try $0.settle(reservation, usage, &$1) }
+        }
+        if let usage {
+            let isFirst = try call.task.map { try record(usage, for: $0, &tx) }
+            try Spending.count([usage], by: call.agent ?? "", isFirst: isFirst ?? false, &tx)
+        }
+        return .created(Confirmation(message: "Counted"))
+    }
+
+    /// Records a model call with the part that `task` names, if there is one.
+    ///
+    /// - Returns: Whether it is the first call of its execution.
+    private mutating func record(_ usage: Usage, for task: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        guard let (id, part) = Self.part(task, tx) else { return false }
+        let isFirst = try execution(id, for: tx.caller, tx).usages.isEmpty
+        let field = Stored(.execution, ExecutionField.own(ExecutionField.usage, part, tx), [Usage].jsonType)
+        let earlier = try field.value(of: id, tx) ?? []
+        try tx.put(DocumentKind.execution.name(id), [field.set(earlier.suffix(Usage.maximumCalls - 1) + [usage])])
+        return isFirst
+    }
+
+    package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> [CallCost] {
+        let prices = Spending.prices(tx)
+        let ids = index.all.newest(1_000, before: nil) {
+            tx.may(.read, .task, $0.workflow) && query.workflow ?? $0.workflow == $0.workflow
+                && tx.wallMs(of: $0.created) >= query.fromMs ?? 0 && tx.wallMs(of: $0.created) <= query.toMs ?? .max
+        }
+        var found: [CallCost] = []
+        for id in ids where found.count < query.limit {
+            try tx.meter.require(steps: 20, for: "listing the costs of so many executions")
+            found += calls(of: id, prices, tx).filter { query.agent ?? $0.agent == $0.agent }
+        }
+        return Array(found.prefix(query.limit))
+    }
+
+    /// The calls of an execution's finished parts, in the order of their names; none if the caller cannot read it.
+    fileprivate mutating func calls(of id: Name, _ prices: Prices, _ tx: borrowing Transaction) -> [CallCost] {
+        do throws(NodeError) {
+            let known = try execution(id, for: tx.caller, tx)
+            return known.results.keys.sorted().flatMap { part -> [CallCost] in
+                guard let result = known.result(part) else { return [] }
+                return known.usage(part).enumerated().map {
+                    CallCost(
+                        execution: id, workflow: known.terms.workflow, agent: result.agent, part: part, number: $0,
+                        usage: $1, cost: prices.cost(of: $1), atMs: result.atMs)
+                }
+            }
+        } catch {
+            if error.isUnreadableValue { tx.report(error, while: "reading the costs of execution \(id.shown)") }
+            return []
+        }
+    }
+}
+
+struct Confirmation: JSONView {
+    let message: String
+
+    static let fields: [JSONField<Self>] = [.computed("message", \.message, .text)]
+}
+
+// MARK: - Model calls
+
+private struct CallReport: JSONRecord {
+    /// The `data` of the published event.
+    struct ModelCall: JSONRecord {
+        var agent: Name?, task: Name?
+        var usage = Usage()
+
+        static let fields: [JSONField<Self>] = [
+            .field("agent_id", \.agent, .optional(.name)), .field("task_id", \.task, .optional(.name)),
+            .inline(\.usage),
+        ]
+    }
+
+    var id: UUID?
+    var call = ModelCall()
+    var reservation: String?
+
+    static let fields: [JSONField<Self>] = [
+        .field("id", \.id, .optional(.uuid)), .inline(\.call),
+        .field("reservation", \.reservation, .optional(.shortText), "From `POST /api/budgets/{agent_id}/reserve`."),
+    ]
+}
+
+package struct CostQuery: JSONRecord {
+    package var agent: Name?, workflow: Name?
+    package var fromMs: UInt64?, toMs: UInt64?
+    package var limit = 1_000
+
+    package static let fields: [JSONField<Self>] = [
+        .ifSet("agent_id", \.agent, .anyName, "Only calls of this agent."),
+        .ifSet("workflow", \.workflow, .anyName, "Only calls of this workflow."),
+        .ifSet("start_at", \.fromMs, .time, "Only executions that began at this time or later."),
+        .ifSet("end_at", \.toMs, .time, "Only executions that began at this time or earlier."), .limit(\.limit),
+    ]
+
+    package init() {}
+}
+
+package struct CallCost: JSONView {
+    let execution: Name, workflow: Name, agent: Name
+    let part: String, number: Int
+    let usage: Usage, cost: Double?
+    let atMs: UInt64
+
+    package static let schemaName: String? = "ModelCall"
+    package static let fields: [JSONField<Self>] = [
+        .computed("id", { "\($0.execution):\($0.part)#\($0.number)" }, .text),
+        .computed("execution_id", \.execution, .anyName), .computed("workflow", \.workflow, .anyName),
+        .computed("agent_id", \.agent, .anyName), .computed("model", \.usage.model, .anyName),
+        .inline(computed: { TokenCounts([$0.usage]) }), .computed("cost", { $0.cost ?? 0 }, .number, "In dollars."),
+        .computed("has_price", { $0.cost != nil }, .bool, "False if the context `prices` lacks the model."),
+        .computed("created_at", \.atMs, .time, "When its step ended."),
+    ]
+}
+
+// MARK: - Estimates
+
+package struct CostEstimate: JSONView {
+    enum Confidence: String, CaseIterable { case high, medium, low }
+
+    struct Step: JSONView {
+        let id: String, agent: Name
+        let usage: Usage, cost: Double
+        /// The number of earlier executions in which the step has called a model.
+        let samples: Int
+
+        var confidence: Confidence { samples >= 10 ? .high : samples == 0 ? .low : .medium }
+
+        static let fields: [JSONField<Self>] = [
+            .computed("step_id", \.id, .text), .computed("agent_id", \.agent, .anyName),
+            .computed("model", \.usage.model, .anyName),
+            .computed("estimated_tokens", { TokenCounts([$0.usage]) }, .record),
+            .computed("estimated_cost", \.cost, .number), .computed("confidence", \.confidence, .choice),
+        ]
+    }
+
+    let workflow: Name
+    let steps: [Step]
+    let confidence: Confidence
+    let atMs: UInt64
+
+    package static let schemaName: String? = "CostEstimate"
+    package static let fields: [JSONField<Self>] = [
+        .computed("workflow", \.workflow, .anyName),
+        .computed("estimated_cost", { $0.steps.map(\.cost).reduce(0, +) }, .number),
+        .computed("currency", { _ in "USD" }, .text), .computed("breakdown", \.steps, .record),
+        .computed("token_count", { TokenCounts($0.steps.map(\.usage)) }, .record),
+        .computed("confidence", \.confidence, .choice),
+        .computed(
+            "based_on", { $0.confidence == .low ? "heuristic" : "historical" }, .oneOf(["historical", "heuristic"])),
+        .computed("created_at", \.atMs, .time),
+    ]
+
+    package init(_ name: Name, _ workflows: inout Workflows, _ tx: borrowing Transaction) throws {
+        let planned = try workflows.workflow(name, tx).1.steps
+        let (prices, slice) = (Spending.prices(tx), tx.meter.slice(steps: Meter.stepsPerPage))
+        let past = workflows.index.all.newest(100, before: nil) { $0.workflow == name && $0.status == .completed }
+            .compactMap { tx.meter.isOver(slice) ? nil : workflows.calls(of: $0, prices, tx) }
+        let byStep = Dictionary(grouping: past.joined(), by: \.part)
+        steps = planned.compactMap { step in
+            guard let agent = step.agentName else { return nil }
+            let calls = byStep[step.id] ?? []
+            let (samples, sum) = (calls.count { $0.number == 0 }, TokenCounts(calls.map(\.usage)).sum)
+            let usage = Usage(
+                model: calls.last?.usage.model ?? Prompt(of: agent, tx)?.model ?? sum.model,
+                promptTokens: samples == 0 ? 1_000 : sum.promptTokens / samples,
+                completionTokens: samples == 0 ? 500 : sum.completionTokens / samples)
+            return Step(id: step.id, agent: agent, usage: usage, cost: prices.cost(of: usage) ?? 0, samples: samples)
+        }
+        let known = steps.count { $0.samples > 0 }
+        confidence = known == 0 ? .low : known == steps.count && past.count >= 10 ? .high : .medium
+        (workflow, atMs) = (name, tx.nowMs)
+    }
+}

@@ -1,0 +1,126 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// The logs of agents: events on one topic for each workflow.
+extension Workflows {
+    /// The most lines that a request searches for.
+    package static let searchedLines = 10_000
+
+    static let logRoutes: [Route<Self>] = [
+        Route(.get, "/api/logs", "List the log lines of agents, newest first", tag: traceTag, needs: [.read(.task)]) {
+            (_, query: LogQuery, tx) -> Response<[LoggedLine]> in
+            try .list(query.positions(atMost: min(query.limit, searchedLines), tx), tx.meter) { LoggedLine(at: $0, tx) }
+        },
+        Route(
+            .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
+            tag: traceTag, needs: [.write(.task, unnamed)],
+            statuses: [201: "The line is logged.", 404: "There is no such execution."]
+        ) { (service: inout Self, new: NewLine, tx) -> Response<Confirmation> in
+            let agent = try tx.caller.agent(or: new.agent, "agent_id")
+            let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
+            try service.log(new.line, known, by: agent, &tx)
+            return .created(Confirmation(message: "Logged"))
+        },
+    ]
+
+    /// Publishes a line without the secrets in it.
+    func log(
+        _ line: LogLine, _ execution: Execution?, postedTask: Name? = nil, by agent: Name?, _ tx: inout Transaction
+    ) throws(NodeError) {
+        if let execution { try tx.check(.write, .task, execution.terms.workflow) }
+        var fields: [(key: String, value: JSONValue)] = [("message", .string(LogScrubber.clean(line.message)))]
+        if let more = line.metadata { fields.append(("metadata", LogScrubber.clean(more))) }
+        try tx.publish(
+            topic: Self.logTopic + (execution?.terms.workflow ?? Self.unnamed).text, line.level.rawValue,
+            source: agent ?? Name(tx.settings.name), correlation: execution?.id, subject: postedTask,
+            JSONValue.object(fields))
+    }
+}
+
+private struct NewLine: JSONRecord {
+    var line = LogLine()
+    var agent: Name?, execution: Name?
+
+    static let fields: [JSONField<Self>] = [
+        .inline(\.line), .agent(\.agent), .ifSet("execution_id", \.execution, .name),
+    ]
+}
+
+package struct LogQuery: JSONRecord {
+    package var level: LogLine.Level?
+    package var agent: Name?, execution: Name?
+    package var limit = Paging.defaultLimit
+
+    package static let fields: [JSONField<Self>] = [
+        .ifSet("level", \.level, .choice, "Only lines of this level."),
+        .ifSet("agent_id", \.agent, .anyName, "Only lines of this agent."),
+        .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."), .limit(\.limit),
+    ]
+
+    package init() {}
+
+    /// The positions of the matching lines in the log, newest first.
+    package func positions(atMost most: Int, _ tx: borrowing Transaction) -> [Int] {
+        let topics = (tx.keys(of: .workflow) + [Workflows.unnamed]).map {
+            JSONText.canonical(Workflows.logTopic + $0.text)
+        }
+        let (agent, execution) = (agent?.canonical, execution?.canonical)
+        let (prefix, level) = (Array(Workflows.logTopic.utf8), level.map { Array($0.rawValue.utf8) })
+        let candidates =
+            execution.map { tx.events.index.candidates(trace: $0.span.bytes) }
+            ?? topics.flatMap { tx.events.index.candidates(.bus, address: $0.span.bytes) }.sorted()
+        return tx.events.page(candidates, before: nil, most: most) { view, json in
+            let address = json.extracting(view.address)
+            return view.kind == .bus && address.byteCount > prefix.count
+                && address.extracting(0..<prefix.count).isEqual(to: prefix)
+                && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
+                && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
+                && execution.map { json.extracting(view.correlation).isEqual(to: $0) } ?? true
+        }.positions
+    }
+}
+
+/// A published log line, as clients read it.
+package struct LoggedLine: JSONView {
+    private let event: JSONValue
+
+    package init(_ event: JSONValue) { self.event = event }
+
+    /// Nil if the caller may not read the line.
+    package init?(at position: Int, _ tx: borrowing Transaction) {
+        tx.meter.charge(steps: 20)
+        guard let event = tx.events.read(at: position, for: tx.caller, tx.meter.parse) else { return nil }
+        self.event = event
+    }
+
+    package static let schemaName: String? = "LogLine"
+    package static let fields: [JSONField<Self>] = [
+        .computed("id", { $0.event["id"]?.string ?? "" }, .text),
+        .computed(
+            "created_at", { $0.event["timestamp"]?.string ?? "" },
+            .text(bytes: 0...Int.max, format: "date-time")),
+        .computed("level", { $0.event["type"]?.string ?? "" }, .text),
+        .computed("message", { $0.event["data"]?["message"]?.string ?? "" }, .text),
+        .computed("agent_id", { $0.event["source"]?.string ?? "" }, .text),
+        .computed("execution_id", { $0.event["correlation_id"]?.string }, .optional(.text)),
+        .computed("metadata", { $0.event["data"]?["metadata"] ?? .null }, .json),
+    ]
+}
+
+/// A line of an agent's log.
+package struct LogLine: JSONRecord {
+    package enum Level: String, CaseIterable, Sendable { case debug, info, warn, error }
+
+    var level = Level.info
+    var message = ""
+    var metadata: JSONValue?
+
+    package static let fields: [JSONField<Self>] = [
+        .required("message", \.message, .text(bytes: 1...65_536), "Secrets in it are removed."),
+        .field("level", \.level, .choice), .ifSet("metadata", \.metadata, .json),
+    ]
+
+    package init() {}
+}
